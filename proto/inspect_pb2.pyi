@@ -469,6 +469,8 @@ class Training(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     ROUNDS_PER_CHECKPOINT_FIELD_NUMBER: _builtins.int
     ROUND_STEPS_FIELD_NUMBER: _builtins.int
+    BY_PROGRAM_FIELD_NUMBER: _builtins.int
+    METRICS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """starting, training, finished, failed: MESSAGE"""
     device: _builtins.str
@@ -494,6 +496,12 @@ class Training(_message.Message):
     """worked out as well"""
     round_steps: _builtins.int
     """done in the round that is being computed"""
+    by_program: _builtins.bool
+    """a program of the user's makes the steps, and may measure nothing"""
+    @_builtins.property
+    def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
+        """the newest besides the loss, at most 16"""
+
     def __init__(
         self,
         *,
@@ -512,14 +520,40 @@ class Training(_message.Message):
         steps: _builtins.int = ...,
         rounds_per_checkpoint: _builtins.int = ...,
         round_steps: _builtins.int = ...,
+        by_program: _builtins.bool = ...,
+        metrics: _abc.Iterable[Global___Metric] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["computing_share", b"computing_share", "device", b"device", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Training: _TypeAlias = Training  # noqa: Y015
+
+@_typing.final
+class Metric(_message.Message):
+    """A number that a task or a program has measured."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    value: _builtins.float
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        value: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Metric: _TypeAlias = Metric  # noqa: Y015
 
 @_typing.final
 class Gossip(_message.Message):

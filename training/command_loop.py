@@ -79,10 +79,14 @@ class Inbox:
             self._changed.wait_for(lambda: self._others or self._rounds)
             return (self._others or self._rounds).popleft()
 
-    def next_but_rounds(self) -> dict[str, Any] | None:
-        """Return a waiting command that is not a round, if any."""
+    def next_but_rounds(self, only: str | None = None) -> dict[str, Any] | None:
+        """Return a waiting command that is not a round, if any. only: the kind to look for."""
         with self._changed:
-            return self._others.popleft() if self._others else None
+            for place, command in enumerate(self._others):
+                if only in (None, command.get("cmd")):
+                    del self._others[place]
+                    return command
+            return None
 
 
 class Outbox:
@@ -196,6 +200,7 @@ class CommandLoop:
             tokens=report.tokens,
             seconds=round(report.seconds - self._measuring_s, 6),
             **spent,
+            **({"metrics": report.metrics} if report.metrics else {}),
         )
 
     def _room_for(self, number: int) -> "torch.Tensor":

@@ -8,8 +8,8 @@ first. The program speaks only when it was spoken to, so the file has one user a
 | the member says | the program answers |
 |---|---|
 | `hello`: `tensors` (their names and shapes, in the order of the file) | |
-| `train`: `steps` | `trained`: `steps`, `examples`, `loss`; its weights are in the file |
-| `refused`: `why`, if a value was not finite; then `train` again | |
+| `train`: `steps` | `trained`: `steps`, `examples`, `loss`, `metrics`; weights in the file |
+| `refused`: `why` these weights were not taken; then `train` again | |
 | `measure` | `measured`: `values` by name, {} if it measures nothing |
 | `done`: all has been learned for now; what the mesh has by then is in the file | |
 
@@ -19,18 +19,19 @@ own_program.py is the other end.
 import json
 import mmap
 import os
+import select
 import socket
 import sys
 import tempfile
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 SOCKET = "program.sock"
 LINE_BYTES_MAX = 1 << 20
-# How often to see whether a program that says nothing has ended, while another one waits.
+# How often to look up from waiting for a program.
 LOOK_S = 0.2
 Tensors = Sequence[tuple[str, Sequence[int]]]
 
@@ -69,18 +70,24 @@ class Door:
         return self._program is not None and not self._rests
 
     def wait(self) -> None:
-        """Wait until a program is there."""
+        """Wait a moment for a program."""
         with self._changed:
-            self._changed.wait_for(lambda: self._program is not None)
+            self._changed.wait_for(lambda: self._program is not None, LOOK_S)
 
-    def ask(self, word: str, **values: Any) -> dict[str, Any] | None:
-        """Say something and wait for the answer; None if nobody is there any more."""
+    def ask(
+        self, word: str, meanwhile: Callable[[], None] = lambda: None, **values: Any
+    ) -> dict[str, Any] | None:
+        """Say something and wait for the answer; None if nobody is there any more.
+
+        meanwhile: is called again and again until then."""
         program = self._program
         if program is None:
             return None
         answer = None
         with suppress(OSError):
             program.say({"word": word, **values})
+            while program.is_silent_for(LOOK_S):
+                meanwhile()
             answer = program.hear()
         if answer is None:
             self._forget(program)
@@ -196,6 +203,14 @@ class Words:
         except ValueError:
             return None
         return words if isinstance(words, dict) else None
+
+    def is_silent_for(self, seconds: float) -> bool:
+        """Wait so long at most; returns whether the other end is there and has said nothing."""
+        try:
+            return not self._heard and not select.select([self._socket], [], [], seconds)[0]
+        except ValueError:
+            # Closed by another thread, for the next program.
+            return False
 
     def has_more(self) -> bool:
         """Whether there is something to hear now."""

@@ -49,3 +49,10 @@ def is_masked(config: Mapping[str, Any]) -> bool:
     """Whether a configuration is for a masked language model, like BertForMaskedLM."""
     names = config.get("architectures")
     return isinstance(names, list) and any(str(name).endswith(MASKED_SUFFIX) for name in names)
+
+
+def is_statistic(tensor: str) -> bool:
+    """Whether a tensor of this name is a running statistic, as BatchNorm has them.
+
+    Deltas cannot carry these: a rounded and amplified step may make a variance negative."""
+    return tensor.rpartition(".")[2] in ("running_mean", "running_var")

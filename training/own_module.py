@@ -4,22 +4,31 @@ Under `torchrun`, all processes call `step` alike. The first one speaks to the n
 spreads the weights, whether they are copies (DDP) or parts (FSDP2).
 """
 
+import math
 import re
+import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
+from statistics import median
 from types import TracebackType
 from typing import Any, Self
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import distributed
 
 from shoal.training.flat_model import ADAPTER_PART, name_in_files
-from shoal.training.own_program import ArrayTraining
+from shoal.training.model_config import is_statistic
+from shoal.training.own_program import ArrayTraining, log
 
 # What wrappers put before the names of a module.
 WRAPPERS = re.compile(
     r"(^|(?<=\.))(module|_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module)\."
 )
+# So many exchanges are timed. As shares of a round: when they cost too much, and what to aim for.
+TIMED, COSTLY, CHEAP = 7, 0.25, 0.02
 Measure = Callable[[torch.nn.Module], float | Mapping[str, float]]
 
 
@@ -32,21 +41,41 @@ class ModuleTraining:
         """As `join_training`. Raises ValueError unless the mesh shares what the module trains."""
         self._module = module
         self._several = distributed.is_available() and distributed.is_initialized()
-        self._mesh: _Member | None = None
+        self._directory = directory
+        self._mesh: ArrayTraining | None = None
         if not self._several or distributed.get_rank() == 0:
-            self._mesh = _Member(directory, module, None if self._several else measure)
-        names = self._same_for_all([] if self._mesh is None else self._mesh.sizes())
-        self._tensors = shared_tensors(module, dict(names))
+            of_arrays = partial(self._measured, measure) if measure and not self._several else None
+            self._mesh = ArrayTraining(directory, of_arrays)
+        shapes = {name: tuple(each.shape) for name, each in self._shared().items()}
+        try:
+            self._tensors = shared_tensors(module, self._same_for_all(shapes))
+        except ValueError:
+            # Else the next try, as in a notebook, would wait behind this one for ever.
+            if self._mesh is not None:
+                self._mesh.close()
+            raise
         self._made, self._examples = 0, 0
-        # What `step` was told, and what the module returned.
+        # Losses: what `step` was told, and what the module returned.
         self._said: list[torch.Tensor] = []
         self._seen: list[torch.Tensor] = []
-        self._hook = module.register_forward_hook(self._note_loss)
+        # Whether the latter are parts that add up to the loss of a step.
+        self._in_parts = False
+        self._metrics: dict[str, Any] = {}
+        # Of the first exchanges: how long each took, in steps.
+        self._costs: list[float] = []
+        frozen = {id(each) for name, each in self._tensors.items() if is_statistic(name)}
+        self._hooks = [module.register_forward_hook(self._note_loss, with_kwargs=True)]
+        self._hooks += [
+            layer.register_forward_pre_hook(_stay_frozen)
+            for layer in module.modules()
+            if not frozen.isdisjoint(map(id, layer.buffers(recurse=False)))
+        ]
         self.steps = 1
         """How many steps there are between two exchanges."""
         self.done = False
         """Whether all that the mesh wants to learn has been learned; more may come later."""
         self._take()
+        self._exchanged_at = time.perf_counter()
 
     def __enter__(self) -> Self:
         return self
@@ -71,23 +100,41 @@ class ModuleTraining:
         if self._made >= self.steps:
             self._exchange()
 
+    def log(self, metrics: Mapping[str, Any]) -> None:
+        """Have the node show and keep numbers by name; of each, the last in a round counts."""
+        for name, value in metrics.items():
+            self._metrics[name] = value.detach() if isinstance(value, torch.Tensor) else value
+
     def close(self, *, finish: bool = True) -> None:
         """Leave the mesh. finish: exchange the last steps first, so that the module has what all
         have learned."""
         if finish and self._made:
             self._exchange()
-        self._hook.remove()
+        for hook in self._hooks:
+            hook.remove()
         if self._mesh is not None:
             self._mesh.close()
 
-    def _note_loss(self, module: torch.nn.Module, given: Any, output: Any) -> None:
+    def _note_loss(self, module: torch.nn.Module, given: Any, named: Any, output: Any) -> None:
         loss = output.get("loss") if isinstance(output, Mapping) else None
         if module.training and isinstance(loss, torch.Tensor) and loss.ndim == 0:
             self._seen.append(loss.detach())
+            self._in_parts = named.get("num_items_in_batch") is not None
+
+    def _loss(self) -> float | None:
+        """The mean of the steps since the last exchange."""
+        losses = self._said or self._seen
+        count = self._made if self._in_parts and not self._said else len(losses)
+        return float(torch.stack(losses).float().sum()) / count if losses else None
+
+    def _shared(self) -> dict[str, torch.Tensor]:
+        return {} if self._mesh is None else _as_tensors(self._mesh.shared)
 
     def _exchange(self) -> None:
-        is_awaited = self._mesh is not None and self._mesh.has_weights
-        shared = self._mesh.tensors() if self._mesh is not None and is_awaited else {}
+        # First, as it waits until a GPU has made the steps.
+        loss, trained_at = self._loss(), time.perf_counter()
+        a_step_s = (trained_at - self._exchanged_at) / self._made
+        shared = self._shared() if self._mesh is not None and self._mesh.has_weights else {}
         for name, tensor in self._tensors.items():
             # All processes have a part in the whole.
             whole = _whole(tensor)
@@ -95,13 +142,42 @@ class ModuleTraining:
                 _write(whole, shared[name])
         if self._mesh is not None:
             count = distributed.get_world_size() if self._several else 1
-            losses = self._said or self._seen
-            mean = float(torch.stack(losses).float().mean()) if losses else None
+            examples = count * self._examples or None
             self._mesh.hand_over(
-                steps=self._made, examples=count * self._examples or None, loss=mean
+                steps=self._made, examples=examples, loss=loss, metrics=self._metrics
             )
-        self._made, self._examples, self._said, self._seen = 0, 0, [], []
+        self._made, self._examples, self._said, self._seen, self._metrics = 0, 0, [], [], {}
         self._take()
+        self._exchanged_at = time.perf_counter()
+        if self._mesh is not None and len(self._costs) < TIMED:
+            self._advise((self._exchanged_at - trained_at) / a_step_s)
+
+    def _advise(self, cost: float) -> None:
+        """Say once if rounds are too short for this machine. cost: of an exchange, in steps."""
+        self._costs.append(cost)
+        usual = median(self._costs)
+        if len(self._costs) == TIMED and usual > COSTLY * self.steps:
+            log.warning(
+                "exchanges take %.0f %% of the time; for longer rounds: shoal parameters %s "
+                "--set local_steps=%d",
+                100 * usual / (usual + self.steps),
+                self._directory,
+                math.ceil(usual / CHEAP),
+            )
+
+    def _measured(
+        self, measure: Measure, weights: Mapping[str, NDArray[np.float32]]
+    ) -> float | Mapping[str, float]:
+        """Measure a checkpoint in the module, which gets the weights to train from afterwards."""
+        modes = [(layer, layer.training) for layer in self._module.modules()]
+        try:
+            with torch.no_grad():
+                for name, values in _as_tensors(weights).items():
+                    self._tensors[name].copy_(values)
+                return measure(self._module.eval())
+        finally:
+            for layer, mode in modes:
+                layer.training = mode
 
     def _take(self) -> None:
         """Take the weights to train from."""
@@ -113,7 +189,7 @@ class ModuleTraining:
         if not is_new:
             # The mesh is done, and this program goes on by itself.
             return
-        shared = {} if self._mesh is None else self._mesh.tensors()
+        shared = self._shared()
         with torch.no_grad():
             for name, tensor in self._tensors.items():
                 _read(tensor, shared.get(name), several=self._several)
@@ -127,46 +203,14 @@ class ModuleTraining:
         return values
 
 
-class _Member(ArrayTraining):
-    """The same with a module that measures."""
-
-    def __init__(
-        self, directory: str | Path, module: torch.nn.Module, measure: Measure | None
-    ) -> None:
-        self._module, self._measure = module, measure
-        super().__init__(directory)
-
-    def sizes(self) -> list[tuple[str, tuple[int, ...]]]:
-        """Names and shapes of what the mesh shares."""
-        return [(name, values.shape) for name, values in self.shared.items()]
-
-    def tensors(self) -> dict[str, torch.Tensor]:
-        """`shared` as tensors; not copies."""
-        return {name: torch.from_numpy(values) for name, values in self.shared.items()}
-
-    def measure(self) -> dict[str, float]:
-        """Measure the weights in `shared`."""
-        if self._measure is None:
-            return {}
-        shared, was_training = self.tensors(), self._module.training
-        tensors = shared_tensors(self._module, dict(self.sizes()))
-        before = {name: each.detach().clone() for name, each in tensors.items()}
-        self._module.eval()
-        try:
-            with torch.no_grad():
-                _set(tensors, shared)
-                found = self._measure(self._module)
-        finally:
-            with torch.no_grad():
-                _set(tensors, before)
-            self._module.train(was_training)
-        values = found if isinstance(found, Mapping) else {"loss": found}
-        return {str(name): float(value) for name, value in values.items()}
+def _stay_frozen(layer: torch.nn.Module, given: Any) -> None:
+    # Before each call, since trainers set the whole model to training mode again and again.
+    layer.training = False
 
 
-def _set(tensors: Mapping[str, torch.Tensor], values: Mapping[str, torch.Tensor]) -> None:
-    for name, tensor in tensors.items():
-        tensor.copy_(values[name])
+def _as_tensors(arrays: Mapping[str, NDArray[np.float32]]) -> dict[str, torch.Tensor]:
+    """Not copies."""
+    return {name: torch.from_numpy(values) for name, values in arrays.items()}
 
 
 def shared_tensors(
@@ -202,6 +246,7 @@ def _named(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
 
 def _names(name: str) -> Iterator[str]:
     """What a mesh may call a tensor: as the module does, or as files of transformers and peft."""
+    yield name
     bare = WRAPPERS.sub("", name)
     yield bare
     yield ADAPTER_PART.sub("", bare)
@@ -223,7 +268,7 @@ def _write(trained: torch.Tensor, shared: torch.Tensor) -> None:
         shared.copy_(trained)
         return
     began = shared.to(trained.dtype).float()
-    shared.add_(trained.float().cpu()).sub_(began)
+    shared.add_(trained.float().cpu() - began)
 
 
 def _read(tensor: torch.Tensor, shared: torch.Tensor | None, *, several: bool) -> None:

@@ -11,11 +11,13 @@ door.py is the other end, and has the words.
 """
 
 import logging
+import math
 import mmap
 import os
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
@@ -35,17 +37,19 @@ log = logging.getLogger("shoal")
 LOOK_S = 0.5
 # Before saying that nobody is there.
 PATIENCE_S = 3.0
+MeasureArrays = Callable[[dict[str, NDArray[np.float32]]], float | Mapping[str, float]]
 
 
 class Diverged(ValueError):
-    """The mesh refuses weights that are not finite."""
+    """The mesh refuses weights: they are not finite, or frozen statistics have changed."""
 
 
 class ArrayTraining:
     """A member of a mesh whose steps this program makes."""
 
-    def __init__(self, directory: str | Path) -> None:
-        """directory: of the node. Waits for it if it does not run yet."""
+    def __init__(self, directory: str | Path, measure: MeasureArrays | None = None) -> None:
+        """As `join_training`. Waits for the node if it does not run yet."""
+        self._measure = measure
         self._directory = Path(directory)
         if not self._directory.is_dir():
             raise FileNotFoundError(f"there is no directory {directory}; `shoal init` makes one")
@@ -73,7 +77,9 @@ class ArrayTraining:
         self.close()
 
     def receive(self) -> dict[str, NDArray[np.float32]]:
-        """Return the weights to train from now, with what others have learned."""
+        """Return the weights to train from now, with what others have learned.
+
+        Raises Diverged if the last ones that were sent are refused."""
         self.await_weights()
         return {name: values.copy() for name, values in self.shared.items()}
 
@@ -84,11 +90,12 @@ class ArrayTraining:
         steps: int = 1,
         examples: int | None = None,
         loss: float | None = None,
+        metrics: Mapping[str, Any] | None = None,
     ) -> None:
         """Say what was learned since `receive`.
 
-        steps, examples: how many there were; loss: their mean. Raises ValueError unless these are
-        the mesh's tensors, and Diverged."""
+        steps, examples: how many there were; loss: their mean; metrics: other numbers to show, by
+        name. Raises ValueError unless these are the mesh's tensors."""
         if weights.keys() != self.shared.keys():
             name = sorted(weights.keys() ^ self.shared.keys())[0]
             where = "the mesh has no" if name in weights else "there is no"
@@ -99,7 +106,7 @@ class ArrayTraining:
                 raise ValueError(f"{name} has the shape {found.shape}, the mesh's {values.shape}")
             if self.has_weights:
                 values[...] = found
-        self.hand_over(steps=steps, examples=examples, loss=loss)
+        self.hand_over(steps=steps, examples=examples, loss=loss, metrics=metrics or {})
 
     def await_weights(self) -> bool:
         """Wait until the weights to train from are in `shared`, or what came of it all; returns
@@ -112,20 +119,31 @@ class ArrayTraining:
                 return True
         return self.has_weights and not were_there
 
-    def hand_over(self, *, steps: int, examples: int | None, loss: float | None) -> None:
+    def hand_over(
+        self, *, steps: int, examples: int | None, loss: float | None, metrics: Mapping[str, Any]
+    ) -> None:
         """Give `shared` back with what was learned."""
         if not self.has_weights:
             # The mesh has enough, or its node has ended since: nobody waits for these.
             return
         self.has_weights = False
-        if loss is not None:
-            # JSON has no NaN.
-            loss = float(loss) if np.isfinite(loss) else None
-        self._say(word="trained", steps=steps, examples=examples, loss=loss)
+        self._say(
+            word="trained",
+            steps=int(steps),
+            examples=examples and int(examples),
+            loss=_numbers({"loss": loss}).get("loss"),
+            metrics=_numbers(metrics),
+        )
 
-    def measure(self) -> dict[str, float]:
-        """Measure the weights in `shared`; {}: nothing, as here."""
-        return {}
+    def _measured(self) -> dict[str, float]:
+        if self._measure is None:
+            return {}
+        found = self._measure(self.shared)
+        values = found if isinstance(found, Mapping) else {"loss": found}
+        if "loss" not in values:
+            raise ValueError(f'`measure` returned {[*values]}; checkpoints are judged by "loss"')
+        numbers = _numbers(values)
+        return numbers if "loss" in numbers else {}
 
     def close(self) -> None:
         """Leave. The node goes on and waits for the next program."""
@@ -139,7 +157,7 @@ class ArrayTraining:
         if kind == "train":
             self.steps, self.done, self.has_weights = int(words["steps"]), False, True
         elif kind == "measure":
-            self._say(word="measured", values=self.measure())
+            self._say(word="measured", values=self._measured())
         elif kind == "done":
             self.done = True
         elif kind == "refused":
@@ -193,6 +211,15 @@ class ArrayTraining:
         return None
 
 
+def _numbers(values: Mapping[str, Any]) -> dict[str, float]:
+    """Those that are one finite number, of any framework. JSON has no NaN."""
+    found = {}
+    for name, value in values.items():
+        with suppress(TypeError, ValueError, RuntimeError):
+            found[str(name)] = float(value)
+    return {name: value for name, value in found.items() if math.isfinite(value)}
+
+
 def _connected(directory: Path) -> socket.socket | None:
     connection = socket.socket(socket.AF_UNIX)
     try:
@@ -208,7 +235,9 @@ def _connected(directory: Path) -> socket.socket | None:
 
 
 @overload
-def join_training(directory: str | Path) -> ArrayTraining: ...
+def join_training(
+    directory: str | Path, *, measure: MeasureArrays | None = None
+) -> ArrayTraining: ...
 
 
 @overload
@@ -220,17 +249,17 @@ def join_training(
 def join_training(
     directory: str | Path,
     module: "torch.nn.Module | None" = None,
-    measure: "Measure | None" = None,
+    measure: Callable[[Any], float | Mapping[str, float]] | None = None,
 ) -> "ArrayTraining | ModuleTraining":
     """Take part in a mesh with this program's own training, until the `with` block ends.
 
     directory: of a node with program = true under [train]; it may be started before or after.
     module: gets the mesh's weights at once, and after every few calls of `step`. Without one, use
-    `receive` and `send`. measure: returns the loss, or several values by name, of the module on
-    data that nobody trains on; checkpoints are judged by it.
+    `receive` and `send`. measure: returns the loss, or "loss" and other values by name, of the
+    module or the arrays on data that nobody trains on; checkpoints are judged by it.
     """
     if module is None:
-        return ArrayTraining(directory)
+        return ArrayTraining(directory, measure)
     from shoal.training.own_module import ModuleTraining
 
     return ModuleTraining(directory, module, measure)

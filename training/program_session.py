@@ -12,6 +12,7 @@ import torch
 
 from shoal.training.command_loop import CommandLoop, Inbox, Outbox
 from shoal.training.door import Door
+from shoal.training.model_config import is_statistic
 from shoal.training.progress import Progress
 from shoal.training.session import RoundOrder, RoundReport
 from shoal.training.shared_vectors import SharedVectors
@@ -43,13 +44,16 @@ class ProgramSession:
     """Gives a program the mesh's weights, and takes what it has made of them as a round."""
 
     def __init__(self, config: ProgramConfig, tell: Callable[[bool], None]) -> None:
-        """tell: is called when a program has come (True) or is awaited (False)."""
+        """tell: is told whether a program is there, or awaited."""
         self._config = config
         self._tell = tell
-        self.parameters = sum(torch.Size(shape).numel() for _, shape in config.tensors)
+        self._sizes = [math.prod(shape) for _, shape in config.tensors]
+        self.parameters = sum(self._sizes)
         self._door = Door(config.directory, config.tensors, self.parameters)
         self._shared = torch.frombuffer(self._door.weights, dtype=torch.float32)
         self._progress = Progress(torch.zeros(self.parameters))
+        # Whether the program has the weights now, and cannot be asked anything.
+        self.is_training = False
 
     @property
     def step_tokens(self) -> int:
@@ -71,11 +75,7 @@ class ProgramSession:
         self, order: RoundOrder, delta: torch.Tensor, before_step: Callable[[], None]
     ) -> RoundReport:
         """Have the program train, and write what it learned to `delta`; as in TrainingSession."""
-        self._progress.begin(delta)
-        trained, seconds = self._trained(order.steps, before_step)
-        # What others have learned meanwhile.
-        before_step()
-        self._progress.end(delta)
+        trained, seconds = self._trained(order.steps, delta, before_step)
         steps = max(1, int(trained["steps"]))
         examples = int(trained["examples"] or steps * self._config.batch)
         return RoundReport(
@@ -84,30 +84,48 @@ class ProgramSession:
             steps=steps,
             tokens=max(1, examples * self._config.example_tokens),
             seconds=seconds,
+            metrics=trained["metrics"],
         )
 
     def _trained(
-        self, steps: int, before_step: Callable[[], None]
+        self, steps: int, delta: torch.Tensor, listen: Callable[[], None]
     ) -> tuple[Mapping[str, Any], float]:
-        """Let a program change x, and return what it says of that and how long it took. One that
-        ends before it answers has changed nothing."""
-        x = self._progress.x
+        """Let a program make a round, and return what it says of that and how long it took. One
+        that ends before it answers has changed nothing.
+
+        listen: takes new starting points, so that the newest is ready when the program answers."""
         self._door.rest(False)
         while True:
             if not self._door.is_open:
                 self._tell(False)
-                self._door.wait()
-                self._tell(True)
-            before_step()
-            self._shared.copy_(x)
-            began = time.perf_counter()
-            answer = self._door.ask("train", steps=steps)
+                while not self._door.is_open:
+                    listen()
+                    self._door.wait()
+            self._tell(True)
+            listen()
+            self._shared.copy_(delta.copy_(self._progress.x))
+            began, self.is_training = time.perf_counter(), True
+            answer = self._door.ask("train", listen, steps=steps)
+            seconds, self.is_training = time.perf_counter() - began, False
             if answer is None:
                 continue
-            if bool(self._shared.isfinite().all()):
-                x.copy_(self._shared)
-                return answer, time.perf_counter() - began
-            self._door.refuse("the weights hold NaN or infinity: training diverged")
+            if name := self._changed_statistic(delta):
+                self._door.refuse(
+                    f"training changed {name}, which this mesh keeps frozen; leave that layer in "
+                    'evaluation mode, or found a mesh with statistics="local"'
+                )
+            elif self._progress.take(self._shared, delta):
+                return answer, seconds
+            else:
+                self._door.refuse("the weights hold NaN or infinity: training diverged")
+
+    def _changed_statistic(self, given: torch.Tensor) -> str:
+        """The name of one that the program has changed, or ""."""
+        pairs = zip(given.split(self._sizes), self._shared.split(self._sizes), strict=True)  # type: ignore[no-untyped-call]
+        for (name, _), (before, after) in zip(self._config.tensors, pairs, strict=True):
+            if is_statistic(name) and not torch.equal(before, after):
+                return name
+        return ""
 
     def rest(self) -> None:
         """Tell the program that all has been learned for now, and what came of it."""
@@ -155,6 +173,15 @@ class ProgramLoop(CommandLoop):
             self._program.rest()
         else:
             super()._execute(command)
+
+    def _before_step(self) -> None:
+        """Take commands. The program's steps are not seen here, and while it makes them it can
+        measure nothing."""
+        only = "rebase" if self._program.is_training else None
+        while (command := self._inbox.next_but_rounds(only)) is not None:
+            self._execute(command)
+        # Measuring is no part of the seconds that the session reports.
+        self._measuring_s = 0.0
 
 
 def serve_program(

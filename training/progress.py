@@ -51,5 +51,20 @@ class Progress:
         base.sub_(self.x)
         if base is not delta:
             delta.copy_(base)
-        # NaN is both the smallest and the largest value of whatever contains it.
-        return all(map(math.isfinite, map(float, torch.aminmax(base))))
+        return _is_finite(base)
+
+    def take(self, trained: torch.Tensor, delta: torch.Tensor) -> bool:
+        """Take a round that was made elsewhere, on a copy of x, unless it is not finite; returns
+        whether it is.
+
+        delta: holds the weights that the round began with, and then its delta. x may have moved
+        meanwhile."""
+        if not _is_finite(delta.sub_(trained)):
+            return False
+        self.x.sub_(delta)
+        return True
+
+
+def _is_finite(values: torch.Tensor) -> bool:
+    # NaN is both the smallest and the largest value of whatever contains it.
+    return all(map(math.isfinite, map(float, torch.aminmax(values))))

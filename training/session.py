@@ -207,6 +207,8 @@ class RoundReport:
     seconds: float
     # With privacy: what all rounds have cost so far.
     spent: Spent | None = None
+    # What a program measured besides its loss, by name.
+    metrics: Mapping[str, float] | None = None
 
 
 class Material(NamedTuple):

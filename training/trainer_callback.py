@@ -18,6 +18,9 @@ class MeshCallback(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **further: Any) -> None:
         """Take the mesh's weights."""
+        if self._mesh is not None:
+            # A Trainer tells no callback that it was interrupted.
+            self._mesh.close(finish=False)
         self._mesh = ModuleTraining(self._directory, further["model"], self._measure)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **further: Any) -> None:
@@ -26,6 +29,11 @@ class MeshCallback(TrainerCallback):
         self._mesh.step(args.per_device_train_batch_size * args.gradient_accumulation_steps)
         if self._mesh.done:
             control.should_training_stop = True
+
+    def on_log(self, args: Any, state: Any, control: Any, **further: Any) -> None:
+        """Pass on what the Trainer logs."""
+        if self._mesh is not None:
+            self._mesh.log(further["logs"])
 
     def on_train_end(self, args: Any, state: Any, control: Any, **further: Any) -> None:
         """Exchange the last steps, and leave."""

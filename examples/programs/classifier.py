@@ -1,27 +1,17 @@
-"""Two hospitals tune one classifier that sorts notes into wards, with the Trainer of transformers.
+"""Two hospitals tune DistilBERT to sort notes into wards, with the Trainer of transformers.
 
-    python classifier.py found runs/wards           # makes node0 and node1
-    shoal run runs/wards/node0                      # and node1, in two terminals
-    python classifier.py train runs/wards/node0 cardiology surgery neurology
-    python classifier.py train runs/wards/node1 neurology paediatrics eyes
-
-Each has notes of its own wards alone. Printed is how many new notes of all wards the model sorts
-rightly. With a directory that is no node's, the program trains alone.
+Each has notes of three wards of five.
 """
 
-import random
-import sys
 from pathlib import Path
 from typing import Any
 
-import torch
 from transformers import (
     AutoModelForSequenceClassification,
     AutoTokenizer,
-    PreTrainedModel,
-    PreTrainedTokenizerBase,
     Trainer,
     TrainingArguments,
+    pipeline,
 )
 
 import shoal
@@ -35,74 +25,45 @@ WARDS = {
     "eyes": ("a cataract", "a red eye", "flashes of light", "a scratched cornea", "glaucoma"),
 }
 NOTES = ("Came in with {}.", "Has had {} since Monday.", "Sent here for {}.", "Again {}, no fever.")
+NEW_NOTE = "Sent in for {}."
 
 
-def notes(wards: list[str], count: int, seed: int) -> list[tuple[str, int]]:
-    """Notes, each with the number of its ward."""
-    draw = random.Random(seed)
-    chosen = draw.choices(wards, k=count)
-    return [
-        (draw.choice(NOTES).format(draw.choice(WARDS[ward])), [*WARDS].index(ward))
-        for ward in chosen
+def load(base: str) -> tuple[Any, Any]:
+    """The model and its tokenizer."""
+    labels = dict(enumerate(WARDS))
+    model = AutoModelForSequenceClassification.from_pretrained(base, id2label=labels)
+    return model, AutoTokenizer.from_pretrained(base)
+
+
+def found(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
+    """Found the mesh."""
+    model, tokenizer = load(base)
+    return shoal.found_mesh(directory, model, processor=tokenizer, **mesh)
+
+
+def train(node: Path, member: int, base: str = BASE, steps: int = 80, rate: float = 1e-4) -> None:
+    """One hospital's program."""
+    model, tokenizer = load(base)
+    rows = [
+        {**tokenizer(note.format(sign)), "labels": ward}
+        for ward in ((0, 1, 2), (2, 3, 4))[member]
+        for sign in [*WARDS.values()][ward]
+        for note in NOTES
     ]
-
-
-def found(
-    directory: str, model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, port: int = 7400
-) -> list[Path]:
-    """Found a mesh of two nodes on this machine."""
-    return shoal.found_mesh(
-        directory, model, processor=tokenizer, nodes=2, port=port, rounds_per_checkpoint=4
-    )
-
-
-def train(
-    directory: str,
-    wards: list[str],
-    model: PreTrainedModel,
-    tokenizer: PreTrainedTokenizerBase,
-    *,
-    steps: int = 80,
-    rate: float = 1e-4,
-) -> float:
-    """Tune the model on notes of some wards; returns the share of right answers on all."""
-
-    def encoded(rows: list[tuple[str, int]]) -> Any:
-        size = {"padding": "max_length", "max_length": 16, "truncation": True}
-        return [{**tokenizer(text, **size), "labels": ward} for text, ward in rows]
-
     arguments = TrainingArguments(
-        "runs/trainer",
-        max_steps=steps,
-        learning_rate=rate,
-        per_device_train_batch_size=8,
-        save_strategy="no",
-        report_to=[],
+        str(node / "trainer"), max_steps=steps, learning_rate=rate, save_strategy="no"
     )
-    is_member = (Path(directory) / "node.toml").exists()
-    trainer = Trainer(
+    Trainer(
         model,
         arguments,
-        train_dataset=encoded(notes(wards, 400, seed=len(wards[0]))),
-        callbacks=[shoal.MeshCallback(directory)] if is_member else [],
-    )
-    trainer.train()
-    said: Any = trainer.predict(encoded(notes([*WARDS], 200, seed=0)))
-    return float((said.predictions.argmax(-1) == said.label_ids).mean())
+        train_dataset=rows,
+        processing_class=tokenizer,
+        callbacks=[shoal.MeshCallback(node)],
+    ).train()
 
 
-def main() -> None:
-    """Do what the first word says."""
-    torch.manual_seed(0)
-    model = AutoModelForSequenceClassification.from_pretrained(BASE, num_labels=len(WARDS))
-    tokenizer = AutoTokenizer.from_pretrained(BASE)
-    what, directory, *wards = sys.argv[1:]
-    if what == "found":
-        print(*found(directory, model, tokenizer), sep="\n")
-    else:
-        right = train(directory, wards, model, tokenizer)
-        print(f"{right:.0%} of new notes go to the right ward")
-
-
-if __name__ == "__main__":
-    main()
+def score(checkpoint: Path) -> float:
+    """The share of new notes that go to the right ward."""
+    sort = pipeline("text-classification", model=str(checkpoint))
+    notes = [(NEW_NOTE.format(sign), ward) for ward, signs in WARDS.items() for sign in signs]
+    return sum(sort(note)[0]["label"] == ward for note, ward in notes) / len(notes)

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
-from shoal.node.telemetry.learning_state import is_untrained
+from shoal.node.telemetry.learning_state import is_untrained, metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import (
     CheckpointReply,
@@ -134,6 +134,8 @@ def _facts(reply: StatusReply) -> RenderableType:
     grid.add_column(style="dim")
     grid.add_column(overflow="fold")
     grid.add_row("training", _training_facts(reply))
+    if metrics := metrics_state(reply):
+        grid.add_row("metrics", Text(printable(metrics)))
     if reply.HasField("privacy"):
         grid.add_row("privacy", _privacy_facts(reply))
     grid.add_row("gossip", _gossip_facts(reply))

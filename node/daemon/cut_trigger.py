@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection
 
 from shoal.node.daemon.consensus_driver import ConsensusDriver
 from shoal.node.daemon.cut_history import CutHistory
-from shoal.node.daemon.round import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.settings import run_length
 
@@ -22,14 +21,15 @@ async def watch_for_cuts(
     *,
     model: SharedModel,
     consensus: ConsensusDriver,
-    facts: RoundFacts,
+    round_s: Callable[[], float],
     cut_history: CutHistory,
     away: Callable[[], Collection[bytes]],
     length: Callable[[], int],
 ) -> None:
     """Notify the attestor when a checkpoint is due, until cancelled.
 
-    away: returns the members that do not respond. length: of the run, as in run_length.py."""
+    round_s: how long a round takes here, 0 if none is to come. away: returns the members that do
+    not respond. length: of the run, as in run_length.py."""
     loop = asyncio.get_running_loop()
     pending, since = 0, loop.time()
     height, committed_at = model.height, loop.time()
@@ -51,7 +51,7 @@ async def watch_for_cuts(
         pending_of = {each: model.index.pending_of(each) for each in replica.validators.keys}
         quorum = replica.validators.quorum
         cut_history.watch(now, coming, pending_of, quorum=quorum, rounds_wanted=rounds)
-        quiet_s = max(QUIET_S, 4 * facts.round_seconds)
+        quiet_s = max(QUIET_S, 4 * round_s())
         quiet = quiet_s if now - since > quiet_s else None
         why = model.why_due(pending_of, quorum, away(), quiet) or run_length.why_due(
             length(),

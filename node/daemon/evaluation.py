@@ -16,7 +16,7 @@ from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round import RoundFacts
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.storage.checkpoints import model_file
-from shoal.node.telemetry.run_events import Evaluated, Row, loss_or_none
+from shoal.node.telemetry.run_events import Evaluated, Row, loss_or_none, other_metrics
 
 log = structlog.get_logger()
 
@@ -110,7 +110,12 @@ class Evaluation:
         values = {f"held_out_{name}": round(value, 4) for name, value in measured.items()}
         log.info("checkpoint.evaluated", height=height, **values)
         held_out = loss_or_none(measured["loss"])
-        self._tell(Evaluated(time_s=time.time(), height=height, held_out_loss=held_out))
+        metrics = other_metrics(measured)
+        shown = {f"held_out_{name}": value for name, value in metrics.items()}
+        self._facts.metrics = other_metrics(self._facts.metrics | shown)
+        self._tell(
+            Evaluated(time_s=time.time(), height=height, held_out_loss=held_out, metrics=metrics)
+        )
         if held_out is not None:
             await self._found(height, held_out)
         if now >= self._ask_from or self._facts.state == "finished":

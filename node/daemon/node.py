@@ -245,7 +245,7 @@ class Node:
             links=self.links,
             remember=database.put_meta,
             may_ask=genesis.privacy is None,
-            measures_all=lambda: self.state.run_tokens() > 0,
+            measures_all=lambda: self.state.run_tokens() > 0 and not settings.train.program,
         )
         self._questions = Questions(database.put_meta)
         self._evaluation = Evaluation(
@@ -311,7 +311,9 @@ class Node:
             watch_for_cuts(
                 model=self._model,
                 consensus=self._consensus,
-                facts=self.state.facts,
+                round_s=lambda: (
+                    0.0 if self.state.awaits_program else self.state.facts.round_seconds
+                ),
                 cut_history=self.state.cut_history,
                 away=lambda: self._detection.dead,
                 length=self.state.run_tokens,

@@ -39,7 +39,7 @@ from shoal.node.models.local_average import OwnMean
 from shoal.node.models.weight_snapshots import WeightSnapshots
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.run_length import schedule
-from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none
+from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
 from shoal.training.privacy.privacy import Privacy
 
 log = structlog.get_logger()
@@ -80,6 +80,8 @@ class RoundFacts:
     values_dense: int = 0
     residual_norm: float = 0.0
     evaluations: dict[int, float] = field(default_factory=dict)
+    # The newest values of what else was measured, by name.
+    metrics: dict[str, float] = field(default_factory=dict)
     # What privacy has cost, and how many more steps it allows.
     epsilon: float = 0.0
     steps_left: int = 0
@@ -442,6 +444,8 @@ class RoundLoop:
     def _note(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:
         facts = self.facts
         facts.loss = result.loss
+        metrics = other_metrics(result.metrics or {})
+        facts.metrics = other_metrics(facts.metrics | metrics)
         facts.steps += result.steps
         facts.tokens += result.tokens
         facts.computing_seconds += result.seconds
@@ -466,6 +470,7 @@ class RoundLoop:
                 seconds=round(result.seconds, 4),
                 delta_bytes=frame_bytes,
                 epsilon=facts.epsilon if self._privacy is not None else None,
+                metrics=metrics,
                 stages=stages.done,
             )
         )

@@ -113,6 +113,11 @@ class NodeState:
         members = self.consensus.replica.ledger.members.values()
         return run_tokens(self.mesh.now(), sum(each.shard_tokens for each in members))
 
+    @property
+    def awaits_program(self) -> bool:
+        """Whether another program is to make the steps, and is not there."""
+        return self.trainer is not None and self.trainer.awaits_program
+
     def remember(self, found: CertifiedCheckpoint, *, materialised: bool) -> None:
         """Record a checkpoint for the status, which only keeps the newest ones."""
         pending = (header.key for header in self.model.index.pending())
@@ -196,6 +201,7 @@ def without_private_facts(reply: StatusReply) -> StatusReply:
     """Remove what a mesh with privacy promises not to tell: losses on private text, its amount, and
     how much this member would say."""
     reply.training.loss = 0.0
+    del reply.training.metrics[:]
     reply.training.residual_norm = 0.0
     reply.training.shard_tokens = 0
     for checkpoint in reply.checkpoints:
@@ -212,9 +218,9 @@ def _training(state: NodeState) -> inspect_pb2.Training:
     elapsed = asyncio.get_running_loop().time() - facts.began_at if facts.began_at else 0.0
     if facts.ended_at:
         elapsed = facts.ended_at - facts.began_at
-    awaits = state.trainer is not None and state.trainer.awaits_program
+    awaits = state.awaits_program and facts.state == "training"
     return inspect_pb2.Training(
-        state="waiting for your program" if awaits and facts.state == "training" else facts.state,
+        state="waiting for your program" if awaits else facts.state,
         device=state.device,
         parameters=state.model.schema.layout.total,
         round=facts.sequence,
@@ -229,6 +235,8 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         shard_tokens=state.shard_tokens,
         computing_share=min(1.0, facts.computing_seconds / elapsed) if elapsed else 0.0,
         residual_norm=facts.residual_norm,
+        by_program=settings.train.program,
+        metrics=[inspect_pb2.Metric(name=n, value=value) for n, value in facts.metrics.items()],
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
     )
 

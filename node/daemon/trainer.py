@@ -53,6 +53,7 @@ class RoundResult:
     tokens: int
     seconds: float
     spent: Mapping[str, Any] | None = None
+    metrics: Mapping[str, float] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,9 +328,11 @@ class TrainerProcess:
                 loss = math.nan if event["loss"] is None else event["loss"]
                 self._rounds.put_nowait(RoundResult(**{**event, "loss": loss}))
             elif kind == "program":
+                if not event["there"]:
+                    log.info("training.program", what="waiting for it")
+                elif self.awaits_program:
+                    log.info("training.program", what="it has come")
                 self.awaits_program = not event["there"]
-                what = "it has come" if event["there"] else "waiting for it"
-                log.info("training.program", what=what)
             elif kind == "spent":
                 self._rounds.put_nowait(None)
             elif kind == "rebased":

@@ -39,7 +39,8 @@ def is_settled(reply: StatusReply, height: int) -> bool:
         return False
     behind = any(p.state == "connected" and p.committed_height < height for p in reply.peers)
     trains = reply.training.state in ("training", "finished")
-    measured = reply.checkpoints[-1].held_out_loss > 0 or not trains
+    # A program has left by now.
+    measured = reply.checkpoints[-1].held_out_loss > 0 or not trains or reply.training.by_program
     return measured and not behind and reply.training.state != "training"
 
 
@@ -51,4 +52,7 @@ def last_words(reply: StatusReply, directory: Path) -> Iterator[str]:
         yield printable(f"    before: {each.before}")
         yield printable(f"    now:    {each.now}")
         yield printable(f"    wanted: {each.wanted}")
+    if reply.training.by_program:
+        yield f"the model is in {directory / 'checkpoints'}"
+        return
     yield f"talk to it: shoal chat {directory}; for programs: shoal serve {directory}"

@@ -202,7 +202,7 @@ def make_mesh(
     chosen = dataclasses.replace(chosen, mesh={"ends": ends, **chosen.mesh})
     source = absolute_source(data)
     if privacy is not None and privacy.masked:
-        chosen = _with_masked_sums(chosen, where)
+        chosen = with_masked_sums(chosen, where)
     parameters = mesh_parameters(chosen, where)
     optimiser_is_open = "muon_scale" not in chosen.mesh
     if task is not None and optimiser_is_open:
@@ -448,7 +448,7 @@ def chosen_privacy(preset: Preset, where: str) -> Privacy | None:
         raise UserError(f"{where}: [privacy] {error}") from None
 
 
-def _with_masked_sums(preset: Preset, where: str) -> Preset:
+def with_masked_sums(preset: Preset, where: str) -> Preset:
     """The preset with the [mesh] that masked sums need; raises UserError for another choice."""
     for name, value in MASKED_SUMS.items():
         if preset.mesh.get(name, value) != value:

@@ -107,15 +107,23 @@ def load(directory: str | Path, task: str | None = None) -> torch.nn.Module:
         return model.module
 
 
-def _of_transformers(directory: Path, config: Mapping[str, Any]) -> torch.nn.Module:
-    """Return a model that programs trained, if it is one of transformers."""
+def class_of(config: Mapping[str, Any]) -> Any:
+    """Return the class of transformers that a configuration names, or None."""
+    if "model_type" not in config or not config.get("architectures"):
+        return None
     import transformers
 
-    name = str((config.get("architectures") or [""])[0])
-    kind: Any = getattr(transformers, name, None)
-    if not hasattr(kind, "from_pretrained") or "model_type" not in config:
+    kind = getattr(transformers, str(config["architectures"][0]), None)
+    is_model = isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)
+    return kind if is_model else None
+
+
+def _of_transformers(directory: Path, config: Mapping[str, Any]) -> torch.nn.Module:
+    """Return a model that programs trained, if it is one of transformers."""
+    if (kind := class_of(config)) is None:
+        named = "".join(f" of the module {name}" for name in config.get("architectures") or ())
         raise UserError(
-            f"{directory} is of the module {name} of some program: load its {MODEL_WEIGHTS} there, "
+            f"{directory} is{named} of some program: load its {MODEL_WEIGHTS} there, "
             "with load_state_dict(safetensors.torch.load_file(FILE), strict=False)"
         )
     module: torch.nn.Module = kind.from_pretrained(directory, local_files_only=True).eval()

@@ -40,6 +40,14 @@ def best_state(reply: StatusReply) -> str:
     return f"{said}; {newest} has {losses[newest]:.3f}: the text is being learned by heart"
 
 
+def metrics_state(reply: StatusReply) -> str:
+    """What a task or a program has measured besides its loss, and what it has not."""
+    said = [f"{each.name} {each.value:.4g}" for each in reply.training.metrics]
+    if reply.training.by_program and not any(each.held_out_loss for each in reply.checkpoints):
+        said.append("no held-out loss: that takes `measure` in the program")
+    return ", ".join(said)
+
+
 def is_untrained(checkpoint: CheckpointReply) -> bool:
     """Whether it holds the model as it was before the training."""
     return checkpoint.tokens == 0

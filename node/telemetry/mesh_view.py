@@ -14,6 +14,7 @@ from statistics import fmean
 from typing import Any
 
 from shoal.node.common.terminal import printable
+from shoal.node.telemetry.learning_state import metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply
 
@@ -138,6 +139,7 @@ def _member(
         "height": height,
         "round": reply.training.round,
         "loss": _finite(reply.training.loss),
+        "metrics": clean(metrics_state(reply), TEXT_MAX),
         "tokens_per_second": _finite(reply.training.tokens_per_second) if fresh else 0.0,
         "sent": sum(reply.sent_bytes.values()),
         "received": sum(reply.received_bytes.values()),

@@ -6,8 +6,9 @@ Times are seconds since 1970 on this machine's clock; losses are nats per token,
 """
 
 import math
+import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, Protocol
@@ -16,6 +17,7 @@ from pydantic import Field, TypeAdapter
 
 # A round has six stages, a cut a few per attempt; further ones are dropped.
 STAGES_MAX = 16
+METRICS_MAX, METRIC_NAME_MAX = 16, 48
 # Covers this century.
 Time = Annotated[float, Field(ge=0, le=4e9)]
 Seconds = Annotated[float, Field(ge=0, allow_inf_nan=False)]
@@ -86,6 +88,8 @@ class RoundDone:
     stages: list[Stage]
     # What privacy has cost so far; None in a mesh without.
     epsilon: float | None = None
+    # What a program measured besides its loss.
+    metrics: dict[str, float] = field(default_factory=dict)
     # Completed by the recorder: by kind, since the start of the run.
     sent_bytes: dict[str, int] = field(default_factory=dict)
     deltas_made: int = 0
@@ -120,6 +124,8 @@ class Evaluated:
     time_s: Time
     height: int
     held_out_loss: Loss
+    # What a task or a program measured besides.
+    metrics: dict[str, float] = field(default_factory=dict)
     kind: Literal["evaluation"] = "evaluation"
 
 
@@ -139,6 +145,13 @@ _ROW: TypeAdapter[Row] = TypeAdapter(Annotated[Row, Field(discriminator="kind")]
 def loss_or_none(value: float) -> float | None:
     """The loss, or None if JSON cannot represent it."""
     return round(value, 6) if math.isfinite(value) else None
+
+
+def other_metrics(values: Mapping[str, float]) -> dict[str, float]:
+    """What is kept and shown of a program's numbers besides its loss, by names that every tracker
+    takes."""
+    kept = [(name, value) for name, value in values.items() if name != "loss"][:METRICS_MAX]
+    return {re.sub(r"[^\w/-]", "_", name[:METRIC_NAME_MAX]): value for name, value in kept}
 
 
 class Tracker(Protocol):

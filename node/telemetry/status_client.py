@@ -50,6 +50,7 @@ STATUSES = Screen(
         "StatusReply.archived_heights": 256,
         "StatusReply.evicted": 1024,
         "StatusReply.reached_through": 16,
+        "Training.metrics": 16,
         "StatusReply.examples": 10,
     },
     unknown_max=64,

@@ -54,6 +54,7 @@ def scalars(row: Row) -> tuple[dict[str, float], int]:
     match row:
         case RoundDone():
             numbers: dict[str, float | None] = {
+                **{f"train/{name}": value for name, value in row.metrics.items()},
                 "train/loss": row.loss,
                 "train/tokens": row.tokens_total,
                 "privacy/epsilon": row.epsilon,
@@ -76,7 +77,9 @@ def scalars(row: Row) -> tuple[dict[str, float], int]:
             }
             place = row.height
         case Evaluated():
-            numbers, place = {"checkpoint/held_out_loss": row.held_out_loss}, row.height
+            measured = {"loss": row.held_out_loss, **row.metrics}
+            numbers = {f"checkpoint/held_out_{name}": value for name, value in measured.items()}
+            place = row.height
         case _:
             return {}, 0
     return {name: float(value) for name, value in numbers.items() if value is not None}, place

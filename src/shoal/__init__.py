@@ -11,12 +11,22 @@ if TYPE_CHECKING:
     from shoal.node.membership.own_model import found_mesh
     from shoal.node.models.open_model import load
     from shoal.node.telemetry.run_summary import loss_table as losses
+    from shoal.training.lightning_callback import LightningCallback
     from shoal.training.own_program import join_training
     from shoal.training.task import Cursor, Task
     from shoal.training.trainer_callback import MeshCallback
 
 __version__ = "0.1.0"
-__all__ = ["Cursor", "MeshCallback", "Task", "found_mesh", "join_training", "load", "losses"]
+__all__ = [
+    "Cursor",
+    "LightningCallback",
+    "MeshCallback",
+    "Task",
+    "found_mesh",
+    "join_training",
+    "load",
+    "losses",
+]
 
 
 def __getattr__(name: str) -> Any:
@@ -37,6 +47,10 @@ def __getattr__(name: str) -> Any:
         from shoal.training.trainer_callback import MeshCallback
 
         return MeshCallback
+    if name == "LightningCallback":
+        from shoal.training.lightning_callback import LightningCallback
+
+        return LightningCallback
     if name == "load":
         from shoal.node.models.open_model import load
 

@@ -1,157 +1,112 @@
-"""The programs of examples/programs train as members of real meshes, and each learns from the other
-what it has no data for."""
+"""The programs of examples/programs train as members of real meshes, with the real packages and
+small models, and each learns from the other what it has no data for."""
 
+import json
+import re
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 import torch
-from safetensors.numpy import load_file
-from tokenizers import Tokenizer
-from tokenizers.models import WordLevel
-from tokenizers.pre_tokenizers import WhitespaceSplit
-from transformers import (
-    DistilBertConfig,
-    DistilBertForSequenceClassification,
-    PreTrainedTokenizerFast,
-    pipeline,
-)
+import transformers
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 
 import shoal
 from shoal.node.common.errors import UserError
-from shoal.node.common.free_ports import free_ports
-from shoal.node.settings.node_settings import load_settings
-from shoal.node.storage.checkpoint_dirs import newest_checkpoint
-from shoal.node.verify.verify import verify_checkpoint
-from testing.processes import Process, run_node, status, wait_until
+from shoal.node.telemetry.run_events import RoundDone
+from shoal.node.telemetry.run_store import rows_of, runs_of
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "programs"
-WARDS = (("cardiology", "surgery", "neurology"), ("neurology", "paediatrics", "eyes"))
+TEMPLATE = (
+    "{% for each in messages %}{{ each.role }} {{ each.content }} </s> {% endfor %}"
+    "{% if add_generation_prompt %}assistant {% endif %}"
+)
 
 
-@pytest.fixture
-def programs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(str(EXAMPLES))
-
-
-@contextmanager
-def running(nodes: Sequence[Path]) -> Iterator[list[Process]]:
-    processes = [run_node(node) for node in nodes]
-    try:
-        yield processes
-        assert [process.stop() for process in processes] == [0] * len(nodes)
-    finally:
-        for process in processes:
-            if process.alive:
-                process.kill()
-
-
-def side_by_side(commands: Sequence[Sequence[str | Path]], place: Path) -> list[str]:
-    """Run programs at the same time; returns the last line of each."""
-    started = [
-        subprocess.Popen(
-            [sys.executable, *map(str, each)],
-            cwd=place,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        for each in commands
-    ]
-    said = []
-    for process in started:
-        out, err = process.communicate(timeout=240)
-        assert process.returncode == 0, err[-2000:]
-        said.append(out.strip().splitlines()[-1])
-    return said
-
-
-@pytest.mark.usefixtures("programs")
-def test_a_loop_of_torch_and_one_of_numpy_make_one_model(tmp_path: Path) -> None:
-    import digits
-
-    nodes = digits.found(str(tmp_path / "reading"), port=free_ports(1)[0])
-    script = EXAMPLES / "digits.py"
-    with running(nodes) as processes:
-        said = side_by_side([(script, "torch", nodes[0]), (script, "numpy", nodes[1])], tmp_path)
-        address = load_settings(nodes[0]).node.inspect_listen
-
-        def is_done() -> bool:
-            reply = status(address)
-            return reply is not None and reply.run.done and 0 < reply.training.loss < 1
-
-        wait_until(is_done, processes)
-    # Each has half of the digits.
-    assert all(int(each.partition("%")[0]) > 80 for each in said), said
-    checkpoint = newest_checkpoint(nodes[0])
-    verify_checkpoint(checkpoint)
-    weights = load_file(checkpoint / "model.safetensors")
-    assert digits.right(weights["weight"], weights["bias"]) > 0.8
-    with pytest.raises(UserError, match=r"module Linear of some program: load its model\.safet"):
-        shoal.load(nodes[0])
-
-
-# What examples/programs/classifier.py does, with a small model.
-TRAINER = f"""
-import sys, torch
-sys.path.insert(0, {str(EXAMPLES)!r})
-import classifier
-from transformers import AutoConfig, AutoTokenizer, DistilBertForSequenceClassification
-directory, small, *wards = sys.argv[1:]
-torch.manual_seed(1)
-model = DistilBertForSequenceClassification(AutoConfig.from_pretrained(small))
-tokenizer = AutoTokenizer.from_pretrained(small)
-print(classifier.train(directory, wards, model, tokenizer, steps=300, rate=3e-3))
-"""
-
-
-def words_of(texts: Sequence[str]) -> PreTrainedTokenizerFast:
-    """A tokenizer with a token for each word."""
-    words = sorted({word for text in texts for word in text.split()})
-    numbers = {word: number for number, word in enumerate(["[PAD]", "[UNK]", *words])}
-    tokenizer = Tokenizer(WordLevel(numbers, unk_token="[UNK]"))
-    tokenizer.pre_tokenizer = WhitespaceSplit()
-    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, pad_token="[PAD]", unk_token="[UNK]")
-
-
-@pytest.mark.usefixtures("programs")
-def test_trainers_of_transformers_make_one_classifier(tmp_path: Path) -> None:
-    import classifier
-
-    tokenizer = words_of([text for text, _ in classifier.notes([*classifier.WARDS], 2000, seed=3)])
-    small = DistilBertConfig(
-        vocab_size=len(tokenizer),
-        dim=32,
-        n_layers=1,
-        n_heads=2,
-        hidden_dim=64,
-        num_labels=len(classifier.WARDS),
-        dropout=0.0,
-        seq_classif_dropout=0.0,
-        id2label=dict(enumerate(classifier.WARDS)),
+def right(example, place, *more):
+    """The share of right answers of the checkpoint that two members have made."""
+    words = [EXAMPLES / "run.py", example, "--together-only", "--directory", place, *more]
+    done = subprocess.run(
+        [sys.executable, *map(str, words)], capture_output=True, text=True, check=False
     )
+    assert done.returncode == 0, done.stderr[-3000:]
+    line = json.loads(done.stdout.splitlines()[-1])
+    assert line["checkpoints"] >= 3
+    return line["right"]
+
+
+def rounds(place, member):
+    runs = runs_of(place / "together" / f"node{member}")
+    return [row for run in runs for row in rows_of(run) if isinstance(row, RoundDone)]
+
+
+def words_of(example, *, ends=False):
+    """A tokenizer with a token for each word of an example."""
+    words = sorted(set(re.findall(r"\w+|[.,?:]", (EXAMPLES / f"{example}.py").read_text())))
+    numbers = {word: number for number, word in enumerate(["<pad>", "</s>", "<unk>", *words])}
+    raw = Tokenizer(models.WordLevel(numbers, unk_token="<unk>"))
+    raw.pre_tokenizer = pre_tokenizers.Whitespace()
+    raw.decoder = decoders.WordPiece()
+    if ends:
+        raw.post_processor = processors.TemplateProcessing("$A </s>", None, [("</s>", 1)])
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=raw, pad_token="<pad>", eos_token="</s>", chat_template=TEMPLATE
+    )
+
+
+def small(place, kind, processor, **config):
+    """Options for an example with a new small model in place of its pretrained one."""
     torch.manual_seed(0)
-    model = DistilBertForSequenceClassification(small)
-    nodes = classifier.found(str(tmp_path / "wards"), model, tokenizer, port=free_ports(1)[0])
-    place = tmp_path / "small"
-    small.save_pretrained(place)
-    tokenizer.save_pretrained(place)
-    with running(nodes):
-        said = side_by_side(
-            [
-                ("-c", TRAINER, node, place, *wards)
-                for node, wards in zip(nodes, WARDS, strict=True)
-            ],
-            tmp_path,
-        )
-    # Each has notes of three wards of five.
-    assert all(float(each) > 0.9 for each in said), said
-    sort = pipeline("text-classification", model=str(newest_checkpoint(nodes[0])))
-    answers = [sort(f"Came in with {signs[0]}.")[0]["label"] for signs in classifier.WARDS.values()]
-    assert answers == [*classifier.WARDS]
-    assert type(shoal.load(nodes[1])).__name__ == "DistilBertForSequenceClassification"
+    kind(kind.config_class(**config)).save_pretrained(place / "base")
+    processor.save_pretrained(place / "base")
+    return "--base", place / "base"
+
+
+def test_programs_of_numpy(tmp_path):
+    assert right("digits", tmp_path) > 0.8
+    assert 0 < rounds(tmp_path, 0)[-1].loss < 1
+
+
+def test_a_loop_with_batch_norm_and_lightning(tmp_path):
+    assert right("convnet", tmp_path) > 0.8
+    last = rounds(tmp_path, 1)[-1]
+    assert last.metrics["accuracy"] > 0.5 and 0 < last.loss < 1
+    with pytest.raises(UserError, match=r"module Sequential of some program: load its model\.safe"):
+        shoal.load(tmp_path / "together" / "node0")
+
+
+def test_trainers_of_a_classifier(tmp_path):
+    words = words_of("classifier")
+    sizes = {"dim": 32, "n_layers": 1, "n_heads": 2, "hidden_dim": 64, "vocab_size": len(words)}
+    base = small(tmp_path, transformers.DistilBertModel, words, **sizes)
+    assert right("classifier", tmp_path, *base, "--steps", 600, "--rate", 2e-3) > 0.9
+    model = shoal.load(tmp_path / "together" / "node1")
+    assert type(model).__name__ == "DistilBertForSequenceClassification"
+    assert any("grad_norm" in each.metrics for each in rounds(tmp_path, 0))
+
+
+def test_trainers_of_trl_with_adapters(tmp_path):
+    words = words_of("chat")
+    sizes = {"hidden_size": 64, "intermediate_size": 128, "num_attention_heads": 4}
+    sizes |= {"num_hidden_layers": 1, "vocab_size": len(words), "initializer_range": 0.15}
+    base = small(tmp_path, transformers.LlamaForCausalLM, words, eos_token_id=1, **sizes)
+    assert right("chat", tmp_path, *base, "--steps", 500, "--rate", 5e-3) > 0.5
+
+
+def test_trainers_of_a_translator(tmp_path):
+    words = words_of("translator", ends=True)
+    sizes = {"d_model": 64, "d_kv": 16, "d_ff": 64, "num_layers": 1, "num_heads": 4}
+    sizes |= {"vocab_size": len(words), "decoder_start_token_id": 0}
+    base = small(tmp_path, transformers.T5ForConditionalGeneration, words, **sizes)
+    assert right("translator", tmp_path, *base, "--steps", 500, "--rate", 3e-3) > 0.5
+
+
+def test_trainers_of_images(tmp_path):
+    processor = transformers.ViTImageProcessorPil(size={"height": 32, "width": 32})
+    sizes = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 2}
+    sizes |= {"num_hidden_layers": 1, "image_size": 32, "patch_size": 4}
+    base = small(tmp_path, transformers.ViTModel, processor, **sizes)
+    assert right("images", tmp_path, *base, "--steps", 800, "--rate", 1e-2) > 0.75

@@ -209,3 +209,65 @@ def test_a_command_that_fails_is_named(session: ProgramSession, tmp_path: Path) 
             file_program.train(mesh, ["true"], tmp_path)
         mesh.send(mesh.receive())
         mesh.receive()
+
+
+def test_what_others_learn_during_a_round_is_in_the_next(session, tmp_path):
+    moved, deltas = threading.Event(), torch.zeros(2, 8)
+
+    def listen():
+        if session.is_training and not moved.is_set():
+            session.rebase(START + 100)
+            moved.set()
+
+    def member():
+        for number, delta in enumerate(deltas):
+            session.run_round(order(number), delta, listen)
+
+    thread = threading.Thread(target=member, daemon=True)
+    thread.start()
+    with shoal.join_training(tmp_path) as mesh:
+        weights = mesh.receive()
+        assert moved.wait(20)
+        mesh.send({**weights, "bias": weights["bias"] - 1})
+        weights = mesh.receive()
+        assert_allclose(weights["bias"], START[6:] + 99)
+        mesh.send(weights)
+        thread.join(20)
+    assert deltas[0].tolist() == [0, 0, 0, 0, 0, 0, 1, 1]
+
+
+def test_of_metrics_the_numbers_are_passed_on(session, tmp_path):
+    module = torch.nn.Linear(3, 2)
+    with rounds(session, 1) as found, shoal.join_training(tmp_path, module) as mesh:
+        mesh.log({"sum": module.bias.sum(), "all": module.bias, "f1": np.nan, "note": "good"})
+        mesh.step(examples=np.int64(3))
+    assert found[0][0].metrics == {"sum": 13.0}
+
+
+def test_a_module_that_is_refused_makes_room_for_the_next(session, tmp_path):
+    with rounds(session, 1):
+        with pytest.raises(ValueError, match="another model") as kept:
+            shoal.join_training(tmp_path, torch.nn.Linear(4, 2))
+        with shoal.join_training(tmp_path, torch.nn.Linear(3, 2)) as mesh:
+            mesh.step()
+    del kept
+
+
+def test_frozen_statistics_stay_so(tmp_path):
+    names = ("weight", "bias", "running_mean", "running_var")
+    tensors = [(name, (2,)) for name in names]
+    config = ProgramConfig(
+        directory=tmp_path, tensors=tensors, shard_tokens=7, example_tokens=1, batch=4
+    )
+    module = torch.nn.BatchNorm1d(2)
+    with closing(ProgramSession(config, lambda there: None)) as session:
+        session.rebase(START)
+        with rounds(session, 1) as found:
+            with shoal.join_training(tmp_path) as arrays:
+                arrays.send({**arrays.receive(), "running_var": np.ones(2)})
+                with pytest.raises(Diverged, match="changed running_var, which this mesh keeps"):
+                    arrays.receive()
+            with shoal.join_training(tmp_path, module) as mesh:
+                module.train()(torch.randn(5, 2))
+                mesh.step()
+    assert not found[0][1].any()

@@ -109,7 +109,7 @@ function drawMembers(mesh) {
   const note = (member) => {
     if (!member.answers) return "cannot be queried from here";
     const through = member.through.map((id) => names.get(id) ?? id.slice(0, 8)).join(", ");
-    return through && `some members reach it through ${through}`;
+    return [member.metrics, through && `some members reach it through ${through}`].filter(Boolean).join("; ");
   };
   rows(byId("members"), inOrder(mesh.members), (member) => member.id, (member) => [
     { text: `${member.name} (${member.role})`, kind: "name" },

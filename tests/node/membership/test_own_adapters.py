@@ -66,3 +66,13 @@ def test_adapters_that_a_mesh_cannot_share_are_refused(tmp_path, base, settings,
     with pytest.raises(ValueError, match=why):
         shoal.found_mesh(tmp_path / "mesh", tuned(base, **settings))
     assert not (tmp_path / "mesh").exists()
+
+
+def test_saved_adapters_found_the_same_mesh(tmp_path, base):
+    module = tuned(base)
+    module.save_pretrained(tmp_path / "saved")
+    nodes = shoal.found_mesh(tmp_path / "a", module) + shoal.found_mesh(
+        tmp_path / "b", tmp_path / "saved"
+    )
+    live, saved = (load_genesis(node / "genesis")[0] for node in nodes)
+    assert (saved.lora, saved.anchor_root) == (live.lora, live.anchor_root)

@@ -1,0 +1,118 @@
+"""What a program's mesh begins with, from what people hold: a module, arrays, or files."""
+
+import json
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+
+from shoal.node.common.errors import UserError
+from shoal.node.membership.create_mesh import Start
+from shoal.node.membership.create_node import read_model_config
+from shoal.node.membership.own_adapters import own_adapters
+from shoal.node.models.open_model import class_of
+from shoal.node.settings.hub import local_model
+from shoal.node.storage.checkpoints import ADAPTER_CONFIG
+from shoal.serving.generation_settings import GENERATION_CONFIG
+from shoal.training.lora import Lora
+from shoal.training.model_config import BY_PROGRAMS
+from shoal.training.model_files import as_trained, has_tokenizer, model_files
+
+Model = torch.nn.Module | Mapping[str, Any] | str | Path
+# What `pipeline` needs for images and sound, and to write text.
+PROCESSOR_FILES = ("*processor_config.json", "normalizer.json", GENERATION_CONFIG)
+
+
+class Saves(Protocol):
+    """A tokenizer or processor of transformers."""
+
+    def save_pretrained(self, directory: str, /) -> Any:
+        """Write its files."""
+
+
+class OwnWeights(NamedTuple):
+    """Tensors by name, and what each checkpoint has beside them. base: the model of adapters."""
+
+    tensors: dict[str, torch.Tensor]
+    config: Mapping[str, Any]
+    files: Mapping[str, bytes]
+    lora: Lora | None = None
+    base: Path | None = None
+
+
+def own_weights(model: Model, processor: Saves | None) -> OwnWeights:
+    """Read a model; raises UserError or TrainingError."""
+    if isinstance(model, torch.nn.Module):
+        found = _of_module(model)
+    elif isinstance(model, Mapping):
+        found = _of_arrays(model)
+    else:
+        found = _of_path(local_model(Path(model)) or Path(model))
+    if processor is None:
+        return found
+    with tempfile.TemporaryDirectory() as directory:
+        processor.save_pretrained(directory)
+        return found._replace(files={**found.files, **_files(Path(directory))})
+
+
+def _of_arrays(arrays: Mapping[str, Any]) -> OwnWeights:
+    tensors = {}
+    for name, each in arrays.items():
+        try:
+            tensor = each if isinstance(each, torch.Tensor) else torch.from_numpy(np.array(each))
+        except (TypeError, ValueError):
+            raise UserError(f"{name} is no array of numbers; give each one a name") from None
+        # Whole numbers count or index something, and are not learned.
+        if tensor.is_floating_point() and tensor.numel():
+            tensors[name] = tensor
+    return OwnWeights(tensors, {BY_PROGRAMS: True}, {})
+
+
+def _of_module(module: Any) -> OwnWeights:
+    if (adapters := own_adapters(module)) is not None:
+        lora, base, tensors = adapters
+        start = Start.of(read_model_config(base / "config.json"), base, lora)
+        return OwnWeights(tensors, start.config, start.tokenizer_files, lora, base)
+    saved = module.state_dict().keys()
+    buffers = {name: each for name, each in module.named_buffers() if name in saved}
+    config: dict[str, Any] = {"architectures": [type(module).__name__], BY_PROGRAMS: True}
+    if hasattr(getattr(module, "config", None), "to_json_string"):
+        config = as_trained(json.loads(module.config.to_json_string(use_diff=False))) | config
+    generation = getattr(module, "generation_config", None)
+    files = {} if generation is None else {GENERATION_CONFIG: generation.to_json_string().encode()}
+    return OwnWeights(_of_arrays(dict(module.named_parameters()) | buffers).tensors, config, files)
+
+
+def _of_path(path: Path) -> OwnWeights:
+    if (path / ADAPTER_CONFIG).is_file():
+        from peft import AutoPeftModel, AutoPeftModelForCausalLM, PeftConfig
+
+        is_causal = PeftConfig.from_pretrained(str(path)).task_type == "CAUSAL_LM"
+        opener: Any = AutoPeftModelForCausalLM if is_causal else AutoPeftModel
+        return _of_module(opener.from_pretrained(str(path), is_trainable=True))
+    parts = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
+    if not parts:
+        raise UserError(f"{path} has no .safetensors file, the only format that Shoal reads")
+    has_config = (path / "config.json").is_file()
+    config = read_model_config(path / "config.json" if has_config else None) or {}
+    try:
+        if (kind := class_of(config)) is not None:
+            # Files may have other names for the tensors than the module that programs train.
+            found = _of_module(kind.from_pretrained(path, local_files_only=True))
+        else:
+            found = _of_arrays({n: each for part in parts for n, each in load_file(part).items()})
+            found = found._replace(config={**as_trained(config), **found.config})
+    except (OSError, SafetensorError) as error:
+        raise UserError(f"{path} cannot be read as safetensors: {error}") from None
+    return found._replace(files={**found.files, **_files(path)})
+
+
+def _files(directory: Path) -> dict[str, bytes]:
+    others = [each for pattern in PROCESSOR_FILES for each in directory.glob(pattern)]
+    files = model_files(directory) if has_tokenizer(directory) else {}
+    return files | {each.name: each.read_bytes() for each in others}
