@@ -105,8 +105,8 @@ def test_trainers_of_a_translator(tmp_path):
 
 
 def test_trainers_of_images(tmp_path):
-    processor = transformers.ViTImageProcessorPil(size={"height": 32, "width": 32})
+    processor = transformers.ViTImageProcessorPil(size={"height": 32, "width": 32}, image_mean=1.0)
     sizes = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 2}
-    sizes |= {"num_hidden_layers": 1, "image_size": 32, "patch_size": 4}
+    sizes |= {"num_hidden_layers": 1, "image_size": 32, "patch_size": 4, "initializer_range": 0.1}
     base = small(tmp_path, transformers.ViTModel, processor, **sizes)
-    assert right("images", tmp_path, *base, "--steps", 800, "--rate", 1e-2) > 0.75
+    assert right("images", tmp_path, *base, "--steps", 600, "--rate", 1e-2) > 0.75

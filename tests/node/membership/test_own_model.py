@@ -36,8 +36,9 @@ def test_each_form_gives_the_same_weights(tmp_path, form):
 
 def test_a_saved_model_brings_its_tokenizer(tmp_path):
     write_base(tmp_path, TINY_MODEL)
-    genesis, weights = founded(tmp_path / "m", tmp_path)
     module = AutoModelForCausalLM.from_pretrained(tmp_path)
+    module.save_pretrained(tmp_path)
+    genesis, weights = founded(tmp_path / "m", tmp_path)
     torch.testing.assert_close(weights, dict(module.named_parameters()))
     assert {"tokenizer.json", "generation_config.json"} <= genesis.tokenizer_hashes.keys()
 
