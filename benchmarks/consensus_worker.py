@@ -31,8 +31,8 @@ from shoal.consensus.pbft.state import Config
 from shoal.consensus.replica import Replica
 from shoal.node.common.counters import Meters
 from shoal.node.daemon.consensus_driver import ConsensusDriver, Duties, Inbox
+from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import Identity, verify
-from shoal.node.identity.trusted_peers import TrustedPeers
 from shoal.node.network.link_messages import ConsensusMessages, LinkMessage
 from shoal.node.network.links import Links
 from shoal.node.network.server import Server
@@ -162,7 +162,7 @@ class Worker:
             validators=self._addresses.keys,
             meters=self._meters,
             boot=self._database.boots,
-            trust=TrustedPeers(self._identity, lambda: self._addresses.keys()),
+            admitted=AdmittedPeers(self._identity, lambda: self._addresses.keys()),
             on_up=lambda peer: None,
             on_down=lambda peer: None,
             on_message=self._on_message,
@@ -176,7 +176,7 @@ class Worker:
         self._driver = self._make_driver(rows)
         server = Server(Nothing(self._validators.mesh_id), self._links, self._meters)
         await server.start(self._addresses[self._me])
-        trusting = asyncio.create_task(self._links.trust.run())
+        trusting = asyncio.create_task(self._links.admitted.run())
         self._driver.start(int.from_bytes(applied, "big") if applied else 0)
         work = asyncio.create_task(self._driver.run())
         self._links.dial({a: key for key, a in self._addresses.items() if key != self._me})

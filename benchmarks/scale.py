@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.simulated import PLOTS, mean_over_seeds, run_all
-from shoal.gossip.strategies.topology import DEGREE, FULL_MESH_MAX, Graph, graph
+from shoal.gossip.relay.topology import DEGREE, FULL_MESH_MAX, Graph, graph
 from shoal.node.commands.simulate.delivery import spread_rounds
 from shoal.node.commands.simulate.plan import Plan
 from shoal.node.commands.simulate.plots import plot_lines

@@ -24,12 +24,12 @@ from typing import Any
 import httpx
 import openai
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.commands.demo.processes import start_node, stop_nodes
 from shoal.node.common.free_ports import free_ports
 from shoal.node.membership.create_mesh import create_mesh
 from shoal.node.models.gguf_file import export
 from shoal.node.models.llama_process import LlamaProcess
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
 from shoal.training.tokenizer import load_tokenizer
 

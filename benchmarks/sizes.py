@@ -33,14 +33,15 @@ from shoal.compression.select import select
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.strategies.delta_log import say
-from shoal.gossip.weighting.delta_terms import genesis_parameters
+from shoal.gossip.rule.clear import ClearRule, weigh
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.rule import Outcome, Roster
+from shoal.gossip.rule.senders import say
+from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.free_ports import free_ports
-from shoal.node.identity.identity import Identity
+from shoal.node.identity.identity import Identity, verify
 from shoal.node.membership.create_mesh import first_anchor
 from shoal.node.membership.create_node import ADAPTER_RANK
-from shoal.node.settings.mesh_parameters import MeshParameters
-from shoal.node.storage.apply_cut import NextInputs, apply_cut, terms_after, weighed
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.training.flat_model import FlatModel
 from shoal.training.model import build_model
@@ -197,7 +198,7 @@ def own_round(size: str, place: Path) -> dict[str, Any]:
     anchor = first_anchor(FlatModel(build_model(config(size), 0)))
     schema, key = anchor.schema, Identity.create(place / "own.key")
     kept = MeshParameters().kept_per_chunk(2)
-    terms = genesis_parameters([(key.node_id, 1000, 1000)], schema, kept_per_chunk=kept, alpha=1.0)
+    terms = first_terms([(key.node_id, 1000, 1000)], schema, kept_per_chunk=kept, alpha=1.0)
     index = DeltaIndex(bytes(32), SettledState.genesis(terms, staleness=2))
     trained = torch.randn(schema.layout.total).mul_(1e-4)
     residual, start = Residual(torch.zeros_like(trained), 0.95), torch.zeros_like(trained)
@@ -205,10 +206,10 @@ def own_round(size: str, place: Path) -> dict[str, Any]:
     for number in range(1, 5):
         began = time.process_time()
         residual.absorb(trained)
-        sparse, frame = say(residual, terms, schema, STEPS_A_ROUND)
+        sparse = say(residual, terms, schema.layout, STEPS_A_ROUND)
         residual.error.norm()
-        delta = signed(key, number, frame)
-        opened = weighed(delta, sparse, index.examine(delta.header), schema)
+        delta = signed(key, number, encode(sparse))
+        opened = weigh(delta, index, schema, sparse)
         anchor.apply(opened.sparse, opened.increments)
         anchor.starting_point(residual.error, MeshParameters().start_share, out=start)
         seconds.append(time.process_time() - began)
@@ -221,7 +222,7 @@ def cut(size: str, place: Path) -> dict[str, Any]:
     schema = anchor.schema
     keys = [Identity.create(place / f"{number}.key") for number in range(MEMBERS)]
     members = sorted((key.node_id, 1000, 1000) for key in keys)
-    terms = genesis_parameters(members, schema, kept_per_chunk=KEPT, alpha=1.0)
+    terms = first_terms(members, schema, kept_per_chunk=KEPT, alpha=1.0)
     base = DeltaIndex(bytes(32), SettledState.genesis(terms, staleness=2))
     draws = torch.Generator().manual_seed(0)
     frames = []
@@ -233,12 +234,11 @@ def cut(size: str, place: Path) -> dict[str, Any]:
         for place, key in enumerate(keys)
         for number in range(DELTAS)
     ]
-    inputs = NextInputs(members, 2.0, KEPT, normalise_steps=False, trust=True, sampled=True)
-    held = {delta.header.id for delta in deltas}
+    rule = ClearRule(schema, verify, sampled=True)
     began = time.process_time()
-    coming = terms_after(base, deltas, inputs, schema)
+    coming = rule.terms_after(base, deltas, Roster(MeshParameters(), members))
     worked_out = time.process_time()
-    apply_cut(base, anchor, deltas, coming, held)
+    Outcome.of(base, anchor, deltas, coming)
     seconds = round(worked_out - began, 2), round(time.process_time() - worked_out, 2)
     return {"cut_terms_s": seconds[0], "cut_anchor_s": seconds[1]}
 

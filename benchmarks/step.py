@@ -34,7 +34,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from benchmarks.adapters import RANK, facts, tuning
 from benchmarks.common_work import BATCH, MODELS, SEQUENCE
-from shoal.node.settings.mesh_parameters import MeshParameters
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.training.data import Corpus, load
 from shoal.training.encoding import FIRST, LEARNED
 from shoal.training.flat_model import FlatModel

@@ -17,9 +17,9 @@ from typing import Any
 import grpc
 
 from shoal.node.common.counters import Meters
+from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.certificates import issue_leaf, trust_anchor
 from shoal.node.identity.identity import Identity
-from shoal.node.identity.trusted_peers import TrustedPeers
 from shoal.node.network.authorization import Gate
 from shoal.node.network.channels import open_channel
 
@@ -88,13 +88,13 @@ async def _measure_open(channel: Any) -> dict[str, float]:
 async def with_tls(members: int) -> dict[str, Any]:
     """A server with a gate and so many members, the caller among them."""
     strangers = {Identity.generate().node_id for _ in range(members - 1)}
-    trust = TrustedPeers(SERVER, lambda: strangers | {CLIENT.node_id})
+    admitted = AdmittedPeers(SERVER, lambda: strangers | {CLIENT.node_id})
     began = time.perf_counter()
-    trust.refresh()
+    admitted.refresh()
     built_ms = 1e3 * (time.perf_counter() - began)
-    server = grpc.aio.server(interceptors=(Gate(trust, Meters()),))
+    server = grpc.aio.server(interceptors=(Gate(admitted, Meters()),))
     _methods(server)
-    port = server.add_secure_port("127.0.0.1:0", trust.mutual_credentials())
+    port = server.add_secure_port("127.0.0.1:0", admitted.mutual_credentials())
     await server.start()
     address, leaf = f"127.0.0.1:{port}", issue_leaf(CLIENT, time.time())
 
@@ -106,7 +106,7 @@ async def with_tls(members: int) -> dict[str, Any]:
     result: dict[str, Any] = {"members": members, "anchors_built_ms": round(built_ms, 1)}
     result["handshake_ms"] = await _median_ms(connect)
     strangers.pop()
-    trust.refresh()
+    admitted.refresh()
     result["handshake_after_change_ms"] = await _median_ms(connect, 1)
     async with open_channel(address, SERVER.node_id, leaf) as channel:
         result |= await _measure_open(channel)

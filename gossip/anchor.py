@@ -12,6 +12,7 @@ Source: the outer step of SparseLoCo (Sarfi et al., 2025, arXiv:2508.15706). It 
 momentum, so it is linear in the deltas and can be written as a sum.
 """
 
+import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -95,6 +96,11 @@ class Anchor:
         return array
 
     @classmethod
+    def zeros(cls, schema: ModelSchema) -> "Anchor":
+        """An anchor of zeros, in memory."""
+        return cls(schema, np.zeros(schema.layout.total, np.int32))
+
+    @classmethod
     def from_weights(cls, schema: ModelSchema, weights: "torch.Tensor") -> "Anchor":
         """Round float32 [P] half to even; raises ValueError if a weight does not fit."""
         assert weights.shape == (schema.layout.total,), "weights are one flat vector"
@@ -156,6 +162,10 @@ class Anchor:
     def undo(self, delta: SparseDelta, increments: NDArray[np.int32]) -> None:
         """Remove a delta again, exactly, whatever was added before or after it."""
         self._add(delta, increments)
+
+    def norm(self) -> float:
+        """The L2 norm of the model."""
+        return math.sqrt(sum(np.square(p, dtype=np.float64).sum() for p in self.pieces(PIECE)))
 
     def out_of_range(self) -> bool:
         """Whether any magnitude is above 2^30: a node does not attest such an anchor."""

@@ -5,7 +5,7 @@ domain tag and the header, and the header covers the frame by length and hash. S
 a header (member? stale? seen?) before it fetches the frame, and checks the frame's hash before
 parsing or decompressing it.
 
-The header names the committed height under whose parameters the delta was made. Those parameters
+The header names the committed height under whose terms the delta was made. Those terms
 (gain, weight, clip) determine what the delta adds, never the receiver's current ones: otherwise
 two receivers at different heights would add different integers.
 """
@@ -53,7 +53,7 @@ class DeltaReference(NamedTuple):
 @dataclass(frozen=True)
 class DeltaHeader:
     """The signed part of a delta. `sequence` counts its deltas from 1; `height` is the checkpoint
-    whose parameters were in force; `steps` and `tokens` are what the round trained on; `spent` is
+    whose terms were in force; `steps` and `tokens` are what the round trained on; `spent` is
     what the sender's privacy has cost so far, in thousandths of epsilon, 0 without a budget."""
 
     mesh_id: bytes

@@ -145,6 +145,7 @@ class StatusReply(_message.Message):
     RUN_FIELD_NUMBER: _builtins.int
     BEST_HEIGHT_FIELD_NUMBER: _builtins.int
     EXAMPLES_FIELD_NUMBER: _builtins.int
+    RETENTION_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """the operator's name for it"""
     node_id: _builtins.str
@@ -163,6 +164,8 @@ class StatusReply(_message.Message):
     """
     best_height: _builtins.int
     """of the checkpoints here; 0: nobody has measured any"""
+    retention: _builtins.str
+    """the settings that must be the same on all nodes"""
     @_builtins.property
     def training(self) -> Global___Training: ...
     @_builtins.property
@@ -252,10 +255,11 @@ class StatusReply(_message.Message):
         run: Global___Run | None = ...,
         best_height: _builtins.int = ...,
         examples: _abc.Iterable[Global___Example] | None = ...,
+        retention: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "run", b"run", "training", b"training"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "role", b"role", "run", b"run", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "retention", b"retention", "role", b"role", "run", b"run", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -341,7 +345,7 @@ Global___Example: _TypeAlias = Example  # noqa: Y015
 
 @_typing.final
 class MeshParameters(_message.Message):
-    """What every member does alike (node/settings/mesh_parameters.py says what each one is)."""
+    """What every member does alike (gossip/rule/mesh_parameters.py says what each one is)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -368,7 +372,7 @@ class MeshParameters(_message.Message):
     beta: _builtins.float
     start_share: _builtins.float
     alpha: _builtins.float
-    """of the first epoch; Gossip.alpha is the present one"""
+    """of the first height; Gossip.alpha is the present one"""
     clip_factor: _builtins.float
     staleness: _builtins.int
     learning_rate: _builtins.float
@@ -579,7 +583,7 @@ class Gossip(_message.Message):
     alpha: _builtins.float
     kept_per_chunk: _builtins.int
     weight: _builtins.float
-    """own weight in this epoch"""
+    """own weight at this height"""
     applied_deltas: _builtins.int
     """added to the live anchor since it started"""
     late_deltas: _builtins.int

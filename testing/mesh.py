@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.density import budget_for
 from shoal.node.common import free_ports as free_ports_module
 from shoal.node.common.free_ports import free_ports
@@ -19,7 +20,6 @@ from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import Evaluated, RoundResult
 from shoal.node.membership.create_mesh import create_mesh
 from shoal.node.network.server import Server
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.storage.database import Database
 from shoal.training.lora import Lora
@@ -226,7 +226,7 @@ class RunningNode:
         join, inspect = places.join_listen, places.inspect_listen
         await self._server.start(places.listen, join=join, inspect=inspect)
         self.headers = list(self.model.index.pending())
-        self.model.watchers.append(self.headers.append)
+        self.model.on_pending.append(self.headers.append)
         total, seed = self.model.schema.layout.total, self.node.state.node_id[0]
         self.training = self.make_training(total, seed)
         training: Any = self.training if train else None

@@ -28,7 +28,7 @@ from shoal.gossip.liveness.messages import (
     first_incarnation,
 )
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
-from shoal.gossip.strategies.topology import neighbours
+from shoal.gossip.relay.topology import neighbours
 
 MESH = b"mesh" * 8
 # What node/network/links.py does: a silent link is closed after SILENT_LINK_S, and dialled again.

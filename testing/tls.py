@@ -9,9 +9,9 @@ import grpc
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from shoal.node.common.counters import Meters
+from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.certificates import issue_leaf
 from shoal.node.identity.identity import Identity
-from shoal.node.identity.trusted_peers import TrustedPeers
 from shoal.node.network.channels import open_channel
 from shoal.node.network.links import Links
 
@@ -47,8 +47,8 @@ def make_links(
         "on_message": lambda peer, message: None,
         **changes,
     }
-    trust = TrustedPeers(identity, known, clock=clock)
-    return Links(identity=identity, mesh_id=mesh_id, trust=trust, **arguments)
+    admitted = AdmittedPeers(identity, known, clock=clock)
+    return Links(identity=identity, mesh_id=mesh_id, admitted=admitted, **arguments)
 
 
 def channel_to(address: str, peer: bytes, identity: Identity | None = CLIENT) -> grpc.aio.Channel:

@@ -21,7 +21,7 @@ ALLOWED = {
     "compression": set(),
     "gossip": {"compression"},
     "consensus": set(),
-    "training": {"compression"},
+    "training": {"compression", "gossip"},
     "serving": set(),
     "node": {"proto", "compression", "gossip", "consensus", "training", "serving"},
 }
@@ -45,7 +45,8 @@ CORE_FLOORS = {
         {"chunks"},
         {"anchor"},
         {"manifest", "weighting"},
-        {"masking", "relay", "strategies"},
+        {"masking", "relay"},
+        {"rule"},
         {"liveness"},
     ),
 }
@@ -187,7 +188,11 @@ def test_the_second_opinion_is_independent_of_the_first(path: Path) -> None:
             assert module.split(".")[0] in allowed - network, module
 
 
-@pytest.mark.parametrize("path", [*sources("compression", "gossip", "consensus")], ids=relative)
+@pytest.mark.parametrize(
+    "path",
+    [*sources("compression", "gossip", "consensus", "node/commands/simulate/strategies")],
+    ids=relative,
+)
 def test_the_cores_have_no_clock_no_chance_and_no_io(path: Path) -> None:
     banned = {"time", "random", "secrets", "asyncio", "socket", "os", "pathlib", "datetime"}
     tree = ast.parse(path.read_text())

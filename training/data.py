@@ -222,12 +222,6 @@ def _split_files(
     return found
 
 
-def union_held_out(shards: int, tokenizer: Tokenizer) -> Tokens:
-    """Return the held-out tokens of "builtin:0/N" to "builtin:N-1/N", concatenated."""
-    parts = [load(f"builtin:{index}/{shards}", tokenizer).held_out for index in range(shards)]
-    return np.concatenate(parts)
-
-
 def split_held_out(
     documents: Iterable[Document], encoder: DocumentEncoder, spool: Spool | None = None
 ) -> Split:

@@ -15,7 +15,7 @@ import torch
 
 from shoal.training.errors import TrainingError
 from shoal.training.flat_model import KEPT_TENSORS, context_length, tensors_to_keep
-from shoal.training.model_config import MASKED_SUFFIX, is_masked, names_other_code
+from shoal.training.model_config import MASKED_SUFFIX, is_masked_lm, names_other_code
 from shoal.training.sharded_base import layers_of
 from shoal.training.tokenizer import Tokenizer
 
@@ -39,7 +39,7 @@ def outline(config: Mapping[str, Any]) -> torch.nn.Module:
 
     Raises TrainingError as `build_model`.
     """
-    masked = is_masked(config)
+    masked = is_masked_lm(config)
     parsed = _parse_config(config, masked)
     with torch.device("meta"):
         return _construct(parsed, masked)
@@ -52,7 +52,7 @@ def build_model(config: Mapping[str, Any], seed: int) -> torch.nn.Module:
     random state. Raises TrainingError for a configuration that transformers does not know, that
     names other code, or that is too large.
     """
-    masked = is_masked(config)
+    masked = is_masked_lm(config)
     parsed = _parse_config(config, masked)
     with torch.device("meta"):
         size = sum(parameter.numel() for parameter in _construct(parsed, masked).parameters())
@@ -71,7 +71,7 @@ def load_model(
     Raises TrainingError as `build_model`, and if the safetensors files in `directory` do not match
     the configuration.
     """
-    masked = is_masked(config)
+    masked = is_masked_lm(config)
     parsed = _parse_config(config, masked)
     if (directory / ADAPTER_CONFIG).exists():
         raise TrainingError(f"{directory} holds an adapter; name the directory of a whole model")
@@ -118,7 +118,7 @@ def with_mask_token(config: Mapping[str, Any], tokenizer: Tokenizer) -> dict[str
 
     Raises TrainingError if neither has one.
     """
-    if not is_masked(config) or "mask_token_id" in config:
+    if not is_masked_lm(config) or "mask_token_id" in config:
         return dict(config)
     if tokenizer.mask_token is None:
         raise TrainingError(

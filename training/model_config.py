@@ -45,7 +45,7 @@ def is_by_programs(config: Mapping[str, Any]) -> bool:
     return config.get(BY_PROGRAMS) is True
 
 
-def is_masked(config: Mapping[str, Any]) -> bool:
+def is_masked_lm(config: Mapping[str, Any]) -> bool:
     """Whether a configuration is for a masked language model, like BertForMaskedLM."""
     names = config.get("architectures")
     return isinstance(names, list) and any(str(name).endswith(MASKED_SUFFIX) for name in names)

@@ -11,20 +11,20 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 
-from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
-from shoal.compression.select import NonFiniteError, select
+from shoal.compression.select import NonFiniteError
+from shoal.gossip.rule.senders import say
+from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.training.command_loop import CommandLoop, Inbox, Outbox
 from shoal.training.session import TrainingSession
 from shoal.training.shared_vectors import WEIGHTS_IN, SharedVectors
 
 
 class ResidualLoop(CommandLoop):
-    """Further commands: say, settle, put-back and clear (README.md)."""
+    """Further commands: say, put-back and clear (README.md)."""
 
     has_residual = True
 
@@ -36,8 +36,6 @@ class ResidualLoop(CommandLoop):
         shapes = (shape for _, shape in session.model.names_and_shapes())
         self._layout = Layout(tuple(math.prod(shape) for shape in shapes))
         self._residual = Residual(torch.zeros(session.parameters, device=device), beta=1.0)
-        # What was chosen last.
-        self._said: SparseDelta | None = None
         # Of the residual, in starting points.
         self._start_share = 0.0
         self._has_start = False
@@ -52,8 +50,6 @@ class ResidualLoop(CommandLoop):
         kind = command.pop("cmd")
         if kind == "say":
             self._aside(self._say, **command)
-        elif kind == "settle":
-            self._aside(self._settle, **command)
         elif kind == "put-back":
             self._aside(self._put_back)
         elif kind == "clear":
@@ -86,26 +82,19 @@ class ResidualLoop(CommandLoop):
         return self._thread.submit(run)
 
     def _say(
-        self, tag: str, round: int, beta: float, start_share: float, kept_per_chunk: int
+        self, tag: str, round: int, steps: int, beta: float, start_share: float, terms: str | None
     ) -> Callable[[], None]:
-        """Add a round's delta to the residual, and choose what to send of it; 0: nothing."""
+        """Add a round's delta to the residual, and take out what to send; nothing without terms."""
         self._residual.beta, self._start_share = beta, start_share
         self._residual.absorb(self._deltas[round])
-        finite = True
-        if kept_per_chunk:
-            try:
-                self._said = select(self._residual.error, self._layout, kept_per_chunk)
-                self._vectors.write_delta(self._said)
-            except NonFiniteError:
-                finite = False
-        return partial(self._outbox.send, "said", tag=tag, finite=finite)
-
-    def _settle(self, scales: list[float]) -> Callable[[], None]:
-        """Subtract what receivers decode."""
-        assert self._said is not None, "something was said"
-        self._residual.subtract(self._said, np.array(scales))
-        norm = float(self._residual.error.norm())
-        return partial(self._outbox.send, "settled", norm=norm)
+        try:
+            if terms is not None:
+                given = DeltaTerms.from_bytes(bytes.fromhex(terms))
+                self._vectors.write_delta(say(self._residual, given, self._layout, steps))
+            norm = float(self._residual.error.norm())
+        except NonFiniteError:
+            norm = math.nan
+        return partial(self._outbox.send, "said", tag=tag, norm=norm if norm < math.inf else None)
 
     def _put_back(self) -> Callable[[], None]:
         """Add a whole vector, of deltas that have expired."""

@@ -28,7 +28,7 @@ from shoal.training.local_steps import LocalTrainer, Schedule
 from shoal.training.lora import Lora, require_base
 from shoal.training.lower_layers import LowerLayers
 from shoal.training.model import attend_by, build_model
-from shoal.training.model_config import is_masked
+from shoal.training.model_config import is_masked_lm
 from shoal.training.privacy.budget import Spent, Steps
 from shoal.training.privacy.privacy import Privacy, require_private
 from shoal.training.privacy.private_steps import PrivateTrainer
@@ -247,7 +247,7 @@ def read_material(config: SessionConfig, tell: Tell | None = None) -> Material:
         tokenizer,
         cache=config.cache,
         tell=tell,
-        one_stream=is_masked(config.model),
+        one_stream=is_masked_lm(config.model),
         by_record=config.privacy is not None,
     )
     return Material(tokenizer, found)
@@ -411,7 +411,7 @@ class TrainingSession:
         """Take up what falls to the first of these members; returns as `_remember`."""
         config = self._config
         if isinstance(self._text, Corpus):
-            one_stream = is_masked(config.model)
+            one_stream = is_masked_lm(config.model)
             self._source = part_of(
                 self._text,
                 members,
@@ -491,7 +491,7 @@ class TrainingSession:
         if isinstance(self._source, Examples):
             return Examples.read(self._source.task, source)
         assert self.tokenizer is not None
-        masked = is_masked(self._config.model)
+        masked = is_masked_lm(self._config.model)
         return load(source, self.tokenizer, cache=self._config.cache, one_stream=masked)
 
     def rebase(self, weights: torch.Tensor, newer: Sequence[torch.Tensor] = ()) -> None:

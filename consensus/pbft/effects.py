@@ -1,7 +1,7 @@
 """The interface between the state machines and their drivers: events in, effects out.
 
-Rule 1: effects are carried out in the order of the list. Rule 2: a Persist is durable before the
-next effect starts. A driver that crashes between two
+Rule 1: effects are carried out in the order of the list.
+Rule 2: a Persist is durable before the next effect starts. A driver that crashes between two
         effects and starts again from the rows is safe; one that reorders them is Byzantine.
 Rule 3: nothing else crosses the boundary: no clock, no randomness, no sockets, no files.
 

@@ -49,7 +49,7 @@ class Member:
     ) -> None:
         """draw(n): n secret random bytes; shared_with(member): 32 bytes that only this member and
         that one can compute."""
-        self._me = me
+        self.me = me
         self._draw = draw
         self._shared_with = shared_with
         self._secrets: dict[int, _Secrets] = {}
@@ -59,7 +59,7 @@ class Member:
     ) -> Keys:
         """What to send once the checkpoint `height` is committed: keys for the next round, and
         shares that open the last one."""
-        group = group_of(self._me, members, height)
+        group = group_of(self.me, members, height)
         secrets = _Secrets(self._draw(KEY_BYTES), self._draw(KEY_BYTES))
         self._secrets[height + 1] = secrets
         for old in sorted(self._secrets)[:-ROUNDS_KEPT]:
@@ -86,7 +86,7 @@ class Member:
 
     def is_able(self, begun: Round) -> bool:
         """Whether this member can take part in a round, and has not done so yet."""
-        place = begun.group.index(self._me) if self._me in begun.group else -1
+        place = begun.group.index(self.me) if self.me in begun.group else -1
         secrets = self._secrets.get(begun.height)
         if secrets is None or place not in begun.able or not begun.begins:
             return False
@@ -96,7 +96,7 @@ class Member:
     def update(self, begun: Round, said: Said) -> Update:
         """Mask an update of a round that this member is able to take part in."""
         assert self.is_able(begun), "a mask is used once, and only if others can take it off"
-        place = begun.group.index(self._me)
+        place = begun.group.index(self.me)
         secrets = self._secrets.pop(begun.height)
         masked = said.plus(own_mask(secrets.seed, begun.label, said), sign=1)
         for other in begun.able:
@@ -108,9 +108,9 @@ class Member:
 
     def _told(self, opened: Round) -> dict[int, bytes]:
         """The shares that may be told, now that a checkpoint says who took part."""
-        if self._me not in opened.group or not opened.counts:
+        if self.me not in opened.group or not opened.counts:
             return {}
-        mine = opened.group.index(self._me)
+        mine = opened.group.index(self.me)
         told = {}
         for place in opened.able:
             keys = opened.keys_at(place)

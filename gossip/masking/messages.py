@@ -95,9 +95,14 @@ def frame_bytes_max(schema: ModelSchema) -> int:
     return max(KEYS_BYTES_MAX, 2 + 4 * len(schema.tensors) + values)
 
 
+def is_update(frame: bytes) -> bool:
+    """Whether a frame says that it is an update."""
+    return frame[:1] == _UPDATE
+
+
 def parse_message(frame: bytes, schema: ModelSchema) -> Message:
     """Decode a frame of any origin; raises DeltaError("bad-frame")."""
-    if frame[:1] == _UPDATE:
+    if is_update(frame):
         return _parse_update(frame, schema)
     if frame[:1] == _KEYS:
         return _parse_keys(frame)

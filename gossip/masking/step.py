@@ -13,9 +13,9 @@ in integers or element by element in fp64, so all members get the same anchor.
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
 from shoal.gossip.anchor import Anchor
@@ -25,6 +25,9 @@ from shoal.gossip.masking.round import Sum
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
 from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms
+
+if TYPE_CHECKING:
+    import torch
 
 # Magnitudes are said in units of the anchor's integers, with this many more bits.
 MORE_BITS = 4
@@ -45,7 +48,7 @@ class Step:
     magnitudes: tuple[float, ...]
 
 
-def say(error: torch.Tensor, schema: ModelSchema) -> Said:
+def say(error: "torch.Tensor", schema: ModelSchema) -> Said:
     """What a member says of its residual, float32 [P], before it is masked."""
     values = error.numpy()
     magnitudes = []
@@ -80,7 +83,8 @@ def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -
 
 
 def apply(anchor: Anchor, step: Step) -> None:
-    """Change the anchor, in place, by at most 1.0 for each parameter."""
+    """Change an anchor on the CPU, in place, by at most 1.0 for each parameter."""
+    assert np.shares_memory(anchor.array, anchor.array), "that of a GPU would be a copy"
     schema = anchor.schema
     count = len(step.members)
     most = LEVEL_MAX * count
@@ -91,28 +95,27 @@ def apply(anchor: Anchor, step: Step) -> None:
         factor = GAIN * magnitude / count
         exact = np.ldexp(possible * factor, tensor.fraction_bits)
         largest = 1 << tensor.fraction_bits
-        table = torch.from_numpy(np.clip(np.rint(exact), -largest, largest).astype(np.int32))
+        table = np.clip(np.rint(exact), -largest, largest).astype(np.int32)
         places = slice(start, start + tensor.size)
-        index = torch.from_numpy(step.votes[places] + most)
-        anchor.values[places] -= table[index].to(anchor.values.device)
+        anchor.array[places] -= table[step.votes[places] + most]
 
 
 def take_out(
-    error: torch.Tensor, levels: Levels, step: Step, schema: ModelSchema, sign: int
+    error: "torch.Tensor", levels: Levels, step: Step, schema: ModelSchema, sign: int
 ) -> None:
     """Take what a member said out of its residual, in place; with the sign -1, put it back."""
     for start, tensor, magnitude in zip(
         schema.layout.offsets.tolist(), schema.tensors, step.magnitudes, strict=False
     ):
         places = slice(start, start + tensor.size)
-        signs = torch.from_numpy(levels[places]).to(torch.float32).mul_(2.0).sub_(LEVEL_MAX)
+        signs = error.new_tensor(levels[places]).mul_(2.0).sub_(LEVEL_MAX)
         error[places].sub_(signs, alpha=sign * magnitude)
 
 
 def terms_after(
     previous: DeltaTerms, members: Sequence[bytes], *, tokens: int, kept_per_chunk: int
 ) -> DeltaTerms:
-    """The next epoch's terms: the same weight for everybody. Nothing about single members enters,
+    """The next height's terms: the same weight for everybody. Nothing about single members enters,
     and the limits on magnitudes stay.
 
     kept_per_chunk: what the budget allows; masked updates are dense all the same."""

@@ -78,9 +78,9 @@ class DeltaIndex:
         """The last committed height."""
         return self.settled.height
 
-    def parameters(self, height: int) -> DeltaTerms:
+    def terms(self, height: int) -> DeltaTerms:
         """The terms of deltas made under `height`; raises DeltaError("stale" or "future")."""
-        return self.settled.parameters(height)
+        return self.settled.terms(height)
 
     def examine(self, header: DeltaHeader) -> DeltaTerms:
         """Judge a header by the committed cuts alone; returns the terms that apply to it.
@@ -92,12 +92,12 @@ class DeltaIndex:
         """
         if header.mesh_id != self.mesh_id:
             raise DeltaError("wrong-mesh", header.mesh_id.hex()[:16])
-        parameters = self.settled.parameters(header.height)
-        if header.sender not in parameters.members:
+        terms = self.settled.terms(header.height)
+        if header.sender not in terms.members:
             raise DeltaError("not-a-member", header.sender.hex()[:16])
         if self.settled.is_settled(header.key):
             raise DeltaError("replayed", f"sequence {header.sequence} is settled")
-        return parameters
+        return terms
 
     def admit(self, header: DeltaHeader) -> bool:
         """Make a verified header pending: True if it is new, False if it was pending already.
@@ -125,7 +125,7 @@ class DeltaIndex:
         """Whether to fetch a delta with this key: from a member, not held, not settled."""
         return (
             key not in self._pending
-            and any(key[0] in epoch.members for epoch in self.settled.epochs)
+            and any(key[0] in terms.members for terms in self.settled.recent_terms)
             and not self.settled.is_settled(key)
         )
 
@@ -163,9 +163,9 @@ class DeltaIndex:
         """The entries of a proposed cut that are not pending here with the same id."""
         return tuple(e for e in entries if not self._holds(e))
 
-    def commit(self, entries: Collection[DeltaReference], parameters: DeltaTerms) -> Settled:
-        """Settle a committed cut; `parameters` are the terms committed with it."""
-        settled = self.settled.after((entry.key for entry in entries), parameters)
+    def commit(self, entries: Collection[DeltaReference], terms: DeltaTerms) -> Settled:
+        """Settle a committed cut; `terms` were committed with it."""
+        settled = self.settled.after((entry.key for entry in entries), terms)
         unknown = sorted(self.lacking(entries))
         included = [self._remove(e.key) for e in sorted(entries) if self._holds(e)]
         self.settled = settled
@@ -186,7 +186,7 @@ class DeltaIndex:
             for header in self.pending()
             if header.height < settled.oldest_height
             or settled.is_settled(header.key)
-            or header.sender not in settled.parameters(header.height).members
+            or header.sender not in settled.terms(header.height).members
         ]
         return tuple(self._remove(key) for key in gone)
 
@@ -207,7 +207,7 @@ class DeltaIndex:
         wanted: list[DeltaKey] = []
         # A summary may name a thousand non-members with a thousand numbers each, so those are
         # skipped first.
-        known = frozenset[bytes]().union(*(epoch.members for epoch in self.settled.epochs))
+        known = frozenset[bytes]().union(*(terms.members for terms in self.settled.recent_terms))
         for member, (base, bitmap) in sorted(summary.items()):
             if member not in known:
                 continue

@@ -11,7 +11,7 @@ So two things are enough to refuse every replay forever:
 
 Nothing local enters it: no clock, no arrival order, not even which deltas a node has seen. So
 every member has the same bytes at the same height, and their digest can be certified for later
-joiners. The state includes the terms of the epochs that deltas may still name, because without
+joiners. The state includes the terms of the heights that deltas may still name, because without
 them the next deltas cannot be applied.
 """
 
@@ -24,19 +24,19 @@ from struct import Struct, error, pack, unpack_from
 
 from shoal.gossip.delta import COUNTER_MAX, DeltaKey
 from shoal.gossip.errors import DeltaError, GossipError
-from shoal.gossip.weighting.delta_terms import MEMBERS_MAX, PARAMETERS_BYTES_MAX, DeltaTerms
+from shoal.gossip.weighting.delta_terms import MEMBERS_MAX, TERMS_BYTES_MAX, DeltaTerms
 
 CUT_MAX = 4096
 STALENESS_MAX = 16
 DOMAIN = b"SHOAL-SETTLED\x01"
-# height, staleness, epochs, recent cuts, floors
+# height, staleness; how many terms, recent cuts and floors
 FIXED = Struct(">QBBBH")
 FLOOR = Struct(">32sQ")
 RUN = Struct(">32sH")
 # Hard limit, checked before parsing; the state of a small mesh has a few KiB.
 SETTLED_BYTES_MAX = (
     FIXED.size
-    + (STALENESS_MAX + 1) * (4 + PARAMETERS_BYTES_MAX)
+    + (STALENESS_MAX + 1) * (4 + TERMS_BYTES_MAX)
     + (STALENESS_MAX + 1) * MEMBERS_MAX * FLOOR.size
     + STALENESS_MAX * (2 + CUT_MAX * (RUN.size + 8))
 )
@@ -48,23 +48,23 @@ Cut = tuple[DeltaKey, ...]
 class SettledState:
     """The effect of all cuts up to `height`; built by `genesis`, `after` or `from_bytes`.
 
-    epochs: terms of the heights that deltas may still name, ascending, the last one being
+    recent_terms: of the heights that deltas may still name, ascending, the last one being
     `height`; floors: (member, floor) in order, floors of 0 left out; recent: the last cuts, oldest
     first, each in order.
     """
 
     height: int
     staleness: int
-    epochs: tuple[DeltaTerms, ...]
+    recent_terms: tuple[DeltaTerms, ...]
     floors: tuple[tuple[bytes, int], ...]
     recent: tuple[Cut, ...]
 
     def __post_init__(self) -> None:
         if not 0 <= self.staleness <= STALENESS_MAX or not 0 <= self.height <= COUNTER_MAX:
             raise GossipError("bad-settled", "height or staleness out of range")
-        heights = [parameters.height for parameters in self.epochs]
+        heights = [terms.height for terms in self.recent_terms]
         if heights != list(range(max(0, self.height - self.staleness), self.height + 1)):
-            raise GossipError("bad-settled", "not the epochs that deltas may name")
+            raise GossipError("bad-settled", "not the heights that deltas may name")
         if len(self.recent) != min(self.staleness, self.height):
             raise GossipError("bad-settled", "not the cuts that deltas may still repeat")
         members = [member for member, _ in self.floors]
@@ -77,30 +77,30 @@ class SettledState:
                 raise GossipError("bad-settled", "a sequence out of range")
 
     @classmethod
-    def genesis(cls, parameters: DeltaTerms, *, staleness: int) -> "SettledState":
-        """Before any cut; `parameters` are those of height 0."""
-        return cls(0, staleness, (parameters,), (), ())
+    def genesis(cls, terms: DeltaTerms, *, staleness: int) -> "SettledState":
+        """Before any cut; `terms` are those of height 0."""
+        return cls(0, staleness, (terms,), (), ())
 
-    def after(self, cut: Iterable[DeltaKey], parameters: DeltaTerms) -> "SettledState":
-        """The state once `cut` is committed with these parameters at the next height.
+    def after(self, cut: Iterable[DeltaKey], terms: DeltaTerms) -> "SettledState":
+        """The state once `cut` is committed with these terms at the next height.
 
-        Floors are kept for members of any epoch that deltas may still name. The deltas of a member
+        Floors are kept for members of any height that deltas may still name. The deltas of a member
         that left earlier are stale, so they cannot be replayed.
         """
-        assert parameters.height == self.height + 1, "cuts are committed in order of height"
+        assert terms.height == self.height + 1, "cuts are committed in order of height"
         keys = tuple(sorted(cut))
         assert len(keys) <= CUT_MAX and _ascending(keys), "a cut names a delta once"
         recent = (*self.recent, keys)
         leaving = recent[: len(recent) - self.staleness] if len(recent) > self.staleness else ()
-        epochs = (*self.epochs, parameters)[-(self.staleness + 1) :]
+        recent_terms = (*self.recent_terms, terms)[-(self.staleness + 1) :]
         floors = dict(self.floors)
         for member, sequence in (key for old in leaving for key in old):
             floors[member] = max(sequence, floors.get(member, 0))
-        alive = frozenset[bytes]().union(*(epoch.members for epoch in epochs))
+        alive = frozenset[bytes]().union(*(terms.members for terms in recent_terms))
         return SettledState(
-            height=parameters.height,
+            height=terms.height,
             staleness=self.staleness,
-            epochs=epochs,
+            recent_terms=recent_terms,
             floors=tuple(sorted((m, floor) for m, floor in floors.items() if m in alive)),
             recent=recent[len(leaving) :],
         )
@@ -108,15 +108,15 @@ class SettledState:
     @property
     def oldest_height(self) -> int:
         """The smallest height that a delta may name now."""
-        return self.epochs[0].height
+        return self.recent_terms[0].height
 
-    def parameters(self, height: int) -> DeltaTerms:
+    def terms(self, height: int) -> DeltaTerms:
         """The terms of deltas made under `height`; raises DeltaError("stale" or "future")."""
         if height > self.height:
             raise DeltaError("future", f"made under height {height}, here {self.height}")
         if height < self.oldest_height:
             raise DeltaError("stale", f"made under height {height}, here {self.height}")
-        return self.epochs[height - self.oldest_height]
+        return self.recent_terms[height - self.oldest_height]
 
     def floor(self, member: bytes) -> int:
         """All sequences of `member` up to this one are settled."""
@@ -144,11 +144,15 @@ class SettledState:
         """The canonical encoding; cuts are grouped by member."""
         pieces = [
             FIXED.pack(
-                self.height, self.staleness, len(self.epochs), len(self.recent), len(self.floors)
+                self.height,
+                self.staleness,
+                len(self.recent_terms),
+                len(self.recent),
+                len(self.floors),
             )
         ]
-        for parameters in self.epochs:
-            encoded = parameters.to_bytes()
+        for terms in self.recent_terms:
+            encoded = terms.to_bytes()
             pieces += [pack(">I", len(encoded)), encoded]
         pieces += [FLOOR.pack(member, floor) for member, floor in self.floors]
         for cut in self.recent:
@@ -174,12 +178,12 @@ class SettledState:
 
 
 def _read(data: bytes) -> SettledState:
-    height, staleness, epoch_count, cut_count, floor_count = FIXED.unpack_from(data)
+    height, staleness, terms_count, cut_count, floor_count = FIXED.unpack_from(data)
     at = FIXED.size
-    epochs = []
-    for _ in range(epoch_count):
+    recent_terms = []
+    for _ in range(terms_count):
         (size,) = unpack_from(">I", data, at)
-        epochs.append(DeltaTerms.from_bytes(data[at + 4 : at + 4 + size]))
+        recent_terms.append(DeltaTerms.from_bytes(data[at + 4 : at + 4 + size]))
         at += 4 + size
     floors = tuple(FLOOR.iter_unpack(data[at : at + floor_count * FLOOR.size]))
     at += floor_count * FLOOR.size
@@ -194,7 +198,7 @@ def _read(data: bytes) -> SettledState:
             cut += [(member, sequence) for sequence in unpack_from(f">{count}Q", data, at)]
             at += 8 * count
         cuts.append(tuple(cut))
-    return SettledState(height, staleness, tuple(epochs), floors, tuple(cuts))
+    return SettledState(height, staleness, tuple(recent_terms), floors, tuple(cuts))
 
 
 def _by_member(cut: Cut) -> Iterator[tuple[bytes, Iterator[DeltaKey]]]:

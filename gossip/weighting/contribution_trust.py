@@ -9,14 +9,14 @@ that nobody outweighs the others, and S the sum of all u_j:
 A member keeps its full weight as long as its cosine is at least half the median; below that the
 weight falls in proportion. One that sends noise or the opposite of the others keeps a tenth, so
 that an honest minority with unusual text is never muted. Trust is lost at once and recovers by a
-quarter per epoch; a member without deltas in the cut keeps its trust. Nobody is judged while the
+quarter per height; a member without deltas in the cut keeps its trust. Nobody is judged while the
 agreement could be chance: random signs at m positions have a cosine of about m^-1/2, and the
 median must be at least five times that.
 
 The arithmetic is exact, as in gain.py: integer increments, integer roots, integer directions and
-their products. The only state is the last epoch's trust, which a joiner receives.
+their products. The only state is the last height's trust, which a joiner receives.
 
-Trust is constant within an epoch, so that deltas can still be added in any order (docs/adr/0023).
+Trust is constant within a height, so that deltas can still be added in any order (docs/adr/0023).
 """
 
 from collections import defaultdict

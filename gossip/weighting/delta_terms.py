@@ -1,4 +1,4 @@
-"""The terms of one epoch's deltas: gain, weights, clip radii, density.
+"""The terms of one height's deltas: gain, weights, clip radii, density.
 
 One DeltaTerms is committed with every checkpoint and applies to the deltas made under that height.
 Members compute the next one from the deltas of the cut and must get the same bytes, so every step
@@ -15,10 +15,8 @@ clipped on its own and the order of deltas does not matter.
 """
 
 import math
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from fractions import Fraction
 from functools import cached_property
 from itertools import pairwise
 from struct import Struct, error, pack, unpack_from
@@ -33,14 +31,12 @@ from shoal.gossip.anchor import increments
 from shoal.gossip.delta import COUNTER_MAX, DeltaHeader
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.schema import TENSORS_MAX, ModelSchema
-from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE, next_trust
-from shoal.gossip.weighting.gain import Contribution, measure_gain
+from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
+from shoal.gossip.weighting.gain import Contribution
 from shoal.gossip.weighting.weights import (
     Member,
     objective_weights,
-    pace_gain,
     step_factor,
-    usual_steps,
 )
 
 __all__ = [
@@ -49,10 +45,9 @@ __all__ = [
     "Member",
     "clip_scales",
     "contribution_of",
-    "genesis_parameters",
+    "first_terms",
     "median_clip",
     "message_norms",
-    "next_parameters",
 ]
 
 MEMBERS_MAX = 1024
@@ -60,7 +55,7 @@ MEMBERS_MAX = 1024
 FIXED = Struct(">QQdHHHI")
 MEMBER = Struct(">32sdH")
 # 59,426 bytes, below the 64 KiB that a checkpoint record has room for.
-PARAMETERS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8
+TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
 # alone makes it (docs/adr/0025).
 GAIN = 1.6
@@ -108,7 +103,7 @@ class DeltaTerms:
 
     @cached_property
     def members(self) -> frozenset[bytes]:
-        """The members whose deltas count in this epoch."""
+        """The members whose deltas count in this height."""
         return frozenset(member for member, _ in self.weights)
 
     def weight_of(self, member: bytes) -> float:
@@ -126,7 +121,7 @@ class DeltaTerms:
     def increments(
         self, delta: SparseDelta | Frame, *, sender: bytes, steps: int, schema: ModelSchema
     ) -> NDArray[np.int32]:
-        """What a delta of this epoch subtracts from the anchor per centroid: int32 [T, 4].
+        """What a delta of this height subtracts from the anchor per centroid: int32 [T, 4].
 
         steps: of its header. Raises DeltaError("not-a-member" or "increment-too-large").
         """
@@ -162,7 +157,7 @@ class DeltaTerms:
     @classmethod
     def from_bytes(cls, data: bytes) -> "DeltaTerms":
         """Decode terms in their canonical encoding; raises GossipError("bad-parameters")."""
-        if len(data) > PARAMETERS_BYTES_MAX:
+        if len(data) > TERMS_BYTES_MAX:
             raise GossipError("bad-parameters", f"{len(data)} bytes")
         try:
             height, tokens, alpha, kept, members, tensors, steps = FIXED.unpack_from(data)
@@ -173,11 +168,11 @@ class DeltaTerms:
             raise GossipError("bad-parameters", str(problem)) from None
         weights = tuple((member, weight) for member, weight, _ in listed)
         trust = tuple(each for _, _, each in listed)
-        parameters = cls(height, alpha, weights, clip, kept, tokens, trust, steps)
+        terms = cls(height, alpha, weights, clip, kept, tokens, trust, steps)
         # Catches trailing bytes, a short member list, and -0.0 instead of 0.0.
-        if parameters.to_bytes() != data:
+        if terms.to_bytes() != data:
             raise GossipError("bad-parameters", "not the one encoding")
-        return parameters
+        return terms
 
 
 def message_norms(message: SparseDelta | Frame) -> NDArray[np.float64]:
@@ -192,9 +187,7 @@ def message_norms(message: SparseDelta | Frame) -> NDArray[np.float64]:
     return norms
 
 
-def clip_scales(
-    parameters: DeltaTerms, message: SparseDelta | Frame, steps: int
-) -> NDArray[np.float64]:
+def clip_scales(terms: DeltaTerms, message: SparseDelta | Frame, steps: int) -> NDArray[np.float64]:
     """s_t = min(1, clip_t / norm_t): the factor by which receivers clip each tensor, float64 [T].
     The norm is normalised to the usual number of steps; `steps` are those of the header.
 
@@ -202,9 +195,9 @@ def clip_scales(
     and the factor of its steps are not included: if a delta counts for less because of them, the
     difference must not be sent again.
     """
-    norms = message_norms(message) * step_factor(parameters.steps, steps)
-    clip = np.array(parameters.clip)
-    assert clip.shape == norms.shape, "the epoch is of another model"
+    norms = message_norms(message) * step_factor(terms.steps, steps)
+    clip = np.array(terms.clip)
+    assert clip.shape == norms.shape, "the terms are of another model"
     scales = np.ones_like(norms)
     above = norms > clip
     scales[above] = clip[above] / norms[above]
@@ -215,16 +208,16 @@ def contribution_of(
     header: DeltaHeader,
     message: SparseDelta | Frame,
     *,
-    parameters: DeltaTerms,
+    terms: DeltaTerms,
     schema: ModelSchema,
     load: Callable[[], SparseDelta],
 ) -> Contribution:
-    """A delta of a cut for `next_parameters`; `parameters` are the terms of `header.height`.
+    """A delta of a cut for `next_terms`; terms: of `header.height`.
 
     A parsed frame is enough: `load` decodes it when, and only if, it is needed.
     """
-    assert parameters.height == header.height, "a delta is worth what its own epoch says"
-    factor = step_factor(parameters.steps, header.steps)
+    assert terms.height == header.height, "a delta is worth what its own height says"
+    factor = step_factor(terms.steps, header.steps)
     return Contribution(
         member=header.sender,
         sequence=header.sequence,
@@ -232,14 +225,14 @@ def contribution_of(
         tokens=header.tokens,
         usual_tokens=max(1, int(header.tokens * factor)),
         norms=message_norms(message) * factor,
-        increments=parameters.increments(
+        increments=terms.increments(
             message, sender=header.sender, steps=header.steps, schema=schema
         ),
         load=load,
     )
 
 
-def genesis_parameters(
+def first_terms(
     members: Sequence[tuple[bytes, int, int]],
     schema: ModelSchema,
     *,
@@ -265,75 +258,6 @@ def genesis_parameters(
         trust=(FULL_PERMILLE,) * len(members),
         steps=steps,
     )
-
-
-def next_parameters(
-    previous: DeltaTerms,
-    contributions: Sequence[Contribution],
-    members: Sequence[tuple[bytes, int, int]],
-    schema: ModelSchema,
-    *,
-    clip_factor: float = 2.0,
-    kept_per_chunk: int | None = None,
-    aligned: bool = True,
-    normalise_steps: bool = False,
-    weights: tuple[tuple[bytes, float], ...] | None = None,
-) -> DeltaTerms:
-    """The terms after a cut with these contributions: the same bits on every machine.
-
-    `previous`: the terms of the last committed checkpoint; `members`: those of the next epoch, as
-    (id, shard tokens, share permille). Members and contributions may be in any order.
-    kept_per_chunk: the next epoch's density, of 4096; None keeps the current one. aligned: False
-    gives every member full trust. normalise_steps: whether deltas of the next epoch are scaled to
-    its usual number of steps. weights: the next epoch's weights, if they are certified but the
-    members' shards and shares are not known.
-    """
-    keys = {(contribution.member, contribution.sequence) for contribution in contributions}
-    assert len(keys) == len(contributions), "a delta is in a cut once"
-    tokens: Counter[bytes] = Counter()
-    for part in contributions:
-        tokens[part.member] += part.usual_tokens
-    steps = usual_steps((part.member, part.steps) for part in contributions)
-    trust = next_trust(previous.trusted, contributions, schema) if aligned else {}
-    trusted = [Member(*member, trust.get(member[0], FULL_PERMILLE)) for member in members]
-    weights = weights or objective_weights(trusted, tokens)
-    return DeltaTerms(
-        height=previous.height + 1,
-        alpha=_next_alpha(previous.alpha, contributions, schema, weights, tokens),
-        weights=weights,
-        clip=_next_clip(previous.clip, contributions, clip_factor),
-        kept_per_chunk=kept_per_chunk or previous.kept_per_chunk,
-        tokens=min(COUNTER_MAX, previous.tokens + sum(part.tokens for part in contributions)),
-        trust=tuple(each.trust_permille for each in sorted(trusted)),
-        steps=(steps or previous.steps) if normalise_steps else 0,
-    )
-
-
-def _next_alpha(
-    previous: float,
-    contributions: Sequence[Contribution],
-    schema: ModelSchema,
-    weights: Sequence[tuple[bytes, float]],
-    tokens: Mapping[bytes, int],
-) -> float:
-    members = len(weights)
-    if members == 1:
-        return 1.0
-    kappa = measure_gain(contributions, schema)
-    if kappa is None:
-        return previous
-    # kappa exceeds sqrt(n) only if a sum of magnitudes wrapped around.
-    gain = GAIN * min(max(1.0, float(min(kappa, Fraction(members)))), math.sqrt(members))
-    return gain * pace_gain(weights, tokens)
-
-
-def _next_clip(
-    previous: tuple[float, ...], contributions: Sequence[Contribution], factor: float
-) -> tuple[float, ...]:
-    if not contributions:
-        return previous
-    norms = np.stack([contribution.norms for contribution in contributions])
-    return median_clip(previous, norms, factor)
 
 
 def median_clip(

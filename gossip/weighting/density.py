@@ -12,7 +12,7 @@ better (docs/adr/0030), so rounds, and with them the budget, may be lengthened b
     stretch(budget, n) = the least of 1, 2, 4, ... 128 whose budget pays for k n >= 48
 
 All members compute both from the committed member list, with a table and products whose bits IEEE
-754 defines. Both stay fixed for an epoch, so that receivers can refuse a frame of another density
+754 defines. Both stay fixed for a height, so that receivers can refuse a frame of another density
 before they decompress it.
 """
 

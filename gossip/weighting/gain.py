@@ -6,7 +6,7 @@ their weighted norms add up to, even if all nodes agree, by the factor
     kappa = (sum_j w_j |q_j|) / | sum_j w_j abs(q_j) |          abs: of each value
 
 which is between 1 (all change the same positions equally) and sqrt(n) (no two share a position),
-by the triangle and Cauchy-Schwarz inequalities. The next epoch's gain compensates for it. Only
+by the triangle and Cauchy-Schwarz inequalities. The next height's gain compensates for it. Only
 magnitudes count: contradicting deltas also have a short sum, but that is no reason for a larger
 gain, and a liar must not be able to raise it by contradicting.
 
@@ -37,7 +37,7 @@ ROOT_BITS = 32
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Contribution:
-    """The properties of one delta of a cut that the next epoch's terms depend on.
+    """The properties of one delta of a cut that the next height's terms depend on.
 
     steps, tokens: from its header; usual_tokens: scaled to the mesh's usual steps (weights.py);
     norms: float64 [T], of the message before clipping, scaled to the usual steps; increments:

@@ -85,7 +85,7 @@ def objective_weights(
 def pace_gain(weights: Sequence[tuple[bytes, float]], tokens: Mapping[bytes, int]) -> float:
     """The factor for the gain, from 1 to 1.25, that compensates for slow members.
 
-    weights: of the next epoch; tokens: as in `objective_weights`. Members without tokens count as
+    weights: of the next height; tokens: as in `objective_weights`. Members without tokens count as
     having the median speed. Speeds are relative to the median, which one liar can hardly move, and
     limited to 1/4 and 4. The sum is correctly rounded whatever its order.
     """

@@ -395,8 +395,8 @@ async def _watch(address: str, member: Path | None, *, as_json: bool) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit code and never prints a traceback."""
-    # The training process is spawned, so gRPC need not prepare for (and warn about) forks. It reads
-    # this when it is imported.
+    # The training process is forked before gRPC is used, so that need not prepare for (and warn
+    # about) forks. It reads this when it is imported.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # gRPC would print a line for every failed handshake of a stranger.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")

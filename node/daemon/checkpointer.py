@@ -8,7 +8,7 @@ one, this node's state is wrong, and it fetches the certified state.
 import asyncio
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import structlog
@@ -20,25 +20,26 @@ from shoal.consensus.pbft.effects import Decided, Propose, Restored
 from shoal.consensus.replica import Replica
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.errors import GossipError
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.rule import Outcome, Roster
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.counters import Meters
 from shoal.node.daemon.cut_timing import CutTimes, deadline_s
 from shoal.node.daemon.gossip_driver import GossipDriver
-from shoal.node.daemon.shared_model import ExpiredDelta, MissingDeltas, SharedModel
+from shoal.node.daemon.shared_model import MissingDeltas, SharedModel
 from shoal.node.identity.identity import short
 from shoal.node.network import transfers
 from shoal.node.network.links import Links
 from shoal.node.replication.chunk_store import assemble
 from shoal.node.replication.fetch import fetch_checkpoint
 from shoal.node.replication.retention import Retention
-from shoal.node.settings.mesh_parameters import MeshParameters
-from shoal.node.storage.apply_cut import NextInputs, Outcome
 from shoal.node.storage.certified_checkpoint import (
     CertificateCache,
     CertifiedCheckpoint,
     certified,
     check_state,
+    cut_of,
     write_checkpoint,
 )
 from shoal.node.storage.checkpoints import CheckpointStore
@@ -81,7 +82,6 @@ class Checkpointer:
         retention: Retention,
         tokenizer: Mapping[str, bytes],
         on_certified: Callable[[CertifiedCheckpoint, Path | None], None],
-        on_expired: Callable[[list[ExpiredDelta]], Awaitable[None]],
         tell: Callable[[Row], None],
     ) -> None:
         self._me = me
@@ -98,7 +98,6 @@ class Checkpointer:
         self._retention = retention
         self._tokenizer = tokenizer
         self._on_certified = on_certified
-        self._on_expired = on_expired
         self._tell = tell
         self._times = CutTimes()
         self._obtain_s = deadline_s(OBTAIN_TIMEOUT_S, genesis.schema.layout.total)
@@ -108,23 +107,23 @@ class Checkpointer:
     # --- requests of consensus ------------------------------------------------------------------
 
     async def propose(self, wish: Propose) -> CheckpointRecord | None:
-        """Build the record of everything that is pending here."""
+        """Build the record of `Tally.cut`."""
         while True:
-            coming = self._coming()
+            roster = self._roster()
             with self._times.during(wish.height, "propose"):
-                record = await self._propose(wish, coming)
+                record = await self._propose(wish, roster)
             # A new epoch may have begun meanwhile, or somebody may have joined.
-            if coming == self._coming():
+            if roster == self._roster():
                 return record
 
-    async def _propose(self, wish: Propose, coming: NextInputs) -> CheckpointRecord | None:
+    async def _propose(self, wish: Propose, roster: Roster) -> CheckpointRecord | None:
         if self._model.height != wish.height - 1:
             return None
-        mesh, members = self._mesh(), max(1, len(coming.members))
+        mesh, members = roster.mesh, max(1, len(roster.members))
         rounds = CUT_ROUNDS * mesh.worked_out(members).rounds_per_checkpoint
-        cut = self._model.cut(rounds * members)
+        cut = self._model.tally.cut(rounds * members)
         try:
-            outcome = await self._model.outcome(cut, coming)
+            outcome = await self._model.outcome(cut, roster)
             if outcome.out_of_range:
                 # An empty cut still advances the height, so that the oversized deltas expire.
                 log.error(
@@ -135,7 +134,7 @@ class Checkpointer:
                     "continues, start a new mesh from the newest checkpoint",
                 )
                 cut = ()
-                outcome = await self._model.outcome(cut, coming)
+                outcome = await self._model.outcome(cut, roster)
         except (MissingDeltas, GossipError, FrameError) as error:
             log.warning("candidate.failed", height=wish.height, why=str(error))
             return None
@@ -148,45 +147,45 @@ class Checkpointer:
             attempt=wish.attempt,
             anchor_root=outcome.root,
             cut=tuple(CutEntry(*entry) for entry in cut),
-            parameters=outcome.parameters.to_bytes() + outcome.settled.digest,
+            parameters=outcome.terms.to_bytes() + outcome.settled.digest,
         )
 
     async def check(self, record: CheckpointRecord) -> bool:
-        """Recompute a candidate; returns whether root, parameters and settled state are equal.
+        """Recompute a candidate; returns whether root, terms and settled state are equal.
 
         The reply counts in the epoch in which it is sent, so it uses that epoch's parameters.
         """
         while True:
-            coming = self._coming()
+            roster = self._roster()
             with self._times.during(record.height, "check"):
-                equal = await self._check(record, coming)
-            if coming == self._coming():
+                equal = await self._check(record, roster)
+            if roster == self._roster():
                 return equal
 
-    async def _check(self, record: CheckpointRecord, coming: NextInputs) -> bool:
-        cut = [DeltaReference(e.member, e.sequence, e.delta_id) for e in record.cut]
+    async def _check(self, record: CheckpointRecord, roster: Roster) -> bool:
+        cut = cut_of(record)
         try:
             async with asyncio.timeout(self._obtain_s):
                 while self._model.height < record.height - 1:
                     await self._model.wait_for_change()
             if self._model.height != record.height - 1:
                 return False
-            outcome = await self._obtain_outcome(cut, coming, record.proposer)
+            outcome = await self._obtain_outcome(cut, roster, record.proposer)
         except (TimeoutError, MissingDeltas, GossipError, FrameError) as error:
             log.warning("candidate.unchecked", height=record.height, why=str(error))
             return False
         equal = (
             outcome.root == record.anchor_root
-            and outcome.parameters.to_bytes() + outcome.settled.digest == record.parameters
+            and outcome.terms.to_bytes() + outcome.settled.digest == record.parameters
             and not outcome.out_of_range
-            and self._model.is_fair(outcome)
+            and self._model.tally.is_fair(outcome)
         )
         if not equal:
             log.warning("candidate.wrong", height=record.height, proposer=short(record.proposer))
         return equal
 
     async def _obtain_outcome(
-        self, cut: list[DeltaReference], basis: NextInputs | DeltaTerms, peer: bytes
+        self, cut: list[DeltaReference], basis: Roster | DeltaTerms, peer: bytes
     ) -> Outcome:
         try:
             return await self._model.outcome(cut, basis)
@@ -195,21 +194,12 @@ class Checkpointer:
                 raise
         return await self._model.outcome(cut, basis)
 
-    def _coming(self) -> NextInputs:
-        mesh = self._mesh()
+    def _roster(self) -> Roster:
         members = [
             (member, known.shard_tokens, known.share_permille)
             for member, known in sorted(self._replica.ledger.members.items())
         ]
-        kept = mesh.kept_per_chunk(len(members))
-        return NextInputs(
-            members,
-            mesh.clip_factor,
-            kept,
-            mesh.normalise_steps,
-            mesh.trust,
-            self._genesis.sampled,
-        )
+        return Roster(self._mesh(), members)
 
     def submitted(self, operation: bytes) -> None:
         """A quorum has attested this node's proposal, which ends the search for a cut."""
@@ -264,7 +254,7 @@ class Checkpointer:
             return await self._fetch_newest()
         found = certified(kept[0][1], kept[0][2], self._replica.epochs)
         try:
-            outcome = await self._obtain_outcome(found.cut, found.parameters, found.record.proposer)
+            outcome = await self._obtain_outcome(found.cut, found.terms, found.record.proposer)
         except (MissingDeltas, GossipError, FrameError) as error:
             log.warning("checkpoint.not-rebuilt", height=height, why=str(error))
             return await self._fetch_newest()
@@ -274,11 +264,14 @@ class Checkpointer:
         ):
             log.error("checkpoint.diverged", height=height)
             return await self._fetch_newest()
-        before = self._model.parameters.trusted
-        expired = await self._model.commit(found.cut, outcome)
-        _tell_of_trust(before, outcome.parameters.trusted)
+        before = self._model.terms.trusted
+        await self._model.commit(found.cut, outcome)
+        _tell_of_trust(before, outcome.terms.trusted)
+        for problem in outcome.problems:
+            log.warning("sum.closed", height=height, why=problem)
+        if outcome.step is not None:
+            log.info("sum.opened", height=height, members=len(outcome.step.members))
         await self._keep(found, outcome)
-        await self._on_expired(expired)
         await self._model.after_commit()
         return True
 
@@ -334,7 +327,7 @@ class Checkpointer:
             view=found.certificate.view,
             deltas=len(found.record.cut),
             delta_bytes=delta_bytes,
-            tokens=found.parameters.tokens,
+            tokens=found.terms.tokens,
             stages=self._times.take(found.height),
         )
 

@@ -33,7 +33,7 @@ async def watch_for_cuts(
     loop = asyncio.get_running_loop()
     pending, since = 0, loop.time()
     height, committed_at = model.height, loop.time()
-    members, until_height = set(model.parameters.members), 0
+    members, until_height = set(model.terms.members), 0
     while True:
         await asyncio.sleep(LOOK_S)
         replica, now = consensus.replica, loop.time()
@@ -46,21 +46,22 @@ async def watch_for_cuts(
             pending, since = count, now
         if model.height != height:
             height, committed_at = model.height, now
-        rounds = model.deltas_per_checkpoint
+        rounds = model.tally.deltas_wanted(model.mesh_now)
         coming = model.height + 1
         pending_of = {each: model.index.pending_of(each) for each in replica.validators.keys}
         quorum = replica.validators.quorum
         cut_history.watch(now, coming, pending_of, quorum=quorum, rounds_wanted=rounds)
         quiet_s = max(QUIET_S, 4 * round_s())
         quiet = quiet_s if now - since > quiet_s else None
-        why = model.why_due(pending_of, quorum, away(), quiet) or run_length.why_due(
+        why = model.tally.why_due(model.mesh_now, pending_of, quorum, away(), quiet)
+        why = why or run_length.why_due(
             length(),
-            committed=model.parameters.tokens,
+            committed=model.terms.tokens,
             tokens=model.tokens,
             waited_s=now - committed_at,
             quiet_s=now - since,
         )
-        if not why and members != set(model.parameters.members) and model.height <= until_height:
+        if not why and members != set(model.terms.members) and model.height <= until_height:
             why = "the members had changed"
         if why and model.height == replica.ledger.height:
             cut_history.due(now, coming, why)

@@ -24,6 +24,7 @@ import uvloop
 
 from shoal import __version__
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.relay.settled import SettledState
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.disk_fault import disk_fault
@@ -32,7 +33,6 @@ from shoal.node.common.log import configure_logging
 from shoal.node.common.refusal import forget
 from shoal.node.common.threads import aside
 from shoal.node.daemon import until_done as run_end
-from shoal.node.daemon.masked_model import MaskedModel
 from shoal.node.daemon.node import Node, restore_replica
 from shoal.node.daemon.recorder import recording
 from shoal.node.daemon.round import SPENT
@@ -64,9 +64,6 @@ ENDLESS = (
     "--until-done: this run has no end; found one with `shoal init --epochs N`, or stop this node "
     "with Ctrl-C"
 )
-# `shoal audit` reads three: a masked sum was said in one checkpoint, under the keys of the one
-# before, and is opened in the next.
-WHOLE_FOR_SUMS = 3
 
 
 def run(settings: Settings, child: TrainerChild | None, *, until_done: bool = False) -> int:
@@ -104,15 +101,16 @@ async def open_node(settings: Settings) -> Opened:
     directory = settings.node.directory
     identity = Identity.load(directory / "identity.key")
     genesis, genesis_anchor, tokenizer = load_genesis(directory / "genesis")
-    if genesis.masked:
-        settings = _keeping_whole(settings, WHOLE_FOR_SUMS)
+    # Audits and followers read the newest checkpoint, and those that it follows from.
+    settings = _keeping_whole(settings, 1 + len(genesis.rule.looks_back_to(COUNTER_MAX)))
     database = Database(directory / "safety.db")
     try:
         rows = await database.load_rows()
         replica = restore_replica(settings, identity, genesis, rows)
         mesh = ParametersInForce(genesis.parameters, replica)
         anchor, settled = newest_state(directory, genesis, genesis_anchor, tokenizer)
-        model = (MaskedModel if genesis.masked else SharedModel)(
+        model = SharedModel(
+            rule=genesis.rule,
             me=identity.node_id,
             mesh_id=genesis.mesh_id,
             mesh=mesh.now,
@@ -203,9 +201,7 @@ def newest_state(
     for height, why in found.damaged.items():
         aside = str(store.set_aside(height))
         log.warning("checkpoint.set-aside", height=height, why=why, now=aside)
-    settled = SettledState.genesis(
-        genesis.epoch_parameters(), staleness=genesis.parameters.staleness
-    )
+    settled = SettledState.genesis(genesis.first_terms(), staleness=genesis.parameters.staleness)
     return found.newest or (genesis_anchor, settled)
 
 
@@ -276,8 +272,8 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
 
 def place_of_residual(train: TrainSettings, genesis: Genesis) -> str:
     """Return SessionConfig.residual: masked sums and a node's own weights need whole deltas."""
-    is_masked = genesis.privacy is not None and genesis.privacy.masked
-    return "node" if is_masked or train.own_mean_rounds or train.snapshot_rounds else "auto"
+    needs_whole = not genesis.rule.is_sparse or train.own_mean_rounds or train.snapshot_rounds
+    return "node" if needs_whole else "auto"
 
 
 async def _serve(

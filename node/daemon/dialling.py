@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 
 from shoal.consensus.ledger.members import Member
 from shoal.consensus.replica import Replica
-from shoal.gossip.strategies.topology import neighbours
+from shoal.gossip.relay.topology import neighbours
 from shoal.node.daemon.liveness_driver import FailureDetection
 from shoal.node.network.links import Links
 

@@ -75,7 +75,7 @@ class GossipDriver:
         self._links = links
         self._meters = meters
         self._relay = Relay(model.index, settings, random.Random())
-        model.watchers.append(self._held)
+        model.on_pending.append(self._held)
         self._fetches: set[asyncio.Task[None]] = set()
         self._closed = False
         # Deltas that a cut names and that are being fetched, by id.

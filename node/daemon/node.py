@@ -5,7 +5,8 @@ links ──► gossip driver ──► shared model ◄── round loop ◄─
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+import os
+from collections.abc import Coroutine, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,8 @@ from shoal.consensus.recall import Heard, Recall
 from shoal.consensus.replica import Replica
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
 from shoal.gossip.liveness.messages import Message
+from shoal.gossip.masking import member as masking
+from shoal.gossip.rule.senders import sender_of
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import LoopLag, Meters
@@ -36,14 +39,13 @@ from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
 from shoal.node.daemon.gossip_driver import GossipDriver, relay_settings
 from shoal.node.daemon.liveness_driver import detection_of_node
-from shoal.node.daemon.masked_model import MaskedModel
-from shoal.node.daemon.masked_rounds import KeySender, MaskedRoundLoop, member_of
 from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.peer_selection import PeerSelection, contacts
 from shoal.node.daemon.questions import BEFORE, Questions
 from shoal.node.daemon.recall_driver import RecallDriver
-from shoal.node.daemon.round import RoundFacts, RoundLoop
-from shoal.node.daemon.shared_model import ExpiredDelta, SharedModel
+from shoal.node.daemon.retention_watch import watch_retention
+from shoal.node.daemon.round import Publisher, RoundFacts, RoundLoop
+from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text
 from shoal.node.daemon.spot_checks import SpotChecks
 from shoal.node.daemon.status import (
@@ -55,10 +57,9 @@ from shoal.node.daemon.status import (
     without_text,
 )
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
-from shoal.node.daemon.trainer_rounds import TrainerRoundLoop
+from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import Identity, verify
 from shoal.node.identity.signed_statements import header_statement, statement_reader
-from shoal.node.identity.trusted_peers import TrustedPeers
 from shoal.node.membership.membership import Membership
 from shoal.node.membership.submit_operation import Submissions, may_follow
 from shoal.node.network.link_messages import (
@@ -116,7 +117,6 @@ class Node:
         self._model = model
         self._told = dict(map(split_peer, settings.node.peers))
         self._trainer: TrainerProcess | None = None
-        self._round_loop: RoundLoop | None = None
         # Every round and checkpoint.
         self.rows = Rows()
         self.meters = Meters()
@@ -144,7 +144,9 @@ class Node:
             meters=self.meters,
             boot=boot,
             heard=heard,
-            trust=TrustedPeers(identity, PeerSelection(replica, me=me, told=self._told).trusted),
+            admitted=AdmittedPeers(
+                identity, PeerSelection(replica, me=me, told=self._told).admitted
+            ),
             on_up=self._on_up,
             on_down=self._on_down,
             on_message=self._on_message,
@@ -172,7 +174,6 @@ class Node:
             retention=retention_of(settings),
             tokenizer=tokenizer,
             on_certified=self._on_certified,
-            on_expired=self._on_expired,
             tell=self.rows.tell,
         )
         self._consensus = ConsensusDriver(
@@ -221,23 +222,13 @@ class Node:
             replica=replica,
             model=model,
             certify=certificates.check,
-            check_delta_log=partial(check_delta_log, frame_bytes_max=model.frame_bytes_ever),
+            check_delta_log=partial(check_delta_log, frame_bytes_max=model.rule.frame_bytes_max()),
             settings=settings.retention,
             detection=self._detection,
         )
-        self._keys: KeySender | None = None
-        self._new_rounds: Callable[..., RoundLoop] = partial(RoundLoop, model=model)
-        if isinstance(model, MaskedModel):
-            member = member_of(identity)
-            self._keys = KeySender(
-                identity=identity,
-                member=member,
-                model=model,
-                facts=facts,
-                trains=settings.train.enabled,
-                certain=self._recall.certain,
-            )
-            self._new_rounds = partial(MaskedRoundLoop, member=member, model=model)
+        secrets = masking.Member(me, draw=os.urandom, shared_with=identity.shared_with)
+        sender = sender_of(model.tally, secrets, sequence)
+        self.publisher = Publisher(identity, model, sender, facts, self._recall.certain)
         self._spot_checks = SpotChecks(identity, model, mesh, self._consensus)
         self._best = BestCheckpoint(
             me=me,
@@ -300,7 +291,7 @@ class Node:
         self._consensus.start(int.from_bytes(applied, "big") if applied else 0)
         works: list[Coroutine[Any, Any, None]] = [
             self.state.lag.run(),
-            self.links.trust.run(),
+            self.links.admitted.run(),
             self.links.doors.run(),
             self._gossip.run(),
             self._consensus.run(),
@@ -328,7 +319,8 @@ class Node:
                 told=self._told,
             ),
             self._take_part(trainer),
-            *([self._keys.run()] if self._keys is not None else []),
+            self.publisher.send_keys(trains=self._settings.train.enabled),
+            watch_retention(self.state),
         ]
         async with asyncio.TaskGroup() as group:
             for work in works:
@@ -374,23 +366,19 @@ class Node:
         self.state.device = str(trainer.ready["device"])
         self.state.trainer = trainer
         self._trainer = trainer
-        if trainer.ready.get("has_residual"):
-            self._new_rounds = partial(TrainerRoundLoop, model=self.state.model)
-        self._round_loop = self._new_rounds(
-            identity=self._identity,
+        rounds = RoundLoop(
+            publisher=self.publisher,
             trainer=trainer,
             train=self._settings.train,
             directory=self._settings.node.directory,
-            facts=self.state.facts,
             tell=self.rows.tell,
             privacy=self._genesis.budget,
             remember=self._database.put_meta,
             length=self.state.run_tokens,
             begun=partial(self._measure_before, trainer),
-            certain=self._recall.certain,
         )
         try:
-            await self._round_loop.run()
+            await rounds.run()
         except TrainingFailed as error:
             # The node goes on relaying and voting: its shard is missing, its vote is not.
             self.state.facts.state = f"failed: {error}"
@@ -418,7 +406,7 @@ class Node:
         """directory: of the checkpoint, once it is on the disk."""
         self.state.remember(found, materialised=directory is not None)
         # One without any learned delta is the model as it was.
-        is_news = found.height == self._model.height and found.parameters.tokens > 0
+        is_news = found.height == self._model.height and found.terms.tokens > 0
         if directory is not None and is_news:
             self._best.news()
         if directory is not None and is_news and self._trainer is not None:
@@ -426,10 +414,6 @@ class Node:
             private = self._genesis.privacy is not None
             check = None if private else self._spot_checks.of(self._trainer, found)
             self._evaluation.soon(self._trainer, found.height, directory, check)
-
-    async def _on_expired(self, expired: list[ExpiredDelta]) -> None:
-        if self._round_loop is not None:
-            await self._round_loop.restore_expired(expired)
 
     # --- what others ask for (server.Backend) -----------------------------------------------------
 
@@ -514,9 +498,9 @@ def _attestor(
     identity: Identity,
     replica: Replica,
     rows: Mapping[str, bytes],
-    parameters: int,
+    size: int,
 ) -> Attestor:
-    attempt_s = deadline_s(settings.consensus.candidate_timeout_s, parameters)
+    attempt_s = deadline_s(settings.consensus.candidate_timeout_s, size)
     config = AttestorConfig(
         validators=replica.validators,
         me=identity.node_id,

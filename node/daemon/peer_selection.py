@@ -31,7 +31,7 @@ class PeerSelection:
         self._last: set[bytes] = set()
         self._heard_until: dict[bytes, float] = {}
 
-    def trusted(self) -> set[bytes]:
+    def admitted(self) -> set[bytes]:
         """The members, and others whose messages are needed.
 
         A validator that has left is accepted until its epoch ends, since its vote may be needed.

@@ -1,8 +1,8 @@
-"""The data path on one screen: what a node does with its data, round after round.
+"""The data path: what a node does with its data, round after round.
 
     train -> delta + residual -> compress -> sign -> announce
     pull -> verify -> decompress -> add                              (gossip_driver.py)
-    every E rounds: cut -> root -> attest -> PBFT -> certificate     (consensus_driver.py)
+    every E rounds: cut -> root -> attest -> PBFT -> certificate     (cut_trigger, checkpointer.py)
 
 The training process never waits for this: it trains round r + 1 while the delta of round r is
 compressed. It switches to a new starting point between two steps: after each own round, and soon
@@ -16,23 +16,22 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import psutil
 import structlog
 import torch
 
-from shoal.compression.codec import SparseDelta
-from shoal.compression.residual import Residual
 from shoal.compression.select import NonFiniteError
-from shoal.gossip.delta import Delta, DeltaHeader, make_delta
+from shoal.gossip.delta import DeltaHeader, make_delta
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.strategies.delta_log import say
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.rule.rule import Change, Expired
+from shoal.gossip.rule.senders import KEYS_TOKENS, Draft, Sender
 from shoal.gossip.weighting.pace import Pace
-from shoal.node.daemon.shared_model import ExpiredDelta, SharedModel
+from shoal.node.daemon.residuals import InNode, InTrainer
+from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess, TrainingFailed
 from shoal.node.identity.identity import Identity
 from shoal.node.models.local_average import OwnMean
@@ -87,10 +86,48 @@ class RoundFacts:
     steps_left: int = 0
 
 
-def zeros(size: int) -> torch.Tensor:
-    """A vector whose memory is taken, and cleared, only where it is first written: clearing all of
-    a large one at once would keep the event loop waiting."""
-    return torch.from_numpy(np.zeros(size, dtype=np.float32))
+@dataclass(slots=True)
+class Publisher:
+    """Makes deltas of what this node's sender says. certain: set once the node may sign."""
+
+    identity: Identity
+    model: SharedModel
+    sender: Sender
+    facts: RoundFacts
+    certain: asyncio.Event
+
+    async def publish(self, draft: Draft, stages: Stages) -> None:
+        """Number, sign, store and add it; gossip_driver.py then announces it. Raises DeltaError."""
+        self.facts.sequence += 1
+        with stages("sign"):
+            delta = make_delta(
+                draft.frame,
+                mesh_id=self.model.mesh_id,
+                sender=self.identity.node_id,
+                sequence=self.facts.sequence,
+                height=draft.height,
+                steps=draft.steps,
+                tokens=draft.tokens,
+                sign=self.identity.sign,
+                spent=round(1000 * self.facts.epsilon),
+            )
+        with stages("publish"):
+            await self.model.add(delta, own=True, sparse=draft.sparse)
+
+    async def send_keys(self, *, trains: bool) -> None:
+        """Publish the keys that the rule asks for after each checkpoint, until cancelled."""
+        await self.certain.wait()
+        while True:
+            while not self.sender.owes_keys():
+                await self.model.wait_for_change()
+            goes_on = trains and not self.facts.state.startswith(("finished", "failed"))
+            try:
+                if draft := await self.model.compute(partial(self.sender.keys, trains=goes_on)):
+                    self.sender.keys_made += 1
+                    await self.publish(draft, Stages())
+            except DeltaError as error:
+                # The membership has ended meanwhile.
+                log.info("keys.refused", why=str(error))
 
 
 class RoundLoop:
@@ -99,26 +136,22 @@ class RoundLoop:
     def __init__(
         self,
         *,
-        identity: Identity,
-        model: SharedModel,
+        publisher: Publisher,
         trainer: TrainerProcess,
         train: TrainSettings,
         directory: Path,
-        facts: RoundFacts,
         tell: Callable[[Row], None],
         privacy: Privacy | None,
         remember: Callable[[str, bytes], Awaitable[None]],
         length: Callable[[], int],
         begun: Callable[[], Awaitable[None]],
-        certain: asyncio.Event,
     ) -> None:
-        """facts: kept up to date for others; `facts.sequence` is the last round of this node.
-        remember: writes a named value to the disk before it returns. length: how many tokens the
+        """remember: writes a named value to the disk before it returns. length: how many tokens the
         mesh learns until the run ends, 0 if it does not. begun: is called before the first round,
-        once the training process has the mesh's weights. certain: set once this node may sign;
-        until then its rounds stay in the residual."""
-        self._identity = identity
-        self._model = model
+        once the training process has the mesh's weights."""
+        self._publisher, self._sender = publisher, publisher.sender
+        self._me = publisher.identity.node_id
+        self._model = model = publisher.model
         self._trainer = trainer
         self._step_tokens = int(trainer.ready["step_tokens"])
         self._max_rounds = train.max_rounds
@@ -132,47 +165,29 @@ class RoundLoop:
         self._remember = remember
         self._length = length
         self._begun = begun
-        self._certain = certain
         # The newest delta of this node that others have.
         self._known_to_others = 0
         # A round's number determines which text it reads, so a restarted node continues there.
-        self._ordered = facts.sequence
+        self._ordered = publisher.facts.sequence
         # The newest round whose delta is included in the anchor and the residual.
         self._accounted = 0
         self._in_flight = 0
-        self.facts = facts
-        self.residual = Residual(zeros(model.schema.layout.total), model.rules.beta)
-        # The delta that is being published, before it was encoded.
-        self._kept: SparseDelta | None = None
-        self._pace = Pace(identity.node_id)
-        # Set when the live anchor has deltas of others that the training process lacks.
+        self.facts = publisher.facts
+        place = InTrainer if trainer.ready.get("has_residual") else InNode
+        self._residual = place(self._sender, model, trainer)
+        self._pace = Pace(self._me)
+        self._loop = asyncio.get_running_loop()
+        # Set when the live anchor has something of others that the training process lacks.
         self._news = asyncio.Event()
-        model.watchers.append(self._on_added)
-
-    def _on_added(self, header: DeltaHeader) -> None:
-        now_s = asyncio.get_running_loop().time()
-        self._pace.heard(header.sender, header.tokens, now_s)
-        if header.sender != self._identity.node_id:
-            self._news.set()
-        else:
-            self._learn_of_own(header)
-
-    def _learn_of_own(self, header: DeltaHeader) -> None:
-        if self._privacy is not None:
-            self._known_to_others = max(self._known_to_others, header.sequence)
-            self.facts.epsilon = max(self.facts.epsilon, header.spent / 1000)
-
-    @property
-    def _made(self) -> int:
-        """The number of rounds that this node has published, over all its runs."""
-        return self.facts.sequence
+        model.on_pending.append(self._on_added)
+        model.on_anchor_change.append(self._on_change)
 
     async def run(self) -> None:
         """Train and publish until `max_rounds` deltas exist; 0: until cancelled.
 
         Rests while all text has been learned."""
         self.facts.state = "waiting for membership"
-        await self._model.wait_until_member(self._identity.node_id)
+        await self._model.wait_until_member(self._me)
         self.facts.state = "training"
         self.facts.began_at = asyncio.get_running_loop().time()
         self.facts.began_tokens = self._model.tokens
@@ -180,7 +195,7 @@ class RoundLoop:
         await self._begun()
         self._order_rounds()
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._certain.wait(), CERTAIN_S)
+            await asyncio.wait_for(self._publisher.certain.wait(), CERTAIN_S)
         while self._made < (self._max_rounds or math.inf):
             if not self._in_flight:
                 await self._rest()
@@ -194,20 +209,61 @@ class RoundLoop:
             await self._account(result.spent)
             stages = Stages()
             stages.add("train", result.seconds)
-            delta = await self._make_delta(result, stages)
-            if delta is not None:
-                with stages("publish"):
-                    await self._publish_or_skip(delta)
-                if delta.header.sequence == 1:
-                    age_s = time.time() - psutil.Process().create_time()
-                    log.info("delta.first", seconds_after_start=round(age_s, 1))
-                await self._keep_own(result.round)
+            frame_bytes = await self._publish(result, stages)
+            if frame_bytes:
+                await self._keep_own()
             self._accounted = result.round
-            with stages("rebase"):
-                await self._start_from_anchor(result.round)
+            if self._sender.starts_each_round or self._news.is_set():
+                with stages("rebase"):
+                    await self._start_from_anchor(result.round)
             self._order_rounds()
-            self._note(result, 0 if delta is None else len(delta.frame), stages)
+            self._note(result, frame_bytes, stages)
         await self._finish()
+
+    async def _publish(self, result: RoundResult, stages: Stages) -> int:
+        """Take a round into the residual, and publish what comes out; returns its bytes."""
+        facts, size = self.facts, self._model.schema.layout.total
+        terms = None if self._is_held_back() else self._model.terms
+        try:
+            draft = await self._residual.speak(result, terms, stages)
+            facts.residual_norm = self._residual.norm
+            if draft is None:
+                return 0
+            await self._publisher.publish(draft, stages)
+        except NonFiniteError:
+            log.error("round.skipped", round=result.round, why="its delta is not finite")
+        except DeltaError as error:
+            # Others would refuse it too: a step out of range, or an ended membership.
+            log.error("round.refused", round=facts.sequence, why=str(error))
+        else:
+            facts.frame_bytes += len(draft.frame)
+            facts.values_kept += size if draft.sparse is None else len(draft.sparse.indices)
+            facts.values_dense += size
+            if self._made == 1:
+                age_s = time.time() - psutil.Process().create_time()
+                log.info("delta.first", seconds_after_start=round(age_s, 1))
+            return len(draft.frame)
+        await self._residual.clear()
+        return 0
+
+    def _on_added(self, header: DeltaHeader) -> None:
+        if header.tokens > KEYS_TOKENS:
+            self._pace.heard(header.sender, header.tokens, self._loop.time())
+        if header.sender == self._me and self._privacy is not None:
+            self._known_to_others = max(self._known_to_others, header.sequence)
+            self.facts.epsilon = max(self.facts.epsilon, header.spent / 1000)
+
+    def _on_change(self, change: Change) -> None:
+        """Runs on the model's thread."""
+        if isinstance(change, Expired):
+            log.warning("round.expired", rounds=[change.header.sequence])
+        if self._residual.hear(change):
+            self._loop.call_soon_threadsafe(self._news.set)
+
+    @property
+    def _made(self) -> int:
+        """The number of rounds that this node has published, over all its runs."""
+        return self.facts.sequence - self._sender.keys_made
 
     async def _finish(self) -> None:
         await self._written()
@@ -245,7 +301,7 @@ class RoundLoop:
         """
         if spent is None:
             return
-        settled = self._model.index.settled.floor(self._identity.node_id)
+        settled = self._model.index.settled.floor(self._me)
         if max(settled, self._known_to_others) > self.facts.sequence:
             raise TrainingFailed(
                 "others have deltas of this node that its directory does not know, so it is a copy "
@@ -277,94 +333,27 @@ class RoundLoop:
             result.cancel()
             news.cancel()
 
-    async def _publish_or_skip(self, delta: Delta) -> None:
-        try:
-            # Taken out, as its memory is needed for the next one.
-            sparse, self._kept = self._kept, None
-            await self._model.add(delta, own=True, sparse=sparse)
-        except DeltaError as error:
-            # Others would refuse it too: a step out of range, or an ended membership.
-            log.error("round.refused", round=delta.header.sequence, why=str(error))
-            await self._clear_residual()
-
-    async def _make_delta(self, result: RoundResult, stages: Stages) -> Delta | None:
-        """Create the delta of a finished round: residual, selection, compression, signature."""
-        parameters = self._model.parameters
-        try:
-            frame = await self._make_frame(result, parameters, stages)
-        except NonFiniteError:
-            log.error("round.skipped", round=result.round, why="its delta is not finite")
-            await self._clear_residual()
-            return None
-        if frame is None:
-            return None
-        self.facts.sequence += 1
-        with stages("sign"):
-            return make_delta(
-                frame,
-                mesh_id=self._model.mesh_id,
-                sender=self._identity.node_id,
-                sequence=self.facts.sequence,
-                height=parameters.height,
-                steps=result.steps,
-                tokens=result.tokens,
-                sign=self._identity.sign,
-                spent=round(1000 * self.facts.epsilon),
-            )
-
-    async def _make_frame(
-        self, result: RoundResult, parameters: DeltaTerms, stages: Stages
-    ) -> bytes | None:
-        """Compress a round's delta; None if nothing is to be sent. Raises NonFiniteError."""
-        self.residual.beta = self._model.rules.beta
-        delta = self._trainer.delta_slot(result.round)
-        return await self._model.compute(
-            lambda: self._compress(delta, result.steps, parameters, stages)
-        )
-
-    def _compress(
-        self, delta: torch.Tensor, steps: int, parameters: DeltaTerms, stages: Stages
-    ) -> bytes | None:
-        with stages("residual"):
-            self.residual.absorb(delta)
-        if self._is_held_back():
-            return None
-        with stages("compress"):
-            kept, frame = say(self.residual, parameters, self._model.schema, steps)
-        self._keep_said(kept, frame)
-        self.facts.residual_norm = float(self.residual.error.norm())
-        return frame
-
     def _is_held_back(self) -> bool:
-        if not self._certain.is_set():
+        if not self._publisher.certain.is_set():
             return True
-        if self._model.index.pending_of(self._identity.node_id) < OWN_PENDING_MAX:
+        if self._model.index.pending_of(self._me) < OWN_PENDING_MAX:
             return False
         log.warning("round.held-back", why="too many deltas wait for a cut")
         return True
 
-    def _keep_said(self, kept: SparseDelta, frame: bytes) -> None:
-        self._kept = kept
-        self.facts.frame_bytes += len(frame)
-        self.facts.values_kept += len(kept.indices)
-        self.facts.values_dense += self._model.schema.layout.total
-
-    async def _clear_residual(self) -> None:
-        await self._model.compute(self.residual.clear)
-
-    async def _keep_own(self, number: int) -> None:
+    async def _keep_own(self) -> None:
         """Store this node's own weights after a round, if configured."""
         sequence = self.facts.sequence
         asked = sequence in self._snapshots.rounds
         if not asked and not self._own.wanted:
             return
         last = sequence == self._max_rounds
-        due = last or sequence % self._model.rules.rounds_per_checkpoint == 0
+        due = last or sequence % self._model.mesh_now.rounds_per_checkpoint == 0
         # The weights from which the process started this round, or will start the next.
         start = await self._trainer.weights_slot()
 
         def keep() -> torch.Tensor | None:
-            delta = self._since_start(number)
+            delta = self._sender.way
             if self._own.wanted:
                 self._own.add(start, delta)
             if asked:
@@ -379,10 +368,6 @@ class RoundLoop:
             # A slow disk delays neither others' deltas nor the next round.
             await self._written()
             self._writing = asyncio.create_task(asyncio.to_thread(self._own.write, sequence, mean))
-
-    def _since_start(self, number: int) -> torch.Tensor:
-        """The way from the last starting point to this node's own weights after a round."""
-        return self._trainer.delta_slot(number)
 
     async def _written(self) -> None:
         if self._writing is not None:
@@ -400,25 +385,21 @@ class RoundLoop:
 
         def fill() -> float:
             began = time.perf_counter()
-            self._write_start(slot)
+            self._residual.write_start(slot)
             return time.perf_counter() - began
 
         took_s = await self._model.compute(fill)
         self._trainer.rebase(self._accounted, keep=self._keeps_starts)
         return took_s
 
-    def _write_start(self, slot: torch.Tensor) -> None:
-        share = self._model.rules.start_share
-        self._model.live.starting_point(self.residual.error, share, out=slot)
-
     @property
     def _step_tokens_of_all(self) -> int:
-        return self._step_tokens * max(1, len(self._model.parameters.members))
+        return self._step_tokens * max(1, len(self._model.terms.members))
 
     @property
     def _tokens_soon(self) -> int:
         """The tokens of the whole mesh after the rounds in flight, if others are as fast."""
-        steps = self._in_flight * self._model.rules.local_steps
+        steps = self._in_flight * self._model.mesh_now.local_steps
         return self._model.tokens + steps * self._step_tokens_of_all
 
     def _order_rounds(self) -> None:
@@ -432,7 +413,7 @@ class RoundLoop:
         tokens_done = self._tokens_soon
         self._ordered += 1
         self._in_flight += 1
-        mesh = self._model.rules
+        mesh = self._model.mesh_now
         self._trainer.order_round(
             self._ordered,
             steps=self._pace.steps(mesh.local_steps),
@@ -474,16 +455,3 @@ class RoundLoop:
                 stages=stages.done,
             )
         )
-
-    async def restore_expired(self, expired: list[ExpiredDelta]) -> None:
-        """Return own deltas that no cut included to the residual."""
-        if expired:
-            log.warning("round.expired", rounds=[delta.header.sequence for delta in expired])
-            await self._restore(expired)
-
-    async def _restore(self, expired: list[ExpiredDelta]) -> None:
-        def restore() -> None:
-            for delta in expired:
-                self.residual.restore(delta.sparse, delta.scales)
-
-        await self._model.compute(restore)

@@ -18,11 +18,12 @@ import numpy as np
 import structlog
 from numpy.typing import NDArray
 
-from shoal.compression.codec import SparseDelta, decode
+from shoal.compression.codec import SparseDelta
 from shoal.consensus.ledger.changes import objection
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaReference
 from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.rule.clear import weigh
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.spot_check import (
     HARMLESS,
@@ -66,11 +67,8 @@ class Said(NamedTuple):
 
 def read(delta: Delta, schema: ModelSchema, settled: SettledState) -> Said:
     """settled: the state against which the cut was checked."""
-    header = delta.header
-    epoch = settled.parameters(header.height)
-    sparse = decode(delta.frame, schema.layout)
-    added = epoch.increments(sparse, sender=header.sender, steps=header.steps, schema=schema)
-    return Said(sparse, added, louder(added, epoch.trusted[header.sender]))
+    header, sparse, added = weigh(delta, settled, schema)
+    return Said(sparse, added, louder(added, settled.terms(header.height).trusted[header.sender]))
 
 
 def without(anchor: Anchor, said: Sequence[Said]) -> Anchor:
@@ -120,7 +118,7 @@ class SpotChecks:
 
     async def _check(self, trainer: TrainerProcess, cut: NewestCut) -> None:
         """Draw, measure, record, and object if necessary; raises TrainingFailed."""
-        trusted = cut.found.parameters.trusted
+        trusted = cut.found.terms.trusted
         said = {
             entry.member: trusted[entry.member]
             for entry in cut.found.cut

@@ -15,6 +15,7 @@ from shoal import __version__
 from shoal.compression.layout import CHUNK
 from shoal.consensus.quorum import quorum
 from shoal.gossip.liveness.messages import Opinion
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
@@ -31,7 +32,6 @@ from shoal.node.membership.membership import why_out
 from shoal.node.network.links import Links
 from shoal.node.network.peer_record import PeerRecord
 from shoal.node.replication.archive import retention_of
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import Settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
 from shoal.node.settings.run_length import run_tokens, seconds_to_checkpoint
@@ -102,6 +102,7 @@ class NodeState:
     device: str = ""
     trainer: TrainerProcess | None = None
     shard_tokens: int = 0
+    warnings: list[str] = field(default_factory=list)
     checkpoints: dict[int, CheckpointFacts] = field(default_factory=dict)
     # In event loop time; 0 if nothing was committed since this node started.
     committed_at: float = 0.0
@@ -132,7 +133,7 @@ class NodeState:
             signers=tuple(keys[signer] for signer in found.certificate.signers),
             view=found.certificate.view,
             deltas=len(found.record.cut),
-            tokens=found.parameters.tokens,
+            tokens=found.terms.tokens,
             materialised=materialised,
         )
         known = self.checkpoints.get(facts.height)
@@ -163,7 +164,8 @@ def status_reply(state: NodeState) -> StatusReply:
         version=__version__,
         uptime_seconds=state.meters.uptime_seconds(),
         address=settings.node.advertised,
-        warnings=backup_warnings(settings.node.directory, state.node_id),
+        warnings=[*backup_warnings(settings.node.directory, state.node_id), *state.warnings],
+        retention=retention_of(settings).common,
         role="validator" if validator else "member" if member else "joining",
         training=_training(state),
         run=_run(state),
@@ -214,7 +216,7 @@ def _mesh(mesh: MeshParameters | None) -> inspect_pb2.MeshParameters | None:
 
 
 def _training(state: NodeState) -> inspect_pb2.Training:
-    facts, settings, rules = state.facts, state.settings, state.model.rules
+    facts, settings, mesh = state.facts, state.settings, state.model.mesh_now
     elapsed = asyncio.get_running_loop().time() - facts.began_at if facts.began_at else 0.0
     if facts.ended_at:
         elapsed = facts.ended_at - facts.began_at
@@ -225,8 +227,8 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         parameters=state.model.schema.layout.total,
         round=facts.sequence,
         max_rounds=settings.train.max_rounds,
-        local_steps=rules.local_steps,
-        rounds_per_checkpoint=rules.rounds_per_checkpoint,
+        local_steps=mesh.local_steps,
+        rounds_per_checkpoint=mesh.rounds_per_checkpoint,
         # A program of one's own need not say it.
         loss=0.0 if math.isnan(facts.loss) else facts.loss,
         tokens_per_second=facts.tokens_per_second,
@@ -248,8 +250,8 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
     now = asyncio.get_running_loop().time()
     tokens, left_s, rounds, soon_s = model.tokens, 0.0, facts.sequence, 0.0
     if state.trainer is not None and state.trainer.ready and facts.state == "training":
-        a_step = int(state.trainer.ready["step_tokens"]) * max(1, len(model.parameters.members))
-        rounds += math.ceil(max(0, length - tokens) / (a_step * model.rules.local_steps))
+        a_step = int(state.trainer.ready["step_tokens"]) * max(1, len(model.terms.members))
+        rounds += math.ceil(max(0, length - tokens) / (a_step * model.mesh_now.local_steps))
         # Others are taken to be as far in their rounds as this node in its own.
         tokens += a_step * state.trainer.steps_done
         if (learned := tokens - facts.began_tokens) > 0:
@@ -257,12 +259,12 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
             left_s = a_token_s * max(0, length - tokens)
             waited_s = now - state.committed_at if state.committed_at else now - facts.began_at
             soon_s = seconds_to_checkpoint(
-                length, a_token_s, learned=tokens - model.parameters.tokens, waited_s=waited_s
+                length, a_token_s, learned=tokens - model.terms.tokens, waited_s=waited_s
             )
     return inspect_pb2.Run(
         tokens=min(tokens, length),
         length=length,
-        done=model.parameters.tokens >= length,
+        done=model.terms.tokens >= length,
         rounds=rounds,
         seconds_left=left_s,
         checkpoint_seconds=soon_s,
@@ -279,12 +281,12 @@ def _privacy(state: NodeState) -> inspect_pb2.Privacy | None:
         epsilon_limit=privacy.epsilon,
         delta=privacy.delta,
         steps_left=facts.steps_left,
-        rounds_left=facts.steps_left // max(1, state.model.rules.local_steps),
+        rounds_left=facts.steps_left // max(1, state.model.mesh_now.local_steps),
     )
 
 
 def _gossip(state: NodeState) -> inspect_pb2.Gossip:
-    facts, parameters = state.facts, state.model.parameters
+    facts, terms = state.facts, state.model.terms
     return inspect_pb2.Gossip(
         pending_deltas=len(state.model.index.pending()),
         missing_deltas=state.gossip.missing,
@@ -293,9 +295,9 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
         fetches=state.gossip.fetching,
         bits_per_kept_value=8 * facts.frame_bytes / max(1, facts.values_kept),
         compression_vs_fp32=4 * facts.values_dense / max(1, facts.frame_bytes),
-        alpha=parameters.alpha,
-        kept_per_chunk=CHUNK if state.genesis.masked else parameters.kept_per_chunk,
-        weight=dict(parameters.weights).get(state.node_id, 0.0),
+        alpha=terms.alpha,
+        kept_per_chunk=terms.kept_per_chunk if state.model.rule.is_sparse else CHUNK,
+        weight=dict(terms.weights).get(state.node_id, 0.0),
     )
 
 

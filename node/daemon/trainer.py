@@ -17,14 +17,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import structlog
 import torch
-from numpy.typing import NDArray
 
 from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import Layout
 from shoal.compression.select import NonFiniteError
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.trainer_process import TrainerChild, command_line
 from shoal.training.shared_vectors import (
@@ -87,9 +87,9 @@ class TrainingFailed(Exception):
 class TrainerProcess:
     """Sends commands to the training process, which trainer_process.py has started, and ends it."""
 
-    def __init__(self, child: TrainerChild, parameters: int) -> None:
-        child.memory.truncate(file_bytes(parameters))
-        self._vectors = SharedVectors(child.memory.fileno(), parameters)
+    def __init__(self, child: TrainerChild, size: int) -> None:
+        child.memory.truncate(file_bytes(size))
+        self._vectors = SharedVectors(child.memory.fileno(), size)
         self.ready: dict[str, Any] = {}
         # Whether members share the text (shared_text.py); known with its size.
         self.shares_text = False
@@ -99,8 +99,6 @@ class TrainerProcess:
         self.in_last_step = False
         # Whether another program makes the steps, and has not come yet.
         self.awaits_program = False
-        # Of the residual, if that is in the child.
-        self.residual_norm = 0.0
         self._child = child
         self._commands: asyncio.WriteTransport | None = None
         self._events = asyncio.StreamReader(limit=LINE_BYTES_MAX)
@@ -224,31 +222,30 @@ class TrainerProcess:
         self._send({"cmd": "rebase", "round": number, "slot": self._start_in, "keep": keep})
 
     async def say(
-        self, number: int, *, beta: float, start_share: float, kept_per_chunk: int
-    ) -> None:
-        """Have the child add the delta of a round to its residual, and choose what to send.
+        self, result: RoundResult, mesh: MeshParameters, terms: DeltaTerms | None
+    ) -> float:
+        """Have the child add the delta of a round to its residual, and take out what to send;
+        returns the norm of what is left.
 
-        For a child whose `ready` has `has_residual`. kept_per_chunk: 0 to send nothing. Raises
+        For a child whose `ready` has `has_residual`. terms: None to send nothing. Raises
         NonFiniteError.
         """
         event = await self._answer(
             "say",
-            f"round {number}",
-            round=number,
-            beta=beta,
-            start_share=start_share,
-            kept_per_chunk=kept_per_chunk,
+            f"round {result.round}",
+            round=result.round,
+            steps=result.steps,
+            beta=mesh.beta,
+            start_share=mesh.start_share,
+            terms=terms and terms.to_bytes().hex(),
         )
-        if not event["finite"]:
+        if event["norm"] is None:
             raise NonFiniteError
+        return float(event["norm"])
 
     def said(self, layout: Layout, kept_per_chunk: int) -> SparseDelta:
         """Return a copy of what was chosen."""
         return self._vectors.read_delta(layout, kept_per_chunk)
-
-    def settle(self, scales: NDArray[np.float64]) -> None:
-        """Have the child subtract what receivers decode of it, as in `Residual.subtract`."""
-        self._send({"cmd": "settle", "scales": scales.tolist()})
 
     def put_back(self) -> None:
         """Notify the child that the weights slot holds what to add to its residual."""
@@ -337,8 +334,6 @@ class TrainerProcess:
                 self._rounds.put_nowait(None)
             elif kind == "rebased":
                 self._rebased.set()
-            elif kind == "settled":
-                self.residual_norm = event["norm"]
             elif kind in ("evaluated", "answered", "batch-losses", "said"):
                 future = self._answers.pop(event["tag"], None)
                 if future is not None and not future.done():

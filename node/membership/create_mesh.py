@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.schema import ModelSchema, TensorSchema, choose_fraction_bits
 from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import PeerError, UserError
@@ -21,7 +22,6 @@ from shoal.node.membership.sequence_length import USUAL, fitting_sequence, seque
 from shoal.node.membership.training_memory import Fit, fit_sequence
 from shoal.node.membership.training_threads import threads_setting
 from shoal.node.settings.hub import local_data
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import CONFIG_NAME, document_settings
 from shoal.node.storage.checkpoints import ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import (
@@ -49,7 +49,7 @@ from shoal.training.model import (
     with_kept_tensors,
     with_mask_token,
 )
-from shoal.training.model_config import default_config, is_masked
+from shoal.training.model_config import default_config, is_masked_lm
 from shoal.training.model_files import as_trained, model_files
 from shoal.training.privacy.budget import require_records
 from shoal.training.privacy.privacy import SHARD_TOKENS, Privacy, require_private
@@ -127,7 +127,7 @@ class Start:
         reads: Tokenizer = ByteTokenizer()
         if place is None:
             files = ByteTokenizer().files()
-            if not is_masked(chosen):
+            if not is_masked_lm(chosen):
                 # Whatever the configuration says, documents are separated by this token.
                 chosen.update(bos_token_id=0, eos_token_id=0)
         else:
@@ -165,7 +165,7 @@ class Start:
             tell(f"reading {source}, MB", done // 10**6, of // 10**6)
 
         found = local_data(source)
-        masked = is_masked(self.config)
+        masked = is_masked_lm(self.config)
         return load(
             found,
             self.tokenizer,

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from shoal.consensus.ledger.invitations import Invitation
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.addresses import (
     everywhere,
     is_loopback,
@@ -27,7 +28,6 @@ from shoal.node.membership.whom_to_ask import Asked
 from shoal.node.models.open_model import own_base
 from shoal.node.settings.data_sources import absolute_source, token_cache
 from shoal.node.settings.hub import local_data, local_model, model_name
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings, setting_names
 from shoal.node.settings.presets import (
     Preset,
@@ -43,7 +43,7 @@ from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.errors import TrainingError
 from shoal.training.lora import Lora, base_files, last_layers, require_base
 from shoal.training.model import count_parameters, hidden_layers, layer_count
-from shoal.training.model_config import is_masked
+from shoal.training.model_config import is_masked_lm
 from shoal.training.model_files import as_trained, has_tokenizer
 from shoal.training.privacy.privacy import Privacy
 
@@ -201,7 +201,8 @@ def make_mesh(
     ends = privacy is None and _ends(chosen, planned, tunes=base is not None)
     chosen = dataclasses.replace(chosen, mesh={"ends": ends, **chosen.mesh})
     source = absolute_source(data)
-    if privacy is not None and privacy.masked:
+    masked_sums = privacy is not None and privacy.masked_sums
+    if masked_sums:
         chosen = with_masked_sums(chosen, where)
     parameters = mesh_parameters(chosen, where)
     optimiser_is_open = "muon_scale" not in chosen.mesh
@@ -245,10 +246,10 @@ def make_mesh(
     memory = needed_bytes(genesis.schema.layout.total) + created.fit.step_bytes
     says = (
         meaning_masked(parameters, nodes, genesis.schema)
-        if genesis.masked
+        if masked_sums
         else meaning(parameters, nodes, genesis.schema.layout.total)
     )
-    promise = "" if privacy is None else promise_of(privacy)
+    promise = "" if privacy is None else privacy.promise
     settings = [load_settings(node) for node in made]
     return MadeMesh(
         mesh_id=created.mesh_id.hex(),
@@ -475,18 +476,6 @@ def end_of(parameters: MeshParameters, text_tokens: int) -> str:
     return f"once all members' text has been read, {times}; --epochs changes that, 0 is no end"
 
 
-def promise_of(privacy: Privacy) -> str:
-    """What a mesh promises, as a sentence."""
-    sums = "members see only the sum of three updates or more" if privacy.masked else ""
-    if not privacy.has_budget:
-        return sums
-    budget = (
-        f"others learn at most epsilon {privacy.epsilon:g} (delta {privacy.delta:g}) of any one "
-        f"record; that lasts for {privacy.steps:,} steps from {privacy.lot} records each"
-    )
-    return f"{budget}; {sums}" if sums else budget
-
-
 def _shared_by_all(preset: Preset, flags: Mapping[str, object]) -> tuple[Preset, dict[str, object]]:
     """Move flags for [mesh] and [privacy] to the preset; returns both."""
     rest = dict(flags)
@@ -506,7 +495,7 @@ def _usual_adapters(
         raise UserError("--lora adapts a pretrained model; name its directory with --model")
     modules = _fact_of_base(hidden_layers, config)
     usual = {"rank": ADAPTER_RANK, "alpha": 2 * ADAPTER_RANK, "target_modules": modules}
-    if is_masked(config) or has_privacy:
+    if is_masked_lm(config) or has_privacy:
         return usual
     return {**usual, "layers": last_layers(_fact_of_base(layer_count, config))}
 

@@ -19,7 +19,7 @@ from shoal.training.documents import FileDocuments
 from shoal.training.encoding import LEARNED, DocumentEncoder, Encoded
 from shoal.training.errors import TrainingError
 from shoal.training.model import room_of
-from shoal.training.model_config import is_masked
+from shoal.training.model_config import is_masked_lm
 from shoal.training.summary import Summary
 from shoal.training.tokenizer import Tokenizer
 
@@ -90,7 +90,7 @@ def preview(source: str, model: Path | None, *, sequence: int | None, examples: 
         assert start.tokenizer is not None
         chosen = {} if sequence is None else {SETTING: sequence}
         documents = documents_of(local_data(absolute_source(source)), told)
-        encoder = DocumentEncoder(start.tokenizer, one_stream=is_masked(start.config))
+        encoder = DocumentEncoder(start.tokenizer, one_stream=is_masked_lm(start.config))
         summary = describe(documents, encoder)
         length = fitting_sequence(chosen, room_of(start.config), summary)
         first = itertools.islice(itertools.chain.from_iterable(batches(documents)), examples)

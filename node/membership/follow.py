@@ -3,8 +3,7 @@
 A follower fetches one checkpoint whole. From then on it fetches the signed deltas of each cut, adds
 them as members do, and compares the root that a quorum certified. Where there are none for it, it
 fetches the next checkpoint whole: when it was away for longer than members keep them, when its
-invitation has ended, and in meshes with masked sums; and also after an absence whose deltas are
-larger than the model.
+invitation has ended, and when the deltas are larger than the model.
 
     DIR/genesis/       the document and the tokenizer
     DIR/checkpoints/   the newest certified checkpoints, as in a node's directory
@@ -27,6 +26,7 @@ from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.invitations import Invitation
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
 from shoal.gossip.errors import GossipError
+from shoal.gossip.rule.rule import Deltas
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError, UnreachableError, UserError
@@ -230,7 +230,7 @@ class Follower:
                 described = await transfers.fetch_description(
                     stub, self._genesis.mesh_id, self.height + 1
                 )
-                if self._genesis.masked or await self._is_far_behind(stub):
+                if await self._is_far_behind(stub):
                     return None
                 if not await self._add_deltas(stub, described):
                     return None
@@ -261,7 +261,33 @@ class Follower:
 
     async def _add_deltas(self, stub: "Stub", described: Description) -> bool:
         """Fetch the deltas of the next cut and write its checkpoint; returns whether the member
-        gives them to this follower. Raises FetchFailed, or one of INVALID."""
+        gives them, and they are worth it. Raises FetchFailed, or one of INVALID."""
+        found = await asyncio.to_thread(self._writer.certifier.check, described)
+        count = len(found.cut)
+        if self._genesis.rule.cut_bytes(found.terms, count) > described.anchor_bytes:
+            return False
+        try:
+            earlier = {
+                height: await self._earlier_cut(stub, height)
+                for height in self._genesis.rule.looks_back_to(self.height)
+            }
+            deltas, size = await self._fetch_cut(stub, described)
+        except transfers.NotHeld:
+            return False
+        await asyncio.to_thread(self._writer.write_next, described, deltas, earlier)
+        log.info("follow.checkpoint", height=described.height, deltas=count, bytes=size)
+        return True
+
+    async def _earlier_cut(self, stub: "Stub", height: int) -> Deltas:
+        """From the disk; a checkpoint that was fetched whole has none there."""
+        deltas = await asyncio.to_thread(self._writer.kept_cut, height)
+        if deltas is None:
+            described = await transfers.fetch_description(stub, self._genesis.mesh_id, height)
+            deltas, _ = await self._fetch_cut(stub, described)
+        return deltas
+
+    async def _fetch_cut(self, stub: "Stub", described: Description) -> tuple[Deltas, int]:
+        """The deltas of a checkpoint, and their bytes."""
         place = self._writer.store.directory / ".deltas.new"
         found = await asyncio.to_thread(self._writer.certifier.check, described)
         item_bytes = 4 + BLOB_OVERHEAD_BYTES + self._writer.frame_bytes_max
@@ -275,13 +301,9 @@ class Follower:
                     limit_bytes=4 + len(found.cut) * item_bytes,
                     invitation=self._invitation,
                 )
-            await asyncio.to_thread(self._writer.write_next, described, place)
-        except transfers.NotHeld:
-            return False
+            return await asyncio.to_thread(self._writer.read_cut, described, place), size
         finally:
             place.unlink(missing_ok=True)
-        log.info("follow.checkpoint", height=described.height, deltas=len(found.cut), bytes=size)
-        return True
 
     async def _newest(self, holders: "Holders") -> bool:
         """Fetch the newest checkpoint whole; returns whether it is newer than the one here."""

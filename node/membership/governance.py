@@ -16,6 +16,7 @@ import grpc
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.records import Leave, operation_bytes
 from shoal.consensus.quorum import quorum
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import UnreachableError, UserError
@@ -25,7 +26,6 @@ from shoal.node.network.channels import own_channel
 from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.replication.archive import open_holdings
 from shoal.node.replication.handover import Outstanding, estate_of, hand_over
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.parameter_change import MeshAnswer, changed
 from shoal.node.settings.parameters_in_force import change_to, differences

@@ -17,12 +17,12 @@ import torch
 
 from shoal.gossip.masking.messages import GROUP_MAX
 from shoal.gossip.masking.ring import packed_bytes, width_for
+from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.density import LEVELS, budget_for
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import tell
 from shoal.node.membership.create_mesh import Start
-from shoal.node.settings.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.training.data import Corpus
 from shoal.training.errors import TrainingError

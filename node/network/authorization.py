@@ -17,9 +17,9 @@ import structlog
 
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
+from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.certificates import Presented, read_leaf
 from shoal.node.identity.identity import short
-from shoal.node.identity.trusted_peers import TrustedPeers
 
 log = structlog.get_logger()
 
@@ -30,12 +30,12 @@ LAST_MESSAGE_S = 30.0
 class Gate(grpc.aio.ServerInterceptor):
     """Passes calls of members on to the servicers, and identifies callers."""
 
-    def __init__(self, trust: TrustedPeers, meters: Meters) -> None:
-        self._trust = trust
+    def __init__(self, admitted: AdmittedPeers, meters: Meters) -> None:
+        self._admitted = admitted
         self._meters = meters
         self._calls: dict[asyncio.Task[Any], bytes] = {}
         self._out: set[asyncio.Task[Any]] = set()
-        trust.watchers.append(self.refresh)
+        admitted.watchers.append(self.refresh)
 
     def caller(self, context: Any) -> Presented:
         """Return who makes this call; raises PeerError unless it is a member with a valid leaf."""
@@ -45,16 +45,16 @@ class Gate(grpc.aio.ServerInterceptor):
         (pem,) = facts.get("x509_pem_cert") or (b"",)
         presented = read_leaf(pem)
         # Neither a resumed session nor an old connection has shown its current leaf.
-        if not presented.not_before <= self._trust.now() <= presented.not_after:
+        if not presented.not_before <= self._admitted.now() <= presented.not_after:
             raise PeerError("leaf-expired", short(presented.node_id))
-        if not self._trust.admits(presented.node_id):
+        if not self._admitted.admits(presented.node_id):
             raise PeerError("not-a-member", short(presented.node_id))
         return presented
 
     def refresh(self) -> None:
         """End the calls of former members."""
         for task, peer in list(self._calls.items()):
-            if task not in self._out and not self._trust.admits(peer):
+            if task not in self._out and not self._admitted.admits(peer):
                 log.info("call.cut", peer=short(peer))
                 self._out.add(task)
                 task.cancel()

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.certificates import Leaf, host_name, issue_leaf, trust_anchor
 from shoal.node.identity.identity import Identity
-from shoal.node.identity.trusted_peers import TrustedPeers
 from shoal.node.network.carry_messages import carry_stub
 from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.doors import is_door
@@ -78,11 +78,11 @@ class Use(Enum):
 class Channels:
     """The channels of one node: one for each use of a peer."""
 
-    def __init__(self, trust: TrustedPeers) -> None:
-        self._trust = trust
+    def __init__(self, admitted: AdmittedPeers) -> None:
+        self._admitted = admitted
         self._open: dict[tuple[bytes, Use], _Open] = {}
         self._closing: set[asyncio.Task[None]] = set()
-        trust.watchers.append(self.refresh)
+        admitted.watchers.append(self.refresh)
 
     def stub(self, peer: bytes, address: str) -> "MeshAsyncStub":
         """A client for `peer` at `address`."""
@@ -97,7 +97,7 @@ class Channels:
         return carry_stub(self._channel(peer, address, Use.CARRYING))
 
     def _channel(self, peer: bytes, address: str, use: Use) -> grpc.aio.Channel:
-        key, leaf = (peer, use), self._trust.leaf
+        key, leaf = (peer, use), self._admitted.leaf
         found = self._open.get(key)
         if found is None or found.address != address or found.leaf is not leaf:
             self._retire(key, CLOSE_GRACE_S)
@@ -108,7 +108,7 @@ class Channels:
 
     def refresh(self) -> None:
         """Close the channels to former members at once."""
-        for key in [key for key in self._open if key[0] not in self._trust.trusted]:
+        for key in [key for key in self._open if key[0] not in self._admitted.ids]:
             self._retire(key, None)
 
     def _retire(self, key: tuple[bytes, Use], grace_s: float | None) -> None:

@@ -15,8 +15,8 @@ import grpc
 from shoal import __version__
 from shoal.node.common.errors import PeerError
 from shoal.node.common.token_bucket import TokenBucket
+from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import short
-from shoal.node.identity.trusted_peers import TrustedPeers
 from shoal.node.network.authorization import Gate
 from shoal.node.network.dial_back_messages import LookedBack, make_looked_back
 from shoal.node.network.link_messages import PROTOCOL_VERSION
@@ -82,17 +82,17 @@ class Listed(Protocol):
 class LookServicer(look_pb2_grpc.LookServicer):
     """The service that a member's operator may call on other members."""
 
-    def __init__(self, listed: Listed, trust: TrustedPeers, gate: Gate) -> None:
-        self._trust = trust
+    def __init__(self, listed: Listed, admitted: AdmittedPeers, gate: Gate) -> None:
+        self._admitted = admitted
         self._gate = gate
-        self._lookout = DialBack(listed.address_of, trust.now)
+        self._lookout = DialBack(listed.address_of, admitted.now)
 
     async def Back(self, request: look_pb2.LookRequest, context: Any) -> look_pb2.LookReply:
         """Dial the caller back; the gate turns a PeerError into a refusal."""
-        received = self._trust.now()
+        received = self._admitted.now()
         sound(request)
         caller = self._gate.caller(context).node_id
-        if caller == self._trust.identity.node_id:
+        if caller == self._admitted.identity.node_id:
             raise PeerError("own-key", f"{short(caller)} asked itself; only others can dial back")
         outcome, address = await self._lookout.look(caller, time.monotonic())
         return make_looked_back(
@@ -102,11 +102,13 @@ class LookServicer(look_pb2_grpc.LookServicer):
                 protocol=PROTOCOL_VERSION,
                 version=__version__,
                 received=received,
-                answered=self._trust.now(),
+                answered=self._admitted.now(),
             )
         )
 
 
-def serve_looks(server: grpc.aio.Server, listed: Listed, trust: TrustedPeers, gate: Gate) -> None:
+def serve_looks(
+    server: grpc.aio.Server, listed: Listed, admitted: AdmittedPeers, gate: Gate
+) -> None:
     """Register the service; `server` is the members' port, behind the gate."""
-    look_pb2_grpc.add_LookServicer_to_server(LookServicer(listed, trust, gate), server)
+    look_pb2_grpc.add_LookServicer_to_server(LookServicer(listed, admitted, gate), server)

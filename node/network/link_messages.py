@@ -27,7 +27,6 @@ CONSENSUS_BYTES_MAX = 1 << 20
 # Total size of the messages in one frame.
 CONSENSUS_MESSAGES_MAX = 1024
 CONSENSUS_FRAME_BYTES_MAX = 2 << 20
-OPERATION_BYTES_MAX = 1 << 19
 SEQUENCE_MAX = 2**62
 
 # A full consensus frame is the largest; announcements and summaries are far smaller.

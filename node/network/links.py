@@ -4,7 +4,7 @@ Either side may dial. The one with the smaller id dials at once and the other af
 two nodes that start together normally end up with one stream; a second one is harmless, because
 every message may arrive twice. Queued consensus messages are sent before gossip (send_queue.py).
 
-TLS has authenticated the peer before the first frame (identity/trusted_peers.py, authorization.py),
+TLS has authenticated the peer before the first frame (admitted_peers.py, authorization.py),
 and the link's own handshake must name the same node. A link ends when its peer is no longer a
 member, or when the leaf that it was made with is too old.
 """
@@ -23,10 +23,10 @@ import structlog
 from shoal.consensus.recall import Heard
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
+from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.boots import PROOF_METADATA, Boots
 from shoal.node.identity.certificates import Presented
 from shoal.node.identity.identity import Identity, link_proof_bytes, short, verify
-from shoal.node.identity.trusted_peers import TrustedPeers
 from shoal.node.network.carrier import Carrier
 from shoal.node.network.channels import Channels
 from shoal.node.network.doors import Doors, is_door
@@ -110,7 +110,7 @@ class Links:
         meters: Meters,
         boot: int,
         heard: Heard | None = None,
-        trust: TrustedPeers,
+        admitted: AdmittedPeers,
         on_up: Callable[[bytes], None],
         on_down: Callable[[bytes], None],
         on_message: Callable[[bytes, LinkMessage], None],
@@ -123,15 +123,15 @@ class Links:
         self._address = address
         self._join_address = join_address
         self._meters = meters
-        self.trust = trust
+        self.admitted = admitted
         self._on_up = on_up
         self._on_down = on_down
         self._on_message = on_message
         self.boots = Boots(identity, mesh_id, boot, heard)
         self._links: dict[bytes, list[_Link]] = {}
         self._limits = PeerLimits()
-        self._channels = Channels(trust)
-        trust.watchers.append(self.refresh)
+        self._channels = Channels(admitted)
+        admitted.watchers.append(self.refresh)
         self._dialers: dict[tuple[str, bytes], asyncio.Task[None]] = {}
         self._hurry = asyncio.Event()
         self.peers: dict[bytes, PeerRecord] = {}
@@ -203,12 +203,12 @@ class Links:
 
     def refresh(self) -> None:
         """End links to former members, and links made with an old leaf."""
-        now, trusted = self.trust.now(), self.trust.trusted
+        now, ids = self.admitted.now(), self.admitted.ids
         for peer, links in self._links.items():
             for link in links:
-                if not link.cut.done() and (peer not in trusted or now >= link.good_until):
-                    log.info("link.cut", peer=short(peer), member=peer in trusted)
-                    link.cut.set_result("" if peer in trusted else "not-a-member")
+                if not link.cut.done() and (peer not in ids or now >= link.good_until):
+                    log.info("link.cut", peer=short(peer), member=peer in ids)
+                    link.cut.set_result("" if peer in ids else "not-a-member")
 
     async def close(self) -> None:
         """Stop dialling and close every channel."""
@@ -269,7 +269,7 @@ class Links:
         record, pause_s = self.record(peer), LOOK_PAUSE_S[0]
         while True:
             for address in dict.fromkeys(addresses):
-                sight = await sight_of(address, peer, self.trust.now(), LOOK_S)
+                sight = await sight_of(address, peer, self.admitted.now(), LOOK_S)
                 if sight is Sight.ANSWERS:
                     record.address, record.door = address, ""
                     return
@@ -282,7 +282,7 @@ class Links:
         reached = False
         try:
             # Our leaf is replaced before it expires, and the link must end by then too.
-            good_until = self.trust.leaf.rotate_at
+            good_until = self.admitted.leaf.rotate_at
             call = self._channels.stub(peer, address).Link()
             try:
                 await self._handshake(call, peer)
@@ -368,7 +368,7 @@ class Links:
             if theirs.node_id != expected:
                 proved = f"TLS proved {short(expected)}, not {short(theirs.node_id)}"
                 raise PeerError("wrong-identity", proved)
-            if not self.trust.admits(theirs.node_id):
+            if not self.admitted.admits(theirs.node_id):
                 raise PeerError("not-a-member", short(theirs.node_id))
             self._limits.require_welcome(theirs.node_id, asyncio.get_running_loop().time())
             signed = link_proof_bytes(

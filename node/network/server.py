@@ -315,8 +315,8 @@ class Server:
     """The three listeners of one node."""
 
     def __init__(self, backend: Backend, links: Links, meters: Meters) -> None:
-        self._trust = links.trust
-        self.gate = gate = Gate(links.trust, meters)
+        self._admitted = links.admitted
+        self.gate = gate = Gate(links.admitted, meters)
         self._members = grpc.aio.server(
             options=SERVER_OPTIONS,
             maximum_concurrent_rpcs=CONCURRENT_CALLS_MAX,
@@ -334,7 +334,7 @@ class Server:
         mesh_pb2_grpc.add_MeshServicer_to_server(mesh, self._members)
         join = JoinServicer(backend, links, meters, gate)
         mesh_pb2_grpc.add_MeshServicer_to_server(join, self._newcomers)
-        serve_looks(self._members, backend, links.trust, gate)
+        serve_looks(self._members, backend, links.admitted, gate)
         serve_carrying(self._members, links.carrier, gate)
         for server, status in (
             (self._members, backend.status_for_others),
@@ -363,19 +363,19 @@ class Server:
         may come later. Raises UserError if a port is taken.
         """
         # Credentials serve for one attempt only.
-        trust = self._trust
+        admitted = self._admitted
         await self._listen(
             self._members,
             "listen",
             listen,
-            lambda it: it.add_secure_port(listen, trust.mutual_credentials()),
+            lambda it: it.add_secure_port(listen, admitted.mutual_credentials()),
         )
         if join:
             await self._listen(
                 self._newcomers,
                 "join",
                 join,
-                lambda it: it.add_secure_port(join, trust.join_credentials()),
+                lambda it: it.add_secure_port(join, admitted.join_credentials()),
             )
         if inspect:
             await self._listen(

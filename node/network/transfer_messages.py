@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from shoal.consensus.ledger.records import OPERATION_BYTES_MAX
 from shoal.consensus.recall import HELD_BYTES_MAX
 from shoal.gossip.chunks.chunks import ADDRESS_BYTES, chunk_count
 from shoal.gossip.chunks.tree import CHUNK_BYTES
@@ -14,7 +15,6 @@ from shoal.node.common.errors import PeerError
 from shoal.node.network.link_messages import (
     ADDRESS_BYTES_MAX,
     MESSAGE_BYTES_MAX,
-    OPERATION_BYTES_MAX,
     SEQUENCE_MAX,
     Reference,
     make_reference,
@@ -24,8 +24,7 @@ from shoal.node.network.link_messages import (
 from shoal.node.network.message_screen import Screen, sound
 from shoal.proto import mesh_pb2
 
-CERTIFICATE_BYTES_MAX = 1 << 16
-SETTLED_BYTES_MAX = 1 << 20
+CERTIFICATE_BYTES_MAX = 4096
 EPOCHS_BYTES_MAX = 4 << 20
 # 32 768 chunks, an anchor of 32 GiB.
 MANIFEST_BYTES_MAX = 1 << 20
@@ -283,7 +282,6 @@ def parse_description(chunk: mesh_pb2.Chunk) -> tuple[Description, int]:
     require(chunk.HasField("checkpoint"), "the first chunk does not describe a checkpoint")
     require(len(header.operation) <= OPERATION_BYTES_MAX, "an operation is too long")
     require(len(header.certificate) <= CERTIFICATE_BYTES_MAX, "a certificate is too long")
-    require(len(header.settled) <= SETTLED_BYTES_MAX, "a settled state is too long")
     require(len(header.addresses) <= MANIFEST_BYTES_MAX, "a manifest is too long")
     require(header.epochs_bytes <= EPOCHS_BYTES_MAX, "a chain of epochs is too long")
     require(header.anchor_bytes > 0, "a checkpoint without an anchor")

@@ -10,16 +10,14 @@ from pathlib import Path
 
 import numpy as np
 
-from shoal.compression.codec import max_frame_bytes
-from shoal.compression.layout import CHUNK
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.rule.rule import Deltas, Earlier
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.errors import PeerError
 from shoal.node.network.transfer_messages import Description
 from shoal.node.replication.chunk_store import ChunkDirectory
-from shoal.node.storage.apply_cut import apply_cut
 from shoal.node.storage.certified_checkpoint import CertificateCache, check_state, write_checkpoint
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.cut_deltas import read_delta_log
@@ -42,8 +40,8 @@ class CheckpointWriter:
         self._anchor_bytes = 4 * genesis.schema.layout.total
         self.store = CheckpointStore(directory)
         self.certifier = certifier
-        # Of any density that an epoch may have.
-        self.frame_bytes_max = max_frame_bytes(genesis.schema.layout, CHUNK)
+        # Of any density that a height may have.
+        self.frame_bytes_max = genesis.rule.frame_bytes_max()
 
     def write_fetched(self, part: ChunkDirectory) -> None:
         """Write a checkpoint from its chunks.
@@ -57,16 +55,26 @@ class CheckpointWriter:
         epochs = self.certifier.epochs(described)
         write_checkpoint(self.store, found, outcome, self._genesis, self._tokenizer, epochs)
 
-    def write_next(self, described: Description, delta_log: Path) -> None:
+    def read_cut(self, described: Description, delta_log: Path) -> Deltas:
+        """Return the deltas of a checkpoint; raises as `write_next`."""
+        record = self.certifier.check(described).record
+        return list(read_delta_log(record, delta_log, frame_bytes_max=self.frame_bytes_max))
+
+    def kept_cut(self, height: int) -> Deltas | None:
+        """The same of a checkpoint here; None if they are not."""
+        place = self.store.path(height)
+        if not (place / "deltas.bin").is_file():
+            return None
+        described = _described(ChunkDirectory(place, height, self._anchor_bytes))
+        return self.read_cut(described, place / "deltas.bin")
+
+    def write_next(self, described: Description, deltas: Deltas, earlier: Earlier) -> None:
         """Write the checkpoint after the newest one here, from the deltas of its cut.
 
         Raises GossipError, FrameError, ConsensusError or PeerError if they do not give what was
         certified.
         """
         found, schema = self.certifier.check(described), self._genesis.schema
-        # Their signatures are checked as they are added.
-        log = read_delta_log(described, delta_log, frame_bytes_max=self.frame_bytes_max)
-        deltas = list(log)
         before = ChunkDirectory(
             self.store.path(found.height - 1), found.height - 1, self._anchor_bytes
         )
@@ -74,7 +82,7 @@ class CheckpointWriter:
             self._genesis.mesh_id, SettledState.from_bytes(_described(before).settled)
         )
         anchor = mapped_anchor(before, schema, self.store.directory)
-        outcome = apply_cut(index, anchor, deltas, found.parameters)
+        outcome = self._genesis.rule.apply_cut(index, anchor, deltas, found.terms, earlier)
         if outcome.root != found.record.anchor_root:
             raise PeerError("checkpoint-root", "the deltas do not give the certified model")
         if outcome.settled.digest != found.settled_digest:

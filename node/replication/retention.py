@@ -42,6 +42,12 @@ class Retention:
     archived_max: int = 16
     pinned: frozenset[int] = frozenset()
 
+    @property
+    def common(self) -> str:
+        """What must be the same on all nodes, as node.toml has it."""
+        names = ("keep_whole", "keep_every", "archived_max")
+        return ", ".join(f"{name} = {getattr(self, name)}" for name in names)
+
     def whole_from(self, newest: int) -> int:
         """The lowest height that is kept complete once `newest` is committed."""
         return max(1, newest - self.keep_whole + 1)

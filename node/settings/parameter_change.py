@@ -1,6 +1,6 @@
 """Parse a change of the mesh's parameters from the command line, and format those in force.
 
-parameters_in_force.py defines which ones can change, and how.
+gossip/rule/mesh_parameters.py says which ones can change, parameters_in_force.py how.
 """
 
 import tomllib
@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from shoal.gossip.rule.mesh_parameters import CHANGEABLE, FIXED, MeshParameters
 from shoal.node.common.errors import UserError
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import nearest
-from shoal.node.settings.parameters_in_force import CHANGEABLE, FIXED, differences
+from shoal.node.settings.parameters_in_force import differences
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Which mesh parameters a quorum can change in a running mesh, and which are in force per epoch.
+"""Which mesh parameters are in force in each epoch, as a quorum has changed them.
 
 An epoch's record carries them as bytes that consensus does not read: none for those of the
 genesis, or all changeable ones in a fixed layout. A quorum can agree on any bytes, so invalid ones
@@ -8,7 +8,7 @@ is computed under the parameters of the epoch whose validators certify it (docs/
 """
 
 from collections.abc import Iterable
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from struct import Struct, error
 
 import structlog
@@ -17,65 +17,42 @@ from shoal.consensus.ledger.changes import Approve, Change, ChangeKind
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.records import parse_operation
 from shoal.consensus.replica import Replica
+from shoal.gossip.rule.mesh_parameters import CHANGEABLE, DECLARED, FIXED, MeshParameters
 from shoal.node.common.errors import PeerError
-from shoal.node.settings.mesh_parameters import RANGES, MeshParameters
 
 log = structlog.get_logger()
 
-# Their order in an epoch's record, after its version.
-_ALWAYS = (
-    "local_steps",
-    "rounds_per_checkpoint",
-    "budget",
-    "beta",
-    "start_share",
-    "clip_factor",
-    "learning_rate",
-    "warmup_tokens",
-    "schedule_tokens",
-    "normalise_steps",
-    "trust",
-    "evict_harmful",
-)
-_OF_RUNS = ("ends", "epochs")
-CHANGEABLE = (*_ALWAYS, *_OF_RUNS)
-# By version: the names, and the form with the version. Only a mesh whose run ends needs the second.
-_FORMS = {
-    3: (_ALWAYS, Struct(">BIHdddddQQBBB")),
-    4: (CHANGEABLE, Struct(">BIHdddddQQBBBBd")),
-}
-SWITCHES = tuple(name for name in CHANGEABLE if isinstance(RANGES[name][0], bool))
-# The other parameters of the genesis, and why they cannot change.
-FIXED = {
-    "alpha": "only the first epoch uses it; later ones measure their gain",
-    "muon_scale": "Muon and AdamW keep different optimiser states, which cannot be converted",
-    "staleness": "members remember settled deltas for this many cuts; with more, one that was "
-    "already counted or expired could count again",
-}
+VERSIONS = sorted({each.since for each in DECLARED.values()})
+
+
+def _form(version: int) -> tuple[list[str], Struct]:
+    """The names in a record of this version, and its bytes, the first of which is the version."""
+    names = [name for name in CHANGEABLE if DECLARED[name].since <= version]
+    return names, Struct(">B" + "".join(DECLARED[name].code for name in names))
 
 
 def encode(mesh: MeshParameters) -> bytes:
     """Encode the changeable parameters for an epoch's record; they must be in range."""
     assert not mesh.problems(), "parameters out of range"
-    version = 4 if mesh.ends or mesh.epochs else 3
-    names, form = _FORMS[version]
-    return form.pack(version, *(getattr(mesh, name) for name in names))
+    names, form = _form(mesh.version)
+    return form.pack(mesh.version, *(getattr(mesh, name) for name in names))
 
 
 def decode(data: bytes, genesis: MeshParameters) -> MeshParameters:
     """Decode an epoch's record; raises PeerError("bad-parameters") if it is invalid."""
     if not data:
         return genesis
-    if data[0] not in _FORMS:
-        raise PeerError("bad-parameters", f"version {data[0]}, this Shoal reads {[*_FORMS]}")
-    names, form = _FORMS[data[0]]
+    if data[0] not in VERSIONS:
+        raise PeerError("bad-parameters", f"version {data[0]}, this Shoal reads {VERSIONS}")
+    names, form = _form(data[0])
     try:
         _, *values = form.unpack(data)
     except error as problem:
         raise PeerError("bad-parameters", str(problem)) from None
     given = dict(zip(names, values, strict=True))
-    given |= {name: bool(given[name]) for name in SWITCHES if given.get(name) in (0, 1)}
-    mesh = replace(genesis, **{"ends": False, "epochs": 0.0, **given})
+    switches = (name for name in names if isinstance(DECLARED[name].low, bool))
+    given |= {name: bool(given[name]) for name in switches if given[name] in (0, 1)}
+    mesh = MeshParameters(**given, **{name: getattr(genesis, name) for name in FIXED})
     problems = mesh.problems()
     if (mesh.ends or mesh.epochs) and not genesis.ends:
         # Members of an older version may be in it, who would ignore all of this record.

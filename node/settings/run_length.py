@@ -6,7 +6,7 @@ be seen a dozen times until it is known, and a long text repeats much by itself.
 
 import math
 
-from shoal.node.settings.mesh_parameters import MeshParameters
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 
 # Passes through a text of so many tokens or more. For a smaller one they grow with the root of what
 # it lacks.

@@ -4,56 +4,40 @@
 previous checkpoint, applies the signed deltas of the cut with the nodes' own code, and compares the
 root. So it detects even a dishonest quorum, as far back as the checkpoints were kept.
 
-Not recomputed: the next epoch's weights, which need the member list of that time.
+Not recomputed: the members' next weights, which need the member list of that time.
 """
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
-from functools import partial
-from itertools import groupby
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any
 
-import torch
-
-from shoal.compression.codec import SparseDelta, decode, max_frame_bytes
 from shoal.compression.frame import FrameError
 from shoal.consensus.errors import ConsensusError
-from shoal.consensus.ledger.epochs import parse_link
-from shoal.consensus.ledger.records import Checkpoint, CheckpointRecord, CutEntry, parse_operation
+from shoal.consensus.ledger.epochs import LINK_BYTES_MAX, parse_link
+from shoal.consensus.ledger.records import Checkpoint, CheckpointRecord, parse_operation
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta, DeltaReference
+from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.schema import ModelSchema
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.rule import Deltas, Outcome, Roster, Rule
 from shoal.gossip.weighting.delta_terms import (
-    Contribution,
     DeltaTerms,
-    contribution_of,
-    next_parameters,
 )
-from shoal.gossip.weighting.sample import Sample
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.common.progress import tell
 from shoal.node.identity.identity import verify
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.parameters_in_force import follow
-from shoal.node.storage.apply_masked_cut import (
-    apply_masked_cut,
-    heard_at,
-    is_update,
-    masked_terms_after,
-    read_messages,
-    rounds_in,
-)
+from shoal.node.storage.certified_checkpoint import DIGEST_BYTES, cut_of
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
-from shoal.node.storage.checkpoints import LINK_BYTES_MAX, read_checkpoint, read_list
+from shoal.node.storage.checkpoints import read_checkpoint, read_list
+from shoal.node.storage.cut_deltas import read_delta_log
 from shoal.node.storage.genesis import Genesis, anchor_from_bytes, parse_document
 from shoal.node.verify.verify import verify_checkpoint
-
-DIGEST_BYTES = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,21 +108,6 @@ class Audit:
         ]
 
 
-@dataclass(frozen=True, slots=True)
-class _Base:
-    """The state that the cut is applied to."""
-
-    anchor: Anchor
-    settled: SettledState
-
-
-@dataclass(frozen=True, slots=True)
-class _Opened:
-    delta: Delta
-    sparse: SparseDelta
-    contribution: Contribution
-
-
 def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
     """Replay one checkpoint directory.
 
@@ -155,78 +124,33 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
             "checkpoint on a node that took part in it"
         )
     genesis = _genesis(directory)
-    base = _base(directory, genesis, record, previous)
-    if genesis.masked:
-        return _audit_sums(directory, genesis, record, base, previous)
+    anchor, settled = _base(directory, genesis, record, previous)
+    rule, base = genesis.rule, DeltaIndex(record.mesh_id, settled)
+    before = previous or directory.resolve().parent / str(base.height)
     problems: list[Problem] = []
-    opened = list(_opened(directory, genesis.schema, base, record, problems))
-    anchor, shares = _replay(base.anchor, genesis.schema, opened)
-    root = anchor.root()
+    cut = list(_valid(directory, rule, base, record, problems))
+    try:
+        certified = DeltaTerms.from_bytes(record.parameters[:-DIGEST_BYTES])
+        earlier = dict(_earlier(before, record, rule))
+        outcome = rule.apply_cut(base, anchor, cut, certified, earlier)
+    except (GossipError, PeerError) as error:
+        raise DamagedError(f"{directory} cannot be replayed: {error}") from None
     # A missing delta makes everything else differ, so it is reported alone.
     if not problems:
-        mesh = _in_force(directory, genesis)
-        problems += _differences(genesis, mesh, base, record, opened, root)
+        members = [(member, 1, 1000) for member, _ in certified.weights]
+        roster = Roster(_in_force(directory, genesis), members, certified.weights)
+        problems += _differences(record, outcome, rule.terms_after(base, cut, roster))
+    parts = rule.parts(base, cut, outcome)
+    total = sum(part.norm for part in parts.values()) or math.inf
+    counts = Counter(delta.header.sender for delta in cut)
     return Audit(
         height=record.height,
         mesh_id=proof.mesh_id.hex(),
         certified_root=record.anchor_root.hex(),
-        root=root.hex(),
-        shares=shares,
-        problems=tuple(problems),
-    )
-
-
-def _audit_sums(
-    directory: Path,
-    genesis: Genesis,
-    record: CheckpointRecord,
-    base: _Base,
-    previous: Path | None,
-) -> Audit:
-    """Replay a checkpoint with masked sums. Nobody knows the single shares of a sum."""
-    index = DeltaIndex(record.mesh_id, base.settled)
-    before = previous or directory.resolve().parent / str(record.height - 1)
-    problems: list[Problem] = []
-    certified = DeltaTerms.from_bytes(record.parameters[:-DIGEST_BYTES])
-    members = [member for member, _ in certified.weights]
-    try:
-        said = read_messages(directory, genesis.schema)
-        rounds = rounds_in(
-            index,
-            heard_at(before.resolve().parent / str(record.height - 2), record.height - 2, genesis),
-            heard_at(before, record.height - 1, genesis),
-        )
-        outcome = apply_masked_cut(index, base.anchor.copy(), rounds, said, certified)
-        kept = _in_force(directory, genesis).kept_per_chunk(len(members))
-        terms = masked_terms_after(index, said, members, kept)
-    except GossipError as error:
-        raise DamagedError(f"the deltas of {directory} cannot be replayed: {error}") from None
-    if [(header.sender, header.sequence, header.id) for header, _ in said] != [
-        (entry.member, entry.sequence, entry.delta_id) for entry in record.cut
-    ]:
-        problems.append(Problem("not-in-the-cut", "deltas.bin does not hold the deltas of the cut"))
-    if outcome.root != record.anchor_root:
-        problems.append(Problem("root-differs", "these deltas do not give the certified root"))
-    elif terms.to_bytes() + outcome.settled.digest != record.parameters:
-        problems.append(Problem("parameters-differ", "the next terms do not follow from the cut"))
-    summed = sorted(outcome.step.members) if outcome.step is not None else []
-    norm = _norm(genesis.schema, outcome.anchor.values - base.anchor.values)
-    tokens = {header.sender: header.tokens for header, message in said if is_update(message)}
-    return Audit(
-        height=record.height,
-        mesh_id=record.mesh_id.hex(),
-        certified_root=record.anchor_root.hex(),
         root=outcome.root.hex(),
         shares=tuple(
-            Share(
-                member=member.hex(),
-                deltas=sum(header.sender == member for header, _ in said),
-                kept=genesis.schema.layout.total,
-                tokens=tokens.get(member, 0),
-                norm=norm / len(summed),
-                percent=100 / len(summed),
-            )
-            for member in summed
+            Share(member.hex(), counts[member], *part, percent=100 * part.norm / total)
+            for member, part in parts.items()
         ),
         problems=tuple(problems),
     )
@@ -281,7 +205,7 @@ def _in_force(directory: Path, genesis: Genesis) -> MeshParameters:
 
 def _base(
     directory: Path, genesis: Genesis, record: CheckpointRecord, previous: Path | None
-) -> _Base:
+) -> tuple[Anchor, SettledState]:
     """The state before the cut. The record names it as `parent`, so no certificate is needed."""
     around = directory.resolve().parent
     if record.height == 1:
@@ -302,13 +226,13 @@ def _base(
         raise DamagedError(f"{before} is damaged: {error}") from None
     if settled.digest != parent.parameters[-DIGEST_BYTES:] or anchor.root() != parent.anchor_root:
         raise DamagedError(f"{before} is damaged: its state is not the certified one")
-    tensors = {len(epoch.clip) for epoch in settled.epochs}
+    tensors = {len(terms.clip) for terms in settled.recent_terms}
     if settled.height != parent.height or tensors != {len(genesis.schema.tensors)}:
         raise DamagedError(f"{before} was certified with an invalid state")
-    return _Base(anchor, settled)
+    return anchor, settled
 
 
-def _genesis_base(directory: Path, genesis: Genesis) -> _Base:
+def _genesis_base(directory: Path, genesis: Genesis) -> tuple[Anchor, SettledState]:
     path = directory / "anchor.bin"
     if not path.is_file():
         raise UserError(
@@ -319,23 +243,33 @@ def _genesis_base(directory: Path, genesis: Genesis) -> _Base:
         anchor = genesis.read_anchor(path.read_bytes())
     except PeerError as error:
         raise DamagedError(f"{path} is damaged: {error}") from None
-    state = SettledState.genesis(genesis.epoch_parameters(), staleness=genesis.parameters.staleness)
-    return _Base(anchor, state)
+    state = SettledState.genesis(genesis.first_terms(), staleness=genesis.parameters.staleness)
+    return anchor, state
 
 
-def _opened(
-    directory: Path,
-    schema: ModelSchema,
-    base: _Base,
-    record: CheckpointRecord,
-    problems: list[Problem],
-) -> Iterator[_Opened]:
+def _earlier(place: Path, record: CheckpointRecord, rule: Rule) -> Iterator[tuple[int, Deltas]]:
+    """The cuts that the rule looks back to, by height. place: of the record's parent."""
+    for height in reversed(rule.looks_back_to(record.height - 1)):
+        log = place / "deltas.bin"
+        if not log.exists():
+            raise UserError(f"it follows from the deltas of earlier checkpoints; {log} is missing")
+        parent, record = record.parent, _record(place)
+        if record.digest != parent:
+            raise DamagedError(f"{place} is of another history")
+        cut = list(read_delta_log(record, log, frame_bytes_max=rule.frame_bytes_max()))
+        for delta in cut:
+            delta.require_signature(verify)
+        yield height, cut
+        place = place.resolve().parent / str(height - 1)
+
+
+def _valid(
+    directory: Path, rule: Rule, base: DeltaIndex, record: CheckpointRecord, problems: list[Problem]
+) -> Iterator[Delta]:
     """Yield the valid deltas; adds a problem for each of the others."""
-    index = DeltaIndex(record.mesh_id, base.settled)
-    kept = max(epoch.kept_per_chunk for epoch in base.settled.epochs)
-    frame_max = max_frame_bytes(schema.layout, kept)
+    frame_max = rule.frame_bytes_max(max(t.kept_per_chunk for t in base.settled.recent_terms))
     blobs = read_list(directory / "deltas.bin", BLOB_OVERHEAD_BYTES + frame_max)
-    for number, entry in enumerate(record.cut):
+    for number, entry in enumerate(cut_of(record)):
         tell(f"replaying checkpoint {record.height}, deltas", number, len(record.cut))
         name = f"delta {entry.sequence} of {entry.member.hex()[:16]}"
         try:
@@ -347,7 +281,12 @@ def _opened(
             problems.append(Problem("missing", f"{name} is not in deltas.bin"))
             continue
         try:
-            yield _open(blob, entry, index, schema, frame_max)
+            delta = Delta.from_bytes(blob, frame_bytes_max=frame_max)
+            if (head := delta.header).reference != entry:
+                found = f"{head.sequence} of {head.sender.hex()[:16]}, id {head.id.hex()[:16]}"
+                raise DeltaError("out-of-place", f"delta {found} was there")
+            rule.open(delta, base)
+            yield delta
         except (GossipError, FrameError) as error:
             problems.append(Problem(error.reason, f"{name}: {error}"))
     try:
@@ -359,97 +298,12 @@ def _opened(
             problems.append(Problem("not-in-the-cut", f"{left} more deltas than the cut names"))
 
 
-def _open(
-    blob: bytes, entry: CutEntry, index: DeltaIndex, schema: ModelSchema, frame_max: int
-) -> _Opened:
-    delta = Delta.from_bytes(blob, frame_bytes_max=frame_max)
-    header = delta.header
-    if header.reference != DeltaReference(entry.member, entry.sequence, entry.delta_id):
-        found = f"{header.sequence} of {header.sender.hex()[:16]}"
-        raise DeltaError("out-of-place", f"delta {found}, id {header.id.hex()[:16]} was there")
-    parameters = index.examine(header)
-    delta.require_signature(verify)
-    sparse = decode(delta.frame, schema.layout, kept_per_chunk=parameters.kept_per_chunk)
-    contribution = contribution_of(
-        header, sparse, parameters=parameters, schema=schema, load=lambda: sparse
-    )
-    return _Opened(delta, sparse, contribution)
-
-
-def _replay(
-    base: Anchor, schema: ModelSchema, opened: Sequence[_Opened]
-) -> tuple[Anchor, tuple[Share, ...]]:
-    """Apply the deltas, which are ordered by member, and measure each member's part."""
-    anchor = base.copy()
-    parts = []
-    for member, group in groupby(opened, key=lambda each: each.delta.header.sender):
-        before = anchor.values.clone()
-        own = list(group)
-        for each in own:
-            anchor.apply(each.sparse, each.contribution.increments)
-        parts.append((member, own, _norm(schema, anchor.values - before)))
-    total = sum(norm for _, _, norm in parts)
-    return anchor, tuple(
-        Share(
-            member=member.hex(),
-            deltas=len(own),
-            kept=sum(len(each.sparse.indices) for each in own),
-            tokens=sum(each.delta.header.tokens for each in own),
-            norm=norm,
-            percent=100 * norm / total if total else 0.0,
-        )
-        for member, own, norm in parts
-    )
-
-
-def _norm(schema: ModelSchema, steps: torch.Tensor) -> float:
-    """L2 norm of int32 [P] steps, in units of the weights."""
-    squares = 0.0
-    for run in schema.scale_runs:
-        part = steps[run.start : run.end].double() * 2.0**-run.fraction_bits
-        squares += float(part.square().sum())
-    return math.sqrt(squares)
-
-
-def _differences(
-    genesis: Genesis,
-    mesh: MeshParameters,
-    base: _Base,
-    record: CheckpointRecord,
-    opened: Sequence[_Opened],
-    root: bytes,
-) -> Iterator[Problem]:
-    """Entries of the record that do not follow from its own cut."""
-    if root != record.anchor_root:
+def _differences(record: CheckpointRecord, outcome: Outcome, due: DeltaTerms) -> Iterator[Problem]:
+    """Entries of the record that do not follow from its own cut. due: the terms that do."""
+    if outcome.root != record.anchor_root:
         yield Problem("root-differs", "these deltas do not give the certified root")
-    try:
-        certified = DeltaTerms.from_bytes(record.parameters[:-DIGEST_BYTES])
-    except GossipError as error:
-        yield Problem(error.reason, f"the next epoch's parameters: {error}")
-        return
-    # Weights depend on the member list, which is not stored here, so the certified ones are used.
-    # Everything else only depends on the members' ids.
-    parts, schema = [each.contribution for each in opened], genesis.schema
-    if genesis.sampled:
-        sample = Sample(schema, (each.delta.header.id for each in opened))
-        parts = [
-            replace(each.contribution, load=partial(sample.of, each.sparse)) for each in opened
-        ]
-        schema = sample.schema
-    recomputed = next_parameters(
-        base.settled.parameters(base.settled.height),
-        parts,
-        [(member, 1, 1000) for member, _ in certified.weights],
-        schema,
-        clip_factor=mesh.clip_factor,
-        kept_per_chunk=mesh.kept_per_chunk(len(certified.weights)),
-        normalise_steps=mesh.normalise_steps,
-        aligned=mesh.trust,
-        weights=certified.weights,
-    )
-    for name in ("height", "alpha", "clip", "kept_per_chunk", "tokens", "trust", "steps"):
-        if getattr(recomputed, name) != getattr(certified, name):
+    for name in (each.name for each in fields(due)):
+        if getattr(due, name) != getattr(outcome.terms, name):
             yield Problem("parameters-differ", f"the next {name} does not follow from the cut")
-    settled = base.settled.after((each.delta.header.key for each in opened), certified)
-    if settled.digest != record.parameters[-DIGEST_BYTES:]:
+    if outcome.settled.digest != record.parameters[-DIGEST_BYTES:]:
         yield Problem("settled-differs", "the settled state does not follow from the cut")

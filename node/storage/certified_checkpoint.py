@@ -26,12 +26,12 @@ from shoal.gossip.delta import DeltaReference
 from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.rule.rule import Outcome
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.network.transfer_messages import Description
-from shoal.node.storage.apply_cut import Outcome
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore, read_chunks
 from shoal.node.storage.genesis import Genesis, anchor_from_bytes
 
@@ -52,8 +52,8 @@ class CertifiedCheckpoint:
         return self.record.height
 
     @property
-    def parameters(self) -> DeltaTerms:
-        """The parameters in force from this height on."""
+    def terms(self) -> DeltaTerms:
+        """The terms in force from this height on."""
         return DeltaTerms.from_bytes(self.record.parameters[:-DIGEST_BYTES])
 
     @property
@@ -64,7 +64,12 @@ class CertifiedCheckpoint:
     @property
     def cut(self) -> list[DeltaReference]:
         """The deltas in the cut."""
-        return [DeltaReference(e.member, e.sequence, e.delta_id) for e in self.record.cut]
+        return cut_of(self.record)
+
+
+def cut_of(record: CheckpointRecord) -> list[DeltaReference]:
+    """The deltas that a record names."""
+    return [DeltaReference(e.member, e.sequence, e.delta_id) for e in record.cut]
 
 
 def certified(operation: bytes, certificate: bytes, epochs: EpochChain) -> CertifiedCheckpoint:
@@ -80,7 +85,7 @@ def certified(operation: bytes, certificate: bytes, epochs: EpochChain) -> Certi
     if not isinstance(parsed, Checkpoint):
         raise ConsensusError("not-a-checkpoint")
     found = CertifiedCheckpoint(parsed.record, operation, proof)
-    if found.parameters.height != found.height:
+    if found.terms.height != found.height:
         raise GossipError("bad-parameters", "they are of another height")
     return found
 
@@ -158,7 +163,7 @@ def check_state(
     manifest = Manifest.of(values)
     if manifest.root != found.record.anchor_root:
         raise PeerError("checkpoint-root", "its anchor is not the certified one")
-    return Outcome(values, manifest, found.parameters, state, out_of_range=False)
+    return Outcome(values, manifest, found.terms, state, out_of_range=False)
 
 
 def read_anchor(directory: Path, schema: ModelSchema, height: int) -> Anchor:
@@ -215,7 +220,7 @@ def write_checkpoint(
             "signers": [keys[signer].hex() for signer in found.certificate.signers],
             "deltas": len(found.record.cut),
             "deltas_kept": complete,
-            "tokens": found.parameters.tokens,
-            "alpha": found.parameters.alpha,
+            "tokens": found.terms.tokens,
+            "alpha": found.terms.alpha,
         },
     )

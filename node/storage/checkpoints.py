@@ -2,7 +2,7 @@
 
 genesis.json       the document that names the mesh and its first validators
 epochs.bin         a list: the chain of epochs up to the validators that signed this checkpoint
-operation.bin      the operation that PBFT committed: cut, root, next parameters
+operation.bin      the operation that PBFT committed: cut, root, next terms
 certificate.bin    Q validators' commit signatures over it
 settled.bin        which deltas are final, applied or expired, as of this height
 manifest.bin       the addresses of the anchor's chunks (gossip/manifest.py)
@@ -30,6 +30,7 @@ from typing import Any
 
 import numpy as np
 
+from shoal.consensus.ledger.epochs import LINK_BYTES_MAX
 from shoal.consensus.ledger.fields import blob, u32
 from shoal.consensus.ledger.records import OPERATION_BYTES_MAX
 from shoal.gossip.anchor import Anchor
@@ -40,6 +41,7 @@ from shoal.gossip.relay.settled import SETTLED_BYTES_MAX
 from shoal.gossip.schema import PARAMETERS_MAX
 from shoal.node.common.atomic_files import sync_directory
 from shoal.node.common.errors import DamagedError
+from shoal.node.network.transfer_messages import CERTIFICATE_BYTES_MAX
 
 MODEL_WEIGHTS = "model.safetensors"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -64,11 +66,8 @@ OWN_NAMES = frozenset(
         "anchor.bin",
     }
 )
-CERTIFICATE_BYTES_MAX = 4096
 # Values of a model to convert at a time.
 PIECE_VALUES = 1 << 20
-# Twice the size of an epoch record with 31 validators, 4096 bytes of parameters and a certificate.
-LINK_BYTES_MAX = 16 * 1024
 
 
 @dataclass(frozen=True, slots=True)

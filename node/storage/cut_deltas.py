@@ -7,7 +7,7 @@ by its id in the record, and by its sender's signature, which a later audit need
 from collections.abc import Iterator
 from pathlib import Path
 
-from shoal.consensus.ledger.records import Checkpoint, parse_operation
+from shoal.consensus.ledger.records import Checkpoint, CheckpointRecord, parse_operation
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
@@ -17,15 +17,17 @@ from shoal.node.storage.checkpoints import read_list
 
 def check_delta_log(described: Description, path: Path, *, frame_bytes_max: int) -> None:
     """Raise PeerError or GossipError unless the file is the log of this certified cut."""
-    for delta in read_delta_log(described, path, frame_bytes_max=frame_bytes_max):
+    operation = parse_operation(described.operation)
+    assert isinstance(operation, Checkpoint), "a description is of a checkpoint"
+    for delta in read_delta_log(operation.record, path, frame_bytes_max=frame_bytes_max):
         delta.require_signature(verify)
 
 
-def read_delta_log(described: Description, path: Path, *, frame_bytes_max: int) -> Iterator[Delta]:
+def read_delta_log(
+    record: CheckpointRecord, path: Path, *, frame_bytes_max: int
+) -> Iterator[Delta]:
     """Yield the deltas of a certified cut, their signatures unchecked; raises as above."""
-    operation = parse_operation(described.operation)
-    assert isinstance(operation, Checkpoint), "a description is of a checkpoint"
-    named = iter(operation.record.cut)
+    named = iter(record.cut)
     for blob in read_list(path, BLOB_OVERHEAD_BYTES + frame_bytes_max):
         delta = Delta.from_bytes(blob, frame_bytes_max=frame_bytes_max)
         entry = next(named, None)

@@ -9,7 +9,7 @@ import hashlib
 import json
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -18,16 +18,20 @@ import numpy as np
 
 from shoal.consensus.ledger.epochs import EpochRecord, first_epoch
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.rule.clear import ClearRule
+from shoal.gossip.rule.masked import MaskedRule
+from shoal.gossip.rule.mesh_parameters import DECLARED, FIRST_VERSION, MeshParameters
+from shoal.gossip.rule.rule import Roster, Rule
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting import sample
-from shoal.gossip.weighting.delta_terms import DeltaTerms, genesis_parameters
+from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import DamagedError, PeerError
-from shoal.node.settings.mesh_parameters import MeshParameters
+from shoal.node.identity.identity import verify
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.way_back import new_mesh
 from shoal.training.lora import Lora
-from shoal.training.model_config import is_by_programs, is_masked
+from shoal.training.model_config import is_by_programs, is_masked_lm
 from shoal.training.privacy.privacy import Privacy
 from shoal.training.task_name import TaskName
 
@@ -101,10 +105,16 @@ class Genesis:
         """The budget of differential privacy that each member has."""
         return self.privacy if self.privacy is not None and self.privacy.has_budget else None
 
-    @property
-    def masked(self) -> bool:
-        """Whether members see only sums of each other's updates."""
-        return self.privacy is not None and self.privacy.masked
+    @cached_property
+    def rule(self) -> Rule:
+        """What deltas do to this mesh's model; raises PeerError if its parameters do not fit."""
+        if self.privacy is None or not self.privacy.masked_sums:
+            return ClearRule(self.schema, verify, self.sampled)
+        if self.parameters.trust or self.parameters.staleness < 2:
+            raise PeerError(
+                "genesis-privacy", "masked sums need trust off, and staleness from 2 on"
+            )
+        return MaskedRule(self.schema, verify)
 
     @property
     def adapter_config(self) -> bytes | None:
@@ -120,7 +130,7 @@ class Genesis:
             "peft_type": "LORA",
             "r": self.lora.rank,
             "target_modules": self.lora.target_modules,
-            "task_type": None if is_masked(self.model_config) else "CAUSAL_LM",
+            "task_type": None if is_masked_lm(self.model_config) else "CAUSAL_LM",
         }
         if self.lora.layers is not None:
             content["layers_to_transform"] = self.lora.layers
@@ -130,22 +140,10 @@ class Genesis:
         """Epoch 0 of the ledger, in which the founders vote."""
         return first_epoch(self.mesh_id, self.validators)
 
-    def epoch_parameters(self) -> DeltaTerms:
-        """Return the parameters in force until the first checkpoint."""
-        founders = len(self.founders)
-        mesh = self.parameters.worked_out(founders)
-        terms = genesis_parameters(
-            [(f.node_id, f.shard_tokens, f.share_permille) for f in self.founders],
-            self.schema,
-            kept_per_chunk=mesh.kept_per_chunk(founders),
-            alpha=mesh.alpha,
-            largest_value=mesh.largest_first_value,
-            steps=mesh.local_steps if mesh.normalise_steps else 0,
-        )
-        if self.masked:
-            limits = (mesh.largest_first_value,) * len(self.schema.tensors)
-            return replace(terms, clip=limits)
-        return terms
+    def first_terms(self) -> DeltaTerms:
+        """Return the terms in force until the first checkpoint."""
+        members = [(f.node_id, f.shard_tokens, f.share_permille) for f in self.founders]
+        return self.rule.first_terms(Roster(self.parameters, members))
 
     def read_anchor(self, data: bytes) -> Anchor:
         """Decode `anchor.bin`; raises PeerError if it does not match the document."""
@@ -192,10 +190,11 @@ def make_document(
     builtin_text: bool | None = None,
 ) -> bytes:
     """Return the bytes of `genesis.json`."""
-    shared = asdict(parameters)
     if not parameters.ends:
-        # Older versions know neither.
-        del shared["ends"], shared["epochs"]
+        parameters = replace(parameters, epochs=0.0)
+    # Older versions refuse names that they do not know.
+    known = (name for name, each in DECLARED.items() if each.since <= parameters.version)
+    shared = {name: getattr(parameters, name) for name in known}
     content = {
         **({} if lora is None else {"lora": lora.to_json()}),
         **({} if privacy is None else {"privacy": privacy.to_json()}),
@@ -226,7 +225,7 @@ def _format(
     schema: ModelSchema, parameters: MeshParameters, lora: Lora | None, privacy: Privacy | None
 ) -> int:
     """The oldest format that can say it, so that older versions can join where possible."""
-    if parameters.ends or (lora is not None and lora.layers is not None):
+    if parameters.version > FIRST_VERSION or (lora is not None and lora.layers is not None):
         return FORMAT_TUNING
     if privacy is not None:
         return FORMAT_PRIVATE
@@ -316,10 +315,10 @@ def _check_genesis(genesis: Genesis) -> None:
         raise PeerError("genesis-privacy", "evict_harmful would tell others of private text")
     if genesis.privacy is not None and genesis.parameters.ends:
         raise PeerError("genesis-privacy", "nobody says how much private text is left to learn")
-    if genesis.masked and (genesis.parameters.trust or genesis.parameters.staleness < 2):
-        raise PeerError("genesis-privacy", "masked sums need trust off, and staleness from 2 on")
     if problems := genesis.parameters.problems():
         raise PeerError("genesis-parameters", "; ".join(problems))
+    # It checks what it needs of them.
+    _ = genesis.rule
 
 
 def write_genesis(

@@ -99,7 +99,7 @@ def _is_out(node: RunningNode, member: bytes) -> bool:
 
 def _is_cut_off(node: RunningNode, member: bytes) -> bool:
     links = node.node.links
-    return member not in links.connected and member not in links.trust.trusted
+    return member not in links.connected and member not in links.admitted.ids
 
 
 def _more_refused(node: RunningNode, reasons: set[str], seen: int) -> bool:

@@ -62,14 +62,14 @@ async def _in_the_clear(here: Place) -> None:
 async def _joined_later(here: Place) -> None:
     assert await call(here, leaf_of(NEWCOMER)) is UNAVAILABLE
     here.members.add(NEWCOMER.node_id)
-    here.links.trust.refresh()
+    here.links.admitted.refresh()
     assert await call(here, leaf_of(NEWCOMER)) is OK
 
 
 async def _removed(here: Place) -> None:
     assert await call(here, leaf_of(MEMBER)) is OK
     here.remove(MEMBER)
-    here.links.trust.refresh()
+    here.links.admitted.refresh()
     assert await call(here, leaf_of(MEMBER)) is UNAVAILABLE
     assert await call(here, leaf_of(OTHER)) is OK
 
@@ -95,7 +95,7 @@ async def _resumed_after_removal(here: Place) -> None:
     client = RawClient(leaf_of(MEMBER))
     await asyncio.to_thread(client.call, here.address, STATUS)
     here.remove(MEMBER)
-    here.links.trust.refresh()
+    here.links.admitted.refresh()
     answer = await asyncio.to_thread(client.call, here.address, STATUS)
     assert not answer.resumed
     assert here.asked == 1
@@ -149,7 +149,7 @@ async def _rotated_by_the_node(here: Place) -> None:
         assert await ask(before) is OK
         first = await asyncio.to_thread(ssl.get_server_certificate, _split(here.join))
         here.clock.ahead_s = 0.0
-        here.links.trust.refresh()
+        here.links.admitted.refresh()
         assert await asyncio.to_thread(ssl.get_server_certificate, _split(here.join)) != first
         assert await ask(before) is OK, "an open connection goes on"
     assert await call(here, leaf_of(MEMBER)) is OK

@@ -40,7 +40,7 @@ async def member(clock: Clock) -> AsyncIterator[tuple[Links, str]]:
     links = make_links(MEMBER, {OWN.node_id}, mesh_id=MESH_ID, clock=clock)
     server = Server(beside, links, links._meters)
     await server.start(beside.address)
-    running = asyncio.create_task(links.trust.run())
+    running = asyncio.create_task(links.admitted.run())
     try:
         yield links, beside.address
     finally:
@@ -118,12 +118,12 @@ def test_a_link_begins_again_with_the_next_leaf() -> None:
         async with place() as here, member(clock) as (theirs, _):
             theirs.dial({here.address: OWN.node_id})
             await within(10, lambda: bool(theirs.connected and here.links.connected))
-            first, leaf = theirs._links[OWN.node_id][0], theirs.trust.leaf
+            first, leaf = theirs._links[OWN.node_id][0], theirs.admitted.leaf
             clock.ahead_s = 0.2 * HOUR_S
             await within(10, lambda: bool(theirs.connected) and first.cut.done())
             await within(10, lambda: first not in theirs._links.get(OWN.node_id, [first]))
-            assert theirs.trust.leaf is not leaf
-            assert theirs.trust.leaf.not_after > leaf.not_after
+            assert theirs.admitted.leaf is not leaf
+            assert theirs.admitted.leaf.not_after > leaf.not_after
             await within(10, lambda: len(here.links._links[MEMBER.node_id]) == 1)
 
     asyncio.run(story())

@@ -63,7 +63,7 @@ class Place:
         )
         self._server = Server(self, self.links, self.meters)
         await self._server.start(self.address, join=self.join, inspect=self.inspect)
-        self._running = asyncio.create_task(self.links.trust.run())
+        self._running = asyncio.create_task(self.links.admitted.run())
 
     async def stop(self) -> None:
         self._running.cancel()

@@ -14,13 +14,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.density import budget_for
 from shoal.node.commands.demo.processes import clean_environment
 from shoal.node.common.free_ports import free_ports
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import KEY_NAME
 from shoal.node.membership.create_mesh import create_mesh
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset, apply_preset
 from testing.mesh import TEXT, TINY_MODEL

@@ -61,7 +61,7 @@ def genesis(data: bytes) -> None:
     assert again.validators == found.validators
     assert again.tokenizer == found.tokenizer_hashes
     assert found.first_epoch().keys == found.validators
-    assert found.epoch_parameters().to_bytes()
+    assert found.first_terms().to_bytes()
 
 
 def genesis_seeds() -> list[bytes]:

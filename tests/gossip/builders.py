@@ -1,6 +1,7 @@
 """Small models, deltas and headers for the tests, made from hashes so that they never change."""
 
 import hashlib
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -9,8 +10,11 @@ from numpy.typing import NDArray
 from shoal.compression.codec import SparseDelta
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import DeltaHeader
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.next_terms import next_terms
+from shoal.gossip.rule.rule import Roster
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.gossip.weighting.delta_terms import DeltaTerms, genesis_parameters
+from shoal.gossip.weighting.delta_terms import DeltaTerms, first_terms
 
 MESH = b"M" * 32
 # Two chunks, two scales, a tensor shorter than a chunk and a scalar.
@@ -106,7 +110,13 @@ def epoch(
     height: int, count: int, *, schema: ModelSchema = SCHEMA, alpha: float = 1.0
 ) -> DeltaTerms:
     """Parameters of `count` equal members at some height."""
-    start = genesis_parameters(members(count), schema, kept_per_chunk=256, alpha=alpha)
+    start = first_terms(members(count), schema, kept_per_chunk=256, alpha=alpha)
     return DeltaTerms(
         height, start.alpha, start.weights, start.clip, start.kept_per_chunk, 0, start.trust
     )
+
+
+def terms_after(previous, contributions, members, schema, **mesh) -> DeltaTerms:
+    """The next terms under these mesh parameters, with the density as it was."""
+    terms = next_terms(previous, contributions, Roster(MeshParameters(**mesh), members), schema)
+    return replace(terms, kept_per_chunk=previous.kept_per_chunk)

@@ -9,13 +9,13 @@ with equal state, bit for bit.
 import heapq
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any
 
-from shoal.compression.codec import SparseDelta
+from shoal.compression.codec import SparseDelta, encode
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.delta import DeltaHeader, DeltaKey, DeltaReference, EquivocationError
+from shoal.gossip.delta import Delta, DeltaHeader, DeltaKey, DeltaReference, EquivocationError
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.relay.delta_index import DeltaIndex, Settled
 from shoal.gossip.relay.relay import Relay, RelaySettings
@@ -36,12 +36,13 @@ from shoal.gossip.relay.relay_events import (
     Wanted,
 )
 from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.rule.clear import ClearRule
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.rule import Roster
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
-    contribution_of,
-    genesis_parameters,
-    next_parameters,
+    first_terms,
 )
 from tests.gossip.builders import MESH, brimful_anchor, hashed_delta, header, member, members
 
@@ -50,6 +51,7 @@ SETTINGS = RelaySettings(
     summary_interval_s=1.0, fetch_timeout_s=0.6, fetch_parallel=2, retry_s=0.4, refused_s=1.0
 )
 TICK_S = 0.2
+RULE = ClearRule(SCHEMA, verify=lambda *signed: True)
 
 
 @cache
@@ -240,7 +242,7 @@ class World:
         self._number = 0
         count = max(max(edge) for edge in edges)
         self.members = members(count)
-        genesis = genesis_parameters(self.members, SCHEMA, kept_per_chunk=700, alpha=1.3)
+        genesis = first_terms(self.members, SCHEMA, kept_per_chunk=700, alpha=1.3)
         self.epochs = [genesis]
         self.log: list[Committed] = []
         self.down: set[frozenset[bytes]] = set()
@@ -321,22 +323,12 @@ class World:
         proposer = self.rng.choice(ready)
         if proposer.needed:
             return
-        contributions = []
         entries = proposer.index.cut()
-        for entry in entries:
-            head = proposer.store[entry.delta_id]
-            assert proposer.index.examine(head) == self.epochs[head.height]
-            delta = delta_of(head)
-            contributions.append(
-                contribution_of(
-                    head,
-                    delta,
-                    parameters=self.epochs[head.height],
-                    schema=SCHEMA,
-                    load=lambda delta=delta: delta,  # type: ignore[misc]
-                )
-            )
-        parameters = next_parameters(self.epochs[-1], contributions, self.members, SCHEMA)
+        heads = [proposer.store[entry.delta_id] for entry in entries]
+        assert all(proposer.index.examine(head) == self.epochs[head.height] for head in heads)
+        cut = [Delta(head, b"", encode(delta_of(head))) for head in heads]
+        parameters = RULE.terms_after(proposer.index, cut, Roster(MeshParameters(), self.members))
+        parameters = replace(parameters, kept_per_chunk=700)
         self.epochs.append(parameters)
         self.log.append(Committed(entries, parameters))
 

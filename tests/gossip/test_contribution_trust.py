@@ -29,7 +29,7 @@ def contribution(who: int, sequence: int, delta: SparseDelta) -> Contribution:
     return contribution_of(
         header(member(who), sequence),
         delta,
-        parameters=EPOCH,
+        terms=EPOCH,
         schema=SCHEMA,
         load=lambda: delta,
     )

@@ -19,16 +19,15 @@ from shoal.gossip.schema import TENSORS_MAX
 from shoal.gossip.weighting.delta_terms import (
     GAIN,
     MEMBERS_MAX,
-    PARAMETERS_BYTES_MAX,
+    TERMS_BYTES_MAX,
     DeltaTerms,
     clip_scales,
     contribution_of,
-    genesis_parameters,
+    first_terms,
     message_norms,
-    next_parameters,
 )
 from shoal.gossip.weighting.gain import Contribution
-from tests.gossip.builders import SCHEMA, epoch, hashed_delta, header, member, members
+from tests.gossip.builders import SCHEMA, epoch, hashed_delta, header, member, members, terms_after
 
 
 def contributions(count: int, rounds: int, previous: DeltaTerms) -> list[Contribution]:
@@ -41,7 +40,7 @@ def contributions(count: int, rounds: int, previous: DeltaTerms) -> list[Contrib
                 contribution_of(
                     head,
                     delta,
-                    parameters=previous,
+                    terms=previous,
                     schema=SCHEMA,
                     load=lambda delta=delta: delta,  # type: ignore[misc]
                 )
@@ -55,8 +54,8 @@ MEMBERS = [(member(1), 5000, 1000), (member(2), 7000, 500), (member(3), 900, 750
 
 def test_the_next_epoch_is_the_one_it_always_was() -> None:
     """Any platform on which this fails would break every mesh that it joins."""
-    first = next_parameters(epoch(0, 4), contributions(4, 3, epoch(0, 4)), MEMBERS, SCHEMA)
-    second = next_parameters(first, contributions(4, 5, first), MEMBERS, SCHEMA, clip_factor=1.5)
+    first = terms_after(epoch(0, 4), contributions(4, 3, epoch(0, 4)), MEMBERS, SCHEMA)
+    second = terms_after(first, contributions(4, 5, first), MEMBERS, SCHEMA, clip_factor=1.5)
     assert hashlib.sha256(first.to_bytes()).hexdigest() == GOLDEN_FIRST
     assert hashlib.sha256(second.to_bytes()).hexdigest() == GOLDEN_SECOND
 
@@ -70,8 +69,8 @@ GOLDEN_SECOND = "6aca520572af6fdc793df83224d6c1eb9e3f8c50199c2836673dd1ce5713f8c
 def test_no_order_matters(seed: int) -> None:
     rng = random.Random(seed)
     parts = contributions(4, 2, epoch(0, 4))
-    straight = next_parameters(epoch(0, 4), parts, MEMBERS, SCHEMA)
-    shuffled = next_parameters(
+    straight = terms_after(epoch(0, 4), parts, MEMBERS, SCHEMA)
+    shuffled = terms_after(
         epoch(0, 4), rng.sample(parts, len(parts)), rng.sample(MEMBERS, 4), SCHEMA
     )
     assert shuffled.to_bytes() == straight.to_bytes()
@@ -83,14 +82,14 @@ def test_deltas_that_say_the_same_and_ones_that_contradict_have_the_least_gain()
     table, same = parts[0].increments, parts[0].load()
     for other in (table, -table):
         second = Contribution(member(2), 1, 8, 100, 100, parts[0].norms, other, lambda: same)
-        after = next_parameters(previous, [parts[0], second], members(2), SCHEMA)
+        after = terms_after(previous, [parts[0], second], members(2), SCHEMA)
         assert after.alpha == pytest.approx(GAIN, rel=1e-9)
 
 
 def test_sparse_deltas_have_more_and_never_more_than_the_root_of_n() -> None:
     previous = epoch(0, 4)
     for n in (2, 3, 4):
-        after = next_parameters(previous, contributions(n, 3, previous), members(n), SCHEMA)
+        after = terms_after(previous, contributions(n, 3, previous), members(n), SCHEMA)
         assert GAIN < after.alpha <= GAIN * math.sqrt(n)
 
 
@@ -98,29 +97,29 @@ def test_the_last_member_of_a_mesh_counts_once_whatever_the_gain_was() -> None:
     previous = epoch(4, 4, alpha=3.0)
     for deltas in (0, 3):
         one = contributions(1, deltas, previous)
-        assert next_parameters(previous, one, members(1), SCHEMA).alpha == 1.0
+        assert terms_after(previous, one, members(1), SCHEMA).alpha == 1.0
 
 
 def test_without_trust_everybody_counts_by_weight_alone_and_once_it_is_back_begins_anew() -> None:
     previous = replace(epoch(0, 4), trust=(100, 1000, 1000, 700))
-    off = next_parameters(previous, [], members(4), SCHEMA, aligned=False)
+    off = terms_after(previous, [], members(4), SCHEMA, trust=False)
     assert off.trust == (1000,) * 4
     assert {weight for _, weight in off.weights} == {0.25}
-    on = next_parameters(previous, [], members(4), SCHEMA)
+    on = terms_after(previous, [], members(4), SCHEMA)
     assert on.trust == previous.trust and on.weights[0][1] < 0.05
-    assert next_parameters(off, [], members(4), SCHEMA).trust == (1000,) * 4
+    assert terms_after(off, [], members(4), SCHEMA).trust == (1000,) * 4
 
 
 def test_without_a_pair_the_gain_stays() -> None:
     previous = epoch(4, 4, alpha=1.7)
-    assert next_parameters(previous, [], members(4), SCHEMA).alpha == 1.7
+    assert terms_after(previous, [], members(4), SCHEMA).alpha == 1.7
     one = contributions(1, 3, previous)
-    assert next_parameters(previous, one, members(4), SCHEMA).alpha == 1.7
+    assert terms_after(previous, one, members(4), SCHEMA).alpha == 1.7
 
 
 def test_height_tokens_and_density_go_on() -> None:
     previous = epoch(4, 4)
-    after = next_parameters(previous, contributions(4, 2, previous), members(4), SCHEMA)
+    after = terms_after(previous, contributions(4, 2, previous), members(4), SCHEMA)
     assert after.height == 5
     assert after.tokens == previous.tokens + 2 * sum(1000 + 37 * who for who in (1, 2, 3, 4))
     assert after.kept_per_chunk == previous.kept_per_chunk
@@ -129,20 +128,20 @@ def test_height_tokens_and_density_go_on() -> None:
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 7])
 def test_the_clip_is_twice_the_median_norm(count: int) -> None:
     parts = contributions(count, 1, epoch(0, 8))
-    after = next_parameters(epoch(0, 8), parts, members(8), SCHEMA)
+    after = terms_after(epoch(0, 8), parts, members(8), SCHEMA)
     for tensor in range(len(SCHEMA.tensors)):
         norms = [float(part.norms[tensor]) for part in parts]
         assert after.clip[tensor] == 2.0 * median(norms)
 
 
 def test_messages_that_leave_a_tensor_alone_do_not_shut_it() -> None:
-    previous = next_parameters(epoch(0, 8), contributions(3, 1, epoch(0, 8)), members(8), SCHEMA)
+    previous = terms_after(epoch(0, 8), contributions(3, 1, epoch(0, 8)), members(8), SCHEMA)
     parts = contributions(4, 1, previous)
     for part in parts:
         part.norms[0] = 0.0
     for part in parts[:3]:
         part.norms[1] = 0.0
-    after = next_parameters(previous, parts, members(8), SCHEMA)
+    after = terms_after(previous, parts, members(8), SCHEMA)
     assert after.clip[0] == previous.clip[0]
     assert after.clip[1] == 2.0 * parts[3].norms[1]
 
@@ -171,9 +170,7 @@ def test_a_message_within_the_radius_is_left_alone_and_a_longer_one_is_shortened
 
 
 def test_before_there_is_a_median_a_liar_counts_for_no_more_than_an_honest_round_can_be() -> None:
-    first = genesis_parameters(
-        members(4), SCHEMA, kept_per_chunk=256, alpha=1.0, largest_value=1e-3
-    )
+    first = first_terms(members(4), SCHEMA, kept_per_chunk=256, alpha=1.0, largest_value=1e-3)
     honest, liar = (hashed_delta("first", size=size) for size in (4e-4, 1.0))
     assert clip_scales(first, honest, 8).tolist() == [1.0] * len(SCHEMA.tensors)
     for norm, scale in zip(message_norms(liar), clip_scales(first, liar, 8), strict=True):
@@ -205,7 +202,7 @@ def test_the_largest_parameters_fit_a_checkpoint_record() -> None:
     weights = tuple((who, 1 / MEMBERS_MAX) for who in ids)
     trust = (1000,) * MEMBERS_MAX
     largest = DeltaTerms(1, 1.0, weights, (1.0,) * TENSORS_MAX, 4096, 0, trust)
-    assert len(largest.to_bytes()) == PARAMETERS_BYTES_MAX <= 64 * 1024
+    assert len(largest.to_bytes()) == TERMS_BYTES_MAX <= 64 * 1024
     assert DeltaTerms.from_bytes(largest.to_bytes()) == largest
     with pytest.raises(GossipError):
         DeltaTerms(1, 1.0, start.weights, (1.0,) * (TENSORS_MAX + 1), 4096, 0, (1000,))

@@ -19,7 +19,7 @@ def contribution(who: int, sequence: int, delta: SparseDelta) -> Contribution:
     return contribution_of(
         header(member(who), sequence),
         delta,
-        parameters=epoch(0, 4),
+        terms=epoch(0, 4),
         schema=SCHEMA,
         load=lambda: delta,
     )

@@ -10,7 +10,7 @@ from shoal.compression.select import select
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting import sample as sampling
 from shoal.gossip.weighting.contribution_trust import FLOOR_PERMILLE, FULL_PERMILLE, next_trust
-from shoal.gossip.weighting.delta_terms import contribution_of, genesis_parameters
+from shoal.gossip.weighting.delta_terms import contribution_of, first_terms
 from shoal.gossip.weighting.gain import Contribution, measure_gain
 from shoal.gossip.weighting.sample import Sample
 from tests.gossip.builders import header, member
@@ -21,7 +21,7 @@ SCHEMA = ModelSchema(
 )
 LAYOUT = SCHEMA.layout
 IDS = [bytes([number]) * 32 for number in range(8)]
-EPOCH = genesis_parameters(
+EPOCH = first_terms(
     [(member(who), 1, 1000) for who in range(1, 9)], SCHEMA, kept_per_chunk=64, alpha=1.0
 )
 
@@ -77,7 +77,7 @@ def test_members_are_judged_as_by_the_whole_model(monkeypatch: pytest.MonkeyPatc
             contribution_of(
                 header(member(who), 1),
                 delta,
-                parameters=EPOCH,
+                terms=EPOCH,
                 schema=SCHEMA,
                 load=lambda delta=delta: sample.of(delta) if sampled else delta,
             )

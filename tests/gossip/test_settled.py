@@ -62,11 +62,11 @@ def test_a_far_jump_of_sequence_numbers_costs_nothing() -> None:
 
 def test_epochs_that_deltas_may_name_are_kept_and_no_others() -> None:
     state = chain([[]] * 5)
-    assert [parameters.height for parameters in state.epochs] == [3, 4, 5]
-    assert state.parameters(3).height == 3
+    assert [parameters.height for parameters in state.recent_terms] == [3, 4, 5]
+    assert state.terms(3).height == 3
     for height, reason in ((2, "stale"), (6, "future")):
         with pytest.raises(DeltaError) as caught:
-            state.parameters(height)
+            state.terms(height)
         assert caught.value.reason == reason
 
 
@@ -79,7 +79,7 @@ def test_the_floor_of_one_who_left_is_forgotten_when_his_deltas_are_all_stale() 
     state = state.after([], epoch(6, 3))
     assert state.floor(member(4)) == 0
     with pytest.raises(DeltaError):
-        state.parameters(3)
+        state.terms(3)
 
 
 cut_lists = st.lists(
@@ -163,7 +163,7 @@ def test_cuts_out_of_order_are_refused() -> None:
     good = chain([[key(1, 1), key(2, 1)]])
     for cut in [(key(2, 1), key(1, 1)), (key(1, 1), key(1, 1))]:
         with pytest.raises(GossipError):
-            SettledState(1, 2, good.epochs, (), (cut,))
+            SettledState(1, 2, good.recent_terms, (), (cut,))
 
 
 def test_heights_are_committed_one_by_one() -> None:

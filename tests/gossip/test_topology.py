@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from shoal.gossip.strategies.topology import GRAPHS, matching, neighbours
-from shoal.gossip.strategies.topology import graph as named_graph
+from shoal.gossip.relay.topology import GRAPHS, matching, neighbours
+from shoal.gossip.relay.topology import graph as named_graph
 from tests.gossip.builders import member
 
 IDS = [hashlib.sha256(bytes([n // 256, n % 256])).digest() for n in range(300)]

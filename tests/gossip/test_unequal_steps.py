@@ -11,16 +11,17 @@ from hypothesis import strategies as st
 
 from shoal.compression.residual import Residual
 from shoal.gossip.delta import DeltaHeader
-from shoal.gossip.strategies.delta_log import DeltaLog, say
-from shoal.gossip.strategies.strategy import Work
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.senders import say
 from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
     clip_scales,
     contribution_of,
     message_norms,
-    next_parameters,
 )
 from shoal.gossip.weighting.gain import Contribution
+from shoal.node.commands.simulate.strategies.delta_log import DeltaLog
+from shoal.node.commands.simulate.strategies.strategy import Work
 from testing.deltas import table_ids
 from tests.gossip.builders import (
     SCHEMA,
@@ -31,6 +32,7 @@ from tests.gossip.builders import (
     header,
     member,
     members,
+    terms_after,
 )
 
 USUAL = 8
@@ -45,11 +47,11 @@ def contribution(
     head: DeltaHeader, parameters: DeltaTerms = NORMALISED, size: float = 2.0**-10
 ) -> Contribution:
     delta = hashed_delta(f"{head.sender.hex()} {head.sequence}", size=size)
-    return contribution_of(head, delta, parameters=parameters, schema=SCHEMA, load=lambda: delta)
+    return contribution_of(head, delta, terms=parameters, schema=SCHEMA, load=lambda: delta)
 
 
 def after(parts: list[Contribution], *, normalise_steps: bool = True) -> DeltaTerms:
-    return next_parameters(NORMALISED, parts, members(4), SCHEMA, normalise_steps=normalise_steps)
+    return terms_after(NORMALISED, parts, members(4), SCHEMA, normalise_steps=normalise_steps)
 
 
 @given(
@@ -125,11 +127,11 @@ def test_more_rounds_of_the_usual_steps_are_still_divided_out() -> None:
 
 def test_the_rule_begins_and_ends_with_an_epoch() -> None:
     parts = [contribution(made(who, 1, 5 * who), epoch(0, 4)) for who in (1, 2, 3)]
-    began = next_parameters(epoch(0, 4), parts, members(4), SCHEMA, normalise_steps=True)
+    began = terms_after(epoch(0, 4), parts, members(4), SCHEMA, normalise_steps=True)
     assert began.steps == 8
-    nobody = next_parameters(began, [], members(4), SCHEMA, normalise_steps=True)
+    nobody = terms_after(began, [], members(4), SCHEMA, normalise_steps=True)
     assert nobody.steps == 8, "who said nothing changed nothing"
-    assert next_parameters(began, [], members(4), SCHEMA).steps == 0
+    assert terms_after(began, [], members(4), SCHEMA).steps == 0
 
 
 @pytest.mark.parametrize("steps", [2, 8, 32])
@@ -141,7 +143,7 @@ def test_the_sender_takes_out_of_its_residual_what_was_heard_and_the_weighting_i
     residual = Residual(expired.clone(), 1.0)
     clip = tuple((message_norms(hashed_delta("clip")) / 4).tolist())
     parameters = replace(NORMALISED, clip=clip)
-    kept, _ = say(residual, parameters, SCHEMA, steps)
+    kept = say(residual, parameters, SCHEMA.layout, steps)
     taken = (expired - residual.error).double().numpy()[kept.indices]
     scales = clip_scales(parameters, kept, steps)
     assert np.allclose(taken, kept.values(scales), atol=1e-7)
@@ -154,7 +156,9 @@ def test_the_sender_takes_out_of_its_residual_what_was_heard_and_the_weighting_i
 
 def test_in_closed_rounds_too() -> None:
     """What the round's own clip took off goes back; what the steps took off does not."""
-    log = DeltaLog(SCHEMA, NORMALISED, closed=True, normalise_steps=True, start_share=0.0)
+    log = DeltaLog(
+        SCHEMA, NORMALISED, closed=True, mesh=MeshParameters(normalise_steps=True, start_share=0.0)
+    )
     genesis = hashed_weights("genesis") * 0.1
     moves = {}
     for steps in (8, 32):

@@ -30,10 +30,10 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import DAMAGED
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import (
     Founder,
@@ -236,7 +236,7 @@ class CertifiedMesh:
     def settled(self) -> bytes:
         weights = tuple((key.id, 1 / len(self.sets[0])) for key in self.sets[0])
         clip = (1.0,) * len(self.anchor.schema.tensors)
-        kept = self.genesis.epoch_parameters().kept_per_chunk
+        kept = self.genesis.first_terms().kept_per_chunk
         parameters = DeltaTerms(
             self.height, 1.0, weights, clip, kept, 400, (self.trust,) * len(weights), self.steps
         )
@@ -255,7 +255,7 @@ class CertifiedMesh:
             attempt=attempt,
             anchor_root=self.anchor.root(),
             cut=tuple(CutEntry(*delta.header.reference) for delta in self.deltas),
-            parameters=state.epochs[0].to_bytes() + state.digest,
+            parameters=state.recent_terms[0].to_bytes() + state.digest,
         )
 
     @cached_property

@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 import torch
 
+from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.strategies.delta_log import say
-from shoal.gossip.weighting.delta_terms import genesis_parameters
+from shoal.gossip.rule.senders import say
+from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.membership.create_mesh import first_anchor
 from shoal.node.membership.create_node import make_mesh
@@ -220,12 +221,12 @@ def bytes_of_a_round(**settings: Any) -> int:
     delta = torch.empty(session.parameters)
     order = RoundOrder(round=1, steps=2, tokens_done=0, tokens_per_step=64)
     session.run_round(order, delta, before_step=lambda: None)
-    parameters = genesis_parameters(
+    parameters = first_terms(
         [(bytes(32), 1000, 1000)], anchor.schema, kept_per_chunk=512, alpha=1.0
     )
     residual = Residual(torch.zeros(session.parameters), beta=0.95)
     residual.absorb(delta)
-    return len(say(residual, parameters, anchor.schema, 1)[1])
+    return len(encode(say(residual, parameters, anchor.schema.layout, 1)))
 
 
 def test_a_round_of_adapters_is_at_most_a_twentieth_of_a_round_of_the_model(

@@ -14,9 +14,9 @@ import transformers
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors, trainers
 
 from shoal.gossip.manifest import Manifest
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.errors import UserError
 from shoal.node.membership.create_mesh import create_mesh
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import anchor_to_bytes, load_genesis
 from shoal.training.session import RoundOrder, SessionConfig, TrainingSession

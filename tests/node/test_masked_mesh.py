@@ -77,7 +77,7 @@ def test_sums_go_on_without_those_who_were_killed(tmp_path) -> None:
 def sums_at(node: RunningNode) -> list[frozenset[bytes]]:
     """A list that grows by the members of each sum that a node opens from now on."""
     found: list[frozenset[bytes]] = []
-    node.model.steppers.append(lambda height, step, sign: found.append(step.members))
+    node.model.on_anchor_change.append(lambda summed: found.append(summed.step.members))
     return found
 
 
@@ -116,7 +116,7 @@ def test_wrong_shares_close_a_sum_and_not_the_mesh(tmp_path, monkeypatch) -> Non
         ) as nodes:
             sums = sums_at(nodes[0])
             await until(lambda: len(sums) >= 1, nodes)
-            liar = nodes[3].node._keys._member
+            liar = nodes[3].node.publisher.sender.member
             honest = liar.keys
             monkeypatch.setattr(
                 liar, "keys", lambda *given: replace(honest(*given), seed_print=bytes(32))

@@ -150,7 +150,7 @@ def test_a_fifth_joins_by_address_and_its_deltas_count(tmp_path: Path) -> None:
             nodes.append(joiner)
             assert joiner.height >= 1, "it starts from a certified checkpoint"
             me = bytes.fromhex(joiner.node.status().node_id)
-            await until(lambda: me in nodes[0].model.parameters.members, nodes)
+            await until(lambda: me in nodes[0].model.terms.members, nodes)
             await until(lambda: joiner.node.status().training.round >= 3, nodes)
             await until_rebuilt(nodes, nodes[0].height + 2)
             assert joiner.node.status().role == "member"
@@ -231,11 +231,11 @@ def test_a_mesh_lives_through_new_leaves_of_all_its_nodes(
 
     async def story() -> None:
         async with running(found_mesh(tmp_path), rounds=0) as nodes:
-            first = [node.node.links.trust.leaf for node in nodes]
+            first = [node.node.links.admitted.leaf for node in nodes]
             began = nodes[0].height
             await asyncio.sleep(8.0)
             for node, before in zip(nodes, first, strict=True):
-                assert node.node.links.trust.leaf.not_after >= before.not_after + 3
+                assert node.node.links.admitted.leaf.not_after >= before.not_after + 3
             await until_rebuilt(nodes, max(node.height for node in nodes) + 2)
             assert nodes[0].height > began
             await until(lambda: all(len(n.node.links.connected) == 3 for n in nodes), nodes)
@@ -291,7 +291,7 @@ def test_where_a_mesh_has_no_trust_the_same_liar_counts_by_its_weight(tmp_path: 
             for node, course in zip(nodes, (3e-3, 3e-3, 3e-3, -9e-3), strict=True):
                 node.training.course = course
             height = await until_rebuilt(nodes, 2)
-            assert all(set(node.model.parameters.trust) == {1000} for node in nodes)
+            assert all(set(node.model.terms.trust) == {1000} for node in nodes)
         for directory in directories:
             checkpoint = directory / "checkpoints" / str(height)
             assert audit_checkpoint(checkpoint).reproduced
@@ -310,8 +310,8 @@ def test_who_goes_the_other_way_counts_for_a_tenth_from_the_next_checkpoint_on(
                 node.training.course = course
             *honest, liar = nodes
             expected = {node.id: 1000 for node in honest} | {liar.id: 100}
-            await until(lambda: all(n.model.parameters.trusted == expected for n in nodes), nodes)
-            weights = dict(honest[0].model.parameters.weights)
+            await until(lambda: all(n.model.terms.trusted == expected for n in nodes), nodes)
+            weights = dict(honest[0].model.terms.weights)
             # Not exactly a tenth: who was slower in the cut counts for more.
             assert weights[liar.id] < weights[honest[0].id] / 4
             height = await until_rebuilt(nodes, honest[0].height + 1)

@@ -14,11 +14,11 @@ import torch
 import typer
 from transformers import AutoModelForCausalLM
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.commands.main import app
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import import_key
 from shoal.node.membership.invitations import parse_line
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import setting_names
 from shoal.node.telemetry.run_store import read_run, runs_of
 from shoal.node.verify import verify_checkpoint

@@ -35,7 +35,7 @@ def tells_both(patch) -> None:
         found = told(self, opened)
         for place in found:
             keys = opened.keys_at(place)
-            mine = opened.group.index(self._me)
+            mine = opened.group.index(self.me)
             key = self._sealing_key(opened.group[place], keys.mask_key)
             both = member.unseal(key, keys.dealt[mine].sealed)
             if mine % 2:

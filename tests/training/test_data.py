@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from shoal.training import builtin_text
 from shoal.training.builtin_text import builtin_documents, subject_of
-from shoal.training.data import Corpus, load, split_held_out, union_held_out
+from shoal.training.data import Corpus, load, split_held_out
 from shoal.training.documents import FileDocuments
 from shoal.training.encoding import DocumentEncoder
 from shoal.training.errors import TrainingError
@@ -67,11 +67,6 @@ def test_every_shard_holds_out_some_and_never_what_it_trains_on() -> None:
         train = set(corpus.train.tobytes().split(SEPARATOR.encode()))
         held_out = set(corpus.held_out.tobytes().split(SEPARATOR.encode()))
         assert train & held_out == {b""}
-
-
-def test_the_union_of_held_out_text_is_that_of_all_shards() -> None:
-    parts = [load(f"builtin:{index}/3", BYTES).held_out for index in range(3)]
-    assert np.array_equal(union_held_out(3, BYTES), np.concatenate(parts))
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from shoal.compression.codec import encode
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
+from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales
 from shoal.training.device import keeps_residual
 from shoal.training.flat_model import FlatModel
 from shoal.training.model import build_model
@@ -28,24 +29,18 @@ LAYOUT = Layout(
         int(np.prod(shape)) for _, shape in FlatModel(build_model(TINY_MODEL, 0)).names_and_shapes()
     )
 )
-SCALES = np.linspace(0.5, 1.0, len(LAYOUT.sizes))
+# Some tensors are clipped, and others are not.
+CLIP = tuple(np.geomspace(1e-6, 10.0, len(LAYOUT.sizes)))
+TERMS = DeltaTerms(0, 1.0, ((bytes(32), 1.0),), CLIP, KEPT, tokens=0, trust=(1000,))
 
 
-def say(worker: WorkerProcess, number: int, kept_per_chunk: int = KEPT) -> dict[str, object]:
+def say(worker: WorkerProcess, number: int, terms: DeltaTerms | None = TERMS) -> float | None:
+    """The norm of what is left; None if it is not finite."""
+    given = terms and terms.to_bytes().hex()
     worker.send(
-        "say",
-        tag="a",
-        round=number,
-        beta=BETA,
-        start_share=START_SHARE,
-        kept_per_chunk=kept_per_chunk,
+        "say", tag="a", round=number, steps=3, beta=BETA, start_share=START_SHARE, terms=given
     )
-    return worker.event()
-
-
-def settle(worker: WorkerProcess) -> float:
-    worker.send("settle", scales=SCALES.tolist())
-    return float(worker.event()["norm"])
+    return worker.event()["norm"]
 
 
 def test_it_says_and_learns_the_same_bit_for_bit() -> None:
@@ -65,10 +60,10 @@ def test_it_says_and_learns_the_same_bit_for_bit() -> None:
 
             residual.absorb(torch.from_numpy(plain.delta(number)))
             expected = select(residual.error, LAYOUT, KEPT)
-            assert say(worker, number) == {"event": "said", "tag": "a", "finite": True}
+            norm = say(worker, number)
             assert encode(vectors.read_delta(LAYOUT, KEPT)) == encode(expected)
-            residual.subtract(expected, SCALES)
-            assert settle(worker) == float(residual.error.norm())
+            residual.subtract(expected, clip_scales(TERMS, expected, 3))
+            assert norm == float(residual.error.norm())
             weights = weights + np.float32(0.01)
 
 
@@ -86,14 +81,14 @@ def test_what_expired_is_said_again_and_a_broken_residual_is_reported_and_cleare
         say(worker, 1)
         said = vectors.read_delta(LAYOUT, KEPT)
         assert 7 in said.indices and said.values().max() > 0
-        assert say(worker, 1, kept_per_chunk=0)["finite"], "it is kept, and nothing is said"
+        assert say(worker, 1, None) is not None, "it is kept, and nothing is said"
 
         worker.slots[WEIGHTS_IN] = np.nan
         worker.send("put-back")
         assert worker.event() == {"event": "rebased"}
-        assert not say(worker, 1)["finite"]
+        assert say(worker, 1) is None
         worker.send("clear")
-        assert say(worker, 1)["finite"]
+        assert say(worker, 1) is not None
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
@@ -106,10 +101,9 @@ def test_a_gpu_keeps_it_while_it_trains() -> None:
             worker.rebase(weights.numpy(), round=number - 1)
             worker.order(number, steps=10)
             losses.append(worker.event()["loss"])
-            assert say(worker, number)["finite"]
+            assert say(worker, number) is not None
             said = vectors.read_delta(LAYOUT, KEPT)
-            said.add_to(weights, -said.scaled(SCALES))
-            settle(worker)
+            said.add_to(weights, -said.scaled(clip_scales(TERMS, said, 3)))
     assert losses[-1] < losses[0] - 0.1
 
 

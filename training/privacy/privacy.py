@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 
 from shoal.training.errors import TrainingError
-from shoal.training.model_config import is_masked
+from shoal.training.model_config import is_masked_lm
 from shoal.training.task_name import TaskName
 
 EXAMPLES, NONE = "examples", "none"
@@ -80,7 +80,19 @@ class Privacy:
         return self.mode == EXAMPLES
 
     @property
-    def masked(self) -> bool:
+    def promise(self) -> str:
+        """What a mesh promises, as a sentence."""
+        sums = "members see only the sum of three updates or more" if self.masked_sums else ""
+        if not self.has_budget:
+            return sums
+        budget = (
+            f"others learn at most epsilon {self.epsilon:g} (delta {self.delta:g}) of any one "
+            f"record; that lasts for {self.steps:,} steps from {self.lot} records each"
+        )
+        return f"{budget}; {sums}" if sums else budget
+
+    @property
+    def masked_sums(self) -> bool:
         """Whether members see only sums of each other's updates."""
         return self.aggregation == MASKED
 
@@ -96,7 +108,7 @@ def require_private(model: Mapping[str, Any], settings: Mapping[str, Any]) -> No
     """
     for is_set, what in (
         (TaskName.of(model) is not None, "a task"),
-        (is_masked(model), "a masked model"),
+        (is_masked_lm(model), "a masked model"),
         (settings.get("train.processes", 1) != 1, "processes under [train]"),
         (settings.get("train.activation_checkpointing"), "activation_checkpointing under [train]"),
         (settings.get("train.compile"), "compile under [train]"),

@@ -150,11 +150,11 @@ def stop_demo(directory: Path) -> int:
 def _make_mesh(plan: DemoPlan) -> list[str]:
     """Create the nodes' directories; returns their Inspect addresses."""
     # These load torch, which `shoal demo --stop` does not need.
+    from shoal.gossip.rule.mesh_parameters import MeshParameters
     from shoal.gossip.weighting.density import budget_for
     from shoal.node.common.free_ports import free_ports
     from shoal.node.membership.create_mesh import create_mesh
     from shoal.node.membership.sequence_length import USUAL
-    from shoal.node.settings.mesh_parameters import MeshParameters
     from shoal.node.settings.presets import Preset, apply_preset
 
     ports = free_ports(plan.nodes)

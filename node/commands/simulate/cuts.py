@@ -16,11 +16,16 @@ import torch
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import GossipError
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.strategies.agreed_model import choose, committee, median_model, take_snapshot
-from shoal.gossip.strategies.delta_log import DeltaLog, LogDelta, LogState
-from shoal.gossip.strategies.strategy import Reach
 from shoal.node.commands.simulate.delivery import Post, States
 from shoal.node.commands.simulate.plan import Members
+from shoal.node.commands.simulate.strategies.agreed_model import (
+    choose,
+    committee,
+    median_model,
+    take_snapshot,
+)
+from shoal.node.commands.simulate.strategies.delta_log import DeltaLog, LogDelta, LogState
+from shoal.node.commands.simulate.strategies.strategy import Reach
 
 REPLICAS = 3
 Models = dict[bytes, torch.Tensor]
@@ -103,7 +108,7 @@ class LogCuts(Cuts):
     def open(self, states: States, members: Members) -> None:
         """Begin the next epoch with the members that are present; they share one anchor."""
         first: LogState = next(iter(states.values()))
-        epoch = self._strategy.next_epoch(first, self._cut, members)
+        epoch = self._strategy.terms_after(first, self._cut, members)
         for me, state in states.items():
             states[me] = self._strategy.turn(replace(state, live=first.live), epoch)
         self._replicas = [

@@ -15,8 +15,8 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
-from shoal.gossip.strategies.mixing import Row
-from shoal.gossip.strategies.strategy import AnyStrategy, Dense, Reach
+from shoal.node.commands.simulate.strategies.mixing import Row
+from shoal.node.commands.simulate.strategies.strategy import AnyStrategy, Dense, Reach
 
 States = dict[bytes, Any]
 

@@ -4,18 +4,19 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from shoal.compression.layout import CHUNK
+from shoal.gossip.relay.topology import GRAPHS
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.schema import ModelSchema
-from shoal.gossip.strategies.attacks import ATTACKS
-from shoal.gossip.strategies.choco import Choco
-from shoal.gossip.strategies.delta_log import DeltaLog
-from shoal.gossip.strategies.diloco import Diloco
-from shoal.gossip.strategies.dpsgd import Dpsgd
-from shoal.gossip.strategies.gasloc import Gasloc
-from shoal.gossip.strategies.noloco import Noloco
-from shoal.gossip.strategies.robust import PULLS, Pull, robust_pull
-from shoal.gossip.strategies.strategy import AnyStrategy, Reach
-from shoal.gossip.strategies.topology import GRAPHS
-from shoal.gossip.weighting.delta_terms import genesis_parameters
+from shoal.gossip.weighting.delta_terms import first_terms
+from shoal.node.commands.simulate.strategies.attacks import ATTACKS
+from shoal.node.commands.simulate.strategies.choco import Choco
+from shoal.node.commands.simulate.strategies.delta_log import DeltaLog
+from shoal.node.commands.simulate.strategies.diloco import Diloco
+from shoal.node.commands.simulate.strategies.dpsgd import Dpsgd
+from shoal.node.commands.simulate.strategies.gasloc import Gasloc
+from shoal.node.commands.simulate.strategies.noloco import Noloco
+from shoal.node.commands.simulate.strategies.robust import PULLS, Pull, robust_pull
+from shoal.node.commands.simulate.strategies.strategy import AnyStrategy, Reach
 from shoal.node.common.errors import UserError
 
 # The baseline of an attack: the same honest peers with the same texts, but without the attackers.
@@ -135,7 +136,7 @@ class Plan:
 def make_strategy(
     plan: Plan, schema: ModelSchema, members: Members, shares: Mapping[bytes, float]
 ) -> AnyStrategy:
-    """The strategy that a plan names. members: as in genesis_parameters; shares: p_i."""
+    """The strategy that a plan names. members: as in first_terms; shares: p_i."""
     return STRATEGIES[plan.strategy].make(plan, schema, members, shares)
 
 
@@ -144,7 +145,7 @@ def _delta_log(
 ) -> DeltaLog:
     del shares  # Its terms contain them.
     clip_factor = UNLIMITED if plan.robust == "none" else 2.0
-    first = genesis_parameters(
+    first = first_terms(
         members,
         schema,
         kept_per_chunk=plan.kept_per_chunk,
@@ -152,15 +153,12 @@ def _delta_log(
         largest_value=clip_factor * plan.local_steps * plan.learning_rate,
         steps=plan.local_steps if plan.normalise_steps else 0,
     )
-    return DeltaLog(
-        schema,
-        first,
-        clip_factor=clip_factor,
-        # "clip" is what a mesh with `trust = false` does.
-        aligned=plan.robust in ("auto", "aligned"),
-        closed=plan.robust == "trust",
-        normalise_steps=plan.normalise_steps,
+    # "clip" is what a mesh with `trust = false` does.
+    trust = plan.robust in ("auto", "aligned")
+    mesh = MeshParameters(
+        clip_factor=clip_factor, trust=trust, normalise_steps=plan.normalise_steps
     )
+    return DeltaLog(schema, first, mesh=mesh, closed=plan.robust == "trust")
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +169,7 @@ class Choice:
     reach: Reach | None
 
 
-# A new strategy is a file in gossip/strategies/ and a line here.
+# A new strategy is a file in node/commands/simulate/strategies/ and a line here.
 STRATEGIES = {
     "delta-log": Choice(_delta_log, Reach.EVERYBODY),
     "choco": Choice(

@@ -21,17 +21,17 @@ import numpy as np
 import torch
 
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.relay.topology import graph, matching
 from shoal.gossip.schema import ModelSchema, TensorSchema, choose_fraction_bits
-from shoal.gossip.strategies.attacks import ATTACKS, Sight, dissensus
-from shoal.gossip.strategies.delta_log import DeltaLog
-from shoal.gossip.strategies.mixing import Row, mixing_rows, pair_row
-from shoal.gossip.strategies.strategy import AnyStrategy, Reach, Work
-from shoal.gossip.strategies.topology import graph, matching
 from shoal.gossip.weighting.pace import FACTOR_MAX
 from shoal.gossip.weighting.weights import Member, objective_weights
 from shoal.node.commands.simulate.cuts import Adopting, Cuts, LogCuts, SnapshotCuts
 from shoal.node.commands.simulate.delivery import Post
 from shoal.node.commands.simulate.plan import ABSENT, FAST_TIMES, Members, Plan, make_strategy
+from shoal.node.commands.simulate.strategies.attacks import ATTACKS, Sight, dissensus
+from shoal.node.commands.simulate.strategies.delta_log import DeltaLog
+from shoal.node.commands.simulate.strategies.mixing import Row, mixing_rows, pair_row
+from shoal.node.commands.simulate.strategies.strategy import AnyStrategy, Reach, Work
 from shoal.training.builtin_text import SHARDS_MAX
 from shoal.training.data import load
 from shoal.training.local_steps import Schedule

@@ -31,42 +31,42 @@ class Situation:
 def test_a_validator_is_heard_until_its_epoch_ends_and_then_to_say_goodbye() -> None:
     at = Situation()
     company = at.company()
-    assert company.trusted() == {ME, ONE, TWO}
+    assert company.admitted() == {ME, ONE, TWO}
     at.members.discard(ONE)
-    assert ONE in company.trusted()
+    assert ONE in company.admitted()
     at.voting.clear()
     at.now = 100.0
-    assert ONE in company.trusted()
+    assert ONE in company.admitted()
     at.now += FAREWELL_S - 1
-    assert ONE in company.trusted()
+    assert ONE in company.admitted()
     at.now += 1
-    assert company.trusted() == {ME, TWO}
+    assert company.admitted() == {ME, TWO}
 
 
 def test_who_was_put_out_is_not_heard_at_all() -> None:
     at = Situation()
     company = at.company()
-    company.trusted()
+    company.admitted()
     at.members.discard(TWO)
     at.evicted.add(TWO)
-    assert TWO not in company.trusted()
+    assert TWO not in company.admitted()
 
 
 def test_who_comes_back_stays() -> None:
     at = Situation()
     company = at.company()
-    company.trusted()
+    company.admitted()
     at.members.discard(TWO)
-    company.trusted()
+    company.admitted()
     at.members.add(TWO)
     at.now = 2 * FAREWELL_S
-    assert TWO in company.trusted()
+    assert TWO in company.admitted()
 
 
 def test_a_newcomer_hears_those_it_was_told_of_until_it_is_a_member() -> None:
     at = Situation()
     at.members.discard(ME)
     company = at.company()
-    assert TOLD in company.trusted()
+    assert TOLD in company.admitted()
     at.members.add(ME)
-    assert TOLD not in company.trusted()
+    assert TOLD not in company.admitted()

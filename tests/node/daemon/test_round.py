@@ -11,14 +11,16 @@ import pytest
 import torch
 
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.senders import ClearSender
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.node.daemon.round import RoundFacts, RoundLoop
+from shoal.node.daemon.round import Publisher, RoundFacts, RoundLoop
 from shoal.node.identity.identity import Identity
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import TrainSettings
+from tests.gossip.builders import header, member
 
 SIZE = 5
-OTHER = SimpleNamespace(sender=b"another member", tokens=100)
+OTHER = header(member(1), 1)
 
 
 class Trainer:
@@ -59,23 +61,21 @@ class Model(SimpleNamespace):
         return work()
 
 
-def make_loop(kind: type[RoundLoop], place: Path, model: Any, trainer: Any) -> RoundLoop:
+def make_loop(place: Path, model: Any, trainer: Any) -> RoundLoop:
     """The rounds of a node that has nothing else."""
-    certain = asyncio.Event()
+    certain, identity = asyncio.Event(), Identity.create(place / "key")
     certain.set()
-    return kind(
-        identity=Identity.create(place / "key"),
-        model=model,
+    sender = ClearSender(model, identity.node_id)
+    return RoundLoop(
+        publisher=Publisher(identity, model, sender, RoundFacts(), certain),
         trainer=trainer,
         train=TrainSettings(),
         directory=place,
-        facts=RoundFacts(),
         tell=lambda row: None,
         privacy=None,
         remember=lambda name, value: asyncio.sleep(0),
         length=lambda: 0,
         begun=lambda: asyncio.sleep(0),
-        certain=certain,
     )
 
 
@@ -85,17 +85,18 @@ async def starting_points(place: Path, *, in_last_step: bool) -> int:
     model = Model(
         schema=schema,
         live=Anchor(schema, np.zeros(SIZE, np.int32)),
-        rules=MeshParameters().worked_out(2),
-        parameters=SimpleNamespace(members=()),
+        mesh_now=MeshParameters().worked_out(2),
+        terms=SimpleNamespace(members=()),
         tokens=0,
-        watchers=[],
+        on_pending=[],
+        on_anchor_change=[],
     )
     trainer = Trainer(in_last_step=in_last_step)
-    loop = make_loop(RoundLoop, place, model, trainer)
+    loop = make_loop(place, model, trainer)
     running = asyncio.create_task(loop.run())
     await asyncio.sleep(0.01)
     assert trainer.starts == 1
-    model.watchers[0](OTHER)
+    model.on_anchor_change[0](OTHER)
     await asyncio.sleep(0.01)
     starts = trainer.starts - 1
     trainer.ended.set()

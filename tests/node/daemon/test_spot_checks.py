@@ -17,8 +17,8 @@ from shoal.compression.codec import encode
 from shoal.consensus.ledger.ledger import Eviction
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.relay.settled import SettledState
-from shoal.gossip.strategies.attacks import Sight, sign_flip
 from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.node.commands.simulate.strategies.attacks import Sight, sign_flip
 from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.spot_checks import Said, read, with_all_of, without
 from shoal.node.daemon.trainer import BatchLosses, Evaluated

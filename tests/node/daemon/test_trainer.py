@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.node.daemon.trainer import RoundResult, TrainerProcess, TrainingFailed
 
 
 class Child:
@@ -36,7 +37,7 @@ class Child:
 def test_nobody_waits_for_an_answer_of_a_process_that_has_ended() -> None:
     async def story() -> None:
         child = Child()
-        trainer = TrainerProcess(child, parameters=8)
+        trainer = TrainerProcess(child, size=8)
         await trainer.start({})
         await trainer.shard_tokens()
         await trainer.started()
@@ -46,7 +47,7 @@ def test_nobody_waits_for_an_answer_of_a_process_that_has_ended() -> None:
         with pytest.raises(TrainingFailed, match="out of memory"):
             await asked_before
         with pytest.raises(TrainingFailed, match="out of memory"):
-            await trainer.say(1, beta=1.0, start_share=0.0, kept_per_chunk=1)
+            await trainer.say(RoundResult(1, 1.0, 5, 50, 1.0), MeshParameters(), None)
         await trainer.stop()
 
     asyncio.run(asyncio.wait_for(story(), 20))

@@ -9,6 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from shoal.node.common.errors import PeerError
+from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.certificates import (
     BACKDATED_S,
     LEAF_LIFETIME_S,
@@ -19,7 +20,6 @@ from shoal.node.identity.certificates import (
     trust_anchor,
 )
 from shoal.node.identity.identity import Identity, id_text, parse_id_text
-from shoal.node.identity.trusted_peers import TrustedPeers
 from shoal.node.network.channels import Channels, Use
 from testing.tls import identity_of
 from tests.abuse.forged_leaves import forge
@@ -91,58 +91,58 @@ def test_what_is_no_certificate_is_refused(pem: bytes) -> None:
 def test_trust_follows_the_list_and_the_leaf_its_age() -> None:
     members = {OTHER.node_id}
     at = [1e9]
-    trust = TrustedPeers(ONE, lambda: members, clock=lambda: at[0])
+    admitted = AdmittedPeers(ONE, lambda: members, clock=lambda: at[0])
     heard: list[frozenset[bytes]] = []
-    trust.watchers.append(lambda: heard.append(trust.trusted))
-    trust.refresh()
-    first = trust.leaf
-    assert trust.trusted == {ONE.node_id, OTHER.node_id}
-    assert trust.admits(OTHER.node_id) and trust.admits(ONE.node_id)
+    admitted.watchers.append(lambda: heard.append(admitted.ids))
+    admitted.refresh()
+    first = admitted.leaf
+    assert admitted.ids == {ONE.node_id, OTHER.node_id}
+    assert admitted.admits(OTHER.node_id) and admitted.admits(ONE.node_id)
     members.clear()
-    assert not trust.admits(OTHER.node_id), "at once, before the transport hears of it"
+    assert not admitted.admits(OTHER.node_id), "at once, before the transport hears of it"
     at[0] = first.rotate_at - 1
-    trust.refresh()
-    assert trust.trusted == {ONE.node_id} and trust.leaf is first
+    admitted.refresh()
+    assert admitted.ids == {ONE.node_id} and admitted.leaf is first
     at[0] = first.rotate_at
-    trust.refresh()
-    assert trust.leaf is not first and trust.leaf.not_after > first.not_after
+    admitted.refresh()
+    assert admitted.leaf is not first and admitted.leaf.not_after > first.not_after
     assert len(heard) == 3
 
 
 def test_a_clock_that_is_put_right_gets_a_leaf_that_others_accept() -> None:
     at = [1e9 + 7200]
-    trust = TrustedPeers(ONE, list, clock=lambda: at[0])
-    ahead = trust.leaf
+    admitted = AdmittedPeers(ONE, list, clock=lambda: at[0])
+    ahead = admitted.leaf
     at[0] -= 30
-    trust.refresh()
-    assert trust.leaf is ahead, "a usual correction changes nothing"
+    admitted.refresh()
+    assert admitted.leaf is ahead, "a usual correction changes nothing"
     at[0] = 1e9
-    trust.refresh()
+    admitted.refresh()
     assert read_leaf(ahead.certificate).not_before > at[0]
-    assert read_leaf(trust.leaf.certificate).not_before < at[0]
+    assert read_leaf(admitted.leaf.certificate).not_before < at[0]
 
 
 def test_a_channel_is_kept_until_what_it_was_made_with_changes() -> None:
     async def story() -> None:
         members, at = {OTHER.node_id}, [time.time()]
-        trust = TrustedPeers(ONE, lambda: members, clock=lambda: at[0])
-        channels = Channels(trust)
+        admitted = AdmittedPeers(ONE, lambda: members, clock=lambda: at[0])
+        channels = Channels(admitted)
 
         def current() -> object:
             channels.stub(OTHER.node_id, "127.0.0.1:1")
             return channels._open[OTHER.node_id, Use.DIRECT].channel
 
-        trust.refresh()
+        admitted.refresh()
         first = current()
         assert current() is first
-        at[0] = trust.leaf.rotate_at
-        trust.refresh()
+        at[0] = admitted.leaf.rotate_at
+        admitted.refresh()
         second = current()
         assert second is not first
         channels.stub(OTHER.node_id, "127.0.0.1:2")
         assert channels._open[OTHER.node_id, Use.DIRECT].channel is not second
         members.clear()
-        trust.refresh()
+        admitted.refresh()
         assert not channels._open
         await channels.close()
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.addresses import is_loopback, split_address
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.membership import create_node
@@ -19,7 +20,6 @@ from shoal.node.membership.create_node import (
 from shoal.node.membership.invitations import as_line
 from shoal.node.membership.join import Unsaid, require_said
 from shoal.node.membership.whom_to_ask import invited_to
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset
 from shoal.node.storage.genesis import load_genesis
@@ -337,7 +337,7 @@ def test_masked_sums_bring_the_parameters_that_they_need(tmp_path: Path) -> None
     make(tmp_path / "mesh", flags={**MASKED, "mesh.rounds_per_checkpoint": 4})
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     parameters = genesis.parameters
-    assert genesis.masked and genesis.budget is None
+    assert genesis.privacy.masked_sums and genesis.budget is None
     assert (parameters.rounds_per_checkpoint, parameters.trust) == (1, False)
     assert {founder.shard_tokens for founder in genesis.founders} == {1 << 20}
 

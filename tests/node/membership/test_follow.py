@@ -19,12 +19,13 @@ from shoal.node.verify.verify import verify_checkpoint
 from testing.mesh import found_mesh, running, until
 from tests.node.inviting import invitation_by
 from tests.node.membership.test_join import join
+from tests.node.test_masked_mesh import MASKED, MESH
 
 
 @asynccontextmanager
-async def followed(directory: Path, *, rounds: int = 60, keep_whole: int = 2, **changes):
-    """A running mesh of two, and a directory that has just begun to follow it."""
-    mesh = found_mesh(directory / "mesh", nodes=2)
+async def followed(directory: Path, *, rounds: int = 60, keep_whole: int = 2, mesh=(), **changes):
+    """A running mesh, usually of two, and a directory that has just begun to follow it."""
+    mesh = mesh or found_mesh(directory / "mesh", nodes=2)
     async with running(mesh, rounds=rounds, retention__keep_whole=keep_whole) as nodes:
         first = nodes[0]
         await until(lambda: first.node.holdings.whole_heights() != [], nodes)
@@ -60,6 +61,19 @@ def test_it_follows_by_deltas_alone(tmp_path: Path) -> None:
             kept = [path.name for path in (tmp_path / "follower" / "checkpoints").iterdir()]
             assert sorted(map(int, kept)) == [began + 3, began + 4], "the older ones are gone"
             assert follower.age_s < 60
+
+    asyncio.run(story())
+
+
+def test_it_follows_masked_sums_by_deltas_too(tmp_path: Path) -> None:
+    async def story() -> None:
+        mesh = found_mesh(tmp_path / "mesh", nodes=3, privacy=MASKED, **MESH)
+        async with followed(tmp_path, rounds=0, keep_whole=100, mesh=mesh) as (follower, stubs, _):
+            before = verify_checkpoint(newest_checkpoint(tmp_path / "follower")).record
+            logs = await advanced(follower, stubs, before.height + 5)
+            assert [entry["deltas"] > 0 for entry in logs] == [True] * 5, "none was fetched whole"
+            after = verify_checkpoint(newest_checkpoint(tmp_path / "follower")).record
+            assert after.anchor_root != before.anchor_root, "sums were opened"
 
     asyncio.run(story())
 

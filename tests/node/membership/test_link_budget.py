@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.density import LEVELS
 from shoal.node.commands import main
 from shoal.node.common.errors import UserError
 from shoal.node.membership.create_mesh import Start
 from shoal.node.membership.link_budget import Work, meaning, measure_work, with_budget
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.parameters import density
@@ -114,7 +114,7 @@ def test_a_mesh_is_made_for_a_budget_and_says_what_it_comes_to(
     assert "budget: 512 of each 4096 values are sent every 5 steps; each of 3 members" in said
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node2" / "genesis")
     assert genesis.parameters.budget == 0.2
-    assert genesis.epoch_parameters().kept_per_chunk == 512
+    assert genesis.first_terms().kept_per_chunk == 512
 
 
 def test_the_verifier_has_the_same_table() -> None:

@@ -53,7 +53,7 @@ def test_running_statistics_need_a_choice(tmp_path):
 
 def test_sums_may_be_masked(tmp_path):
     genesis, _ = founded(tmp_path / "m", torch.nn.Linear(3, 2), masked_sums=True)
-    assert genesis.privacy.masked and genesis.budget is None
+    assert genesis.privacy.masked_sums and genesis.budget is None
 
 
 @pytest.mark.parametrize(

@@ -216,7 +216,7 @@ async def test_a_newcomer_and_this_machine_find_no_such_service() -> None:
 async def test_who_is_heard_and_not_in_the_ledger_is_not_looked_at() -> None:
     async with place() as here:
         here.members.add(NEWCOMER.node_id)
-        here.links.trust.refresh()
+        here.links.admitted.refresh()
         async with open_channel(here.address, OWN.node_id, leaf_of(NEWCOMER)) as channel:
             looked = await ask_to_look_back(channel, 5.0)
         assert (looked.outcome, looked.address) == (Sight.NOT_LISTED, "")

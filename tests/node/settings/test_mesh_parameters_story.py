@@ -9,13 +9,13 @@ import pytest
 
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.gossip.delta import DeltaReference
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.commands import main
 from shoal.node.common.errors import DAMAGED, OK, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.governance import approve_parameters, mesh_parameters
 from shoal.node.membership.membership import approval
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.audit import audit_all
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
@@ -85,8 +85,8 @@ async def a_quorum_decides(nodes: list[RunningNode]) -> None:
     assert answer.in_force == in_force(nodes[2]) and answer.decided is None
     await two_more(nodes)
     for node in nodes:
-        assert node.model.parameters.kept_per_chunk == 16
-        assert node.model.rules.local_steps == 10
+        assert node.model.terms.kept_per_chunk == 16
+        assert node.model.mesh_now.local_steps == 10
         schedule = node.training.schedule
         assert schedule is not None and schedule["learning_rate"] == 0.002
     assert nodes[0].training.steps[-1] == 10
@@ -101,7 +101,9 @@ async def old_deltas_can_still_be_read(nodes: list[RunningNode]) -> None:
         for header in first.headers
         if header.height == 0
     ]
-    await until(lambda: all(e.kept_per_chunk == 16 for e in model.index.settled.epochs), nodes)
+    await until(
+        lambda: all(e.kept_per_chunk == 16 for e in model.index.settled.recent_terms), nodes
+    )
     read = [delta for each in old if (delta := await model.load(each)) is not None]
     assert max(len(delta.frame) for delta in read) > model.frame_bytes_max
 
@@ -139,7 +141,7 @@ def test_parameters_change_at_an_epoch_for_everybody_for_good(
             nodes.append(await joined(tmp_path / "fifth", nodes[0], KEPT))
             await until(lambda: in_force(nodes[4]) == wish, nodes)
             me = bytes.fromhex(nodes[4].node.status().node_id)
-            await until(lambda: me in nodes[0].model.parameters.members, nodes)
+            await until(lambda: me in nodes[0].model.terms.members, nodes)
             await a_quorum_decides_on_nonsense(nodes)
         finally:
             await asyncio.gather(*(node.stop() for node in nodes))

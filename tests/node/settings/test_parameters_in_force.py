@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.consensus.ledger.epochs import EpochChain, EpochRecord, first_epoch
+from shoal.gossip.rule.mesh_parameters import CHANGEABLE, FIXED, MeshParameters
 from shoal.node.common.errors import PeerError, UserError
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.settings.parameter_change import (
     MeshAnswer,
     answer_lines,
@@ -21,8 +21,6 @@ from shoal.node.settings.parameter_change import (
     parse_settings,
 )
 from shoal.node.settings.parameters_in_force import (
-    CHANGEABLE,
-    FIXED,
     ParametersInForce,
     change_to,
     decode,

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.errors import DamagedError, PeerError, UserError
-from shoal.node.settings.mesh_parameters import MeshParameters
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.genesis import load_genesis, make_document, parse_document
 from shoal.node.verify.formats import OURS, Refused, parse_genesis
@@ -35,7 +35,7 @@ def test_what_was_written_is_what_is_read(founded: Path) -> None:
     assert anchor.root() == genesis.anchor_root
     assert list(genesis.validators) == sorted(founder.node_id for founder in genesis.founders)
     assert set(tokenizer) == set(genesis.tokenizer_hashes)
-    weights = dict(genesis.epoch_parameters().weights)
+    weights = dict(genesis.first_terms().weights)
     assert sum(weights.values()) == pytest.approx(1.0)
 
 

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.gossip.strategies.delta_log import DeltaLog, LogState
-from shoal.gossip.strategies.dpsgd import Dpsgd, MixingState
 from shoal.gossip.weighting.contribution_trust import FLOOR_PERMILLE, FULL_PERMILLE
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.commands.main import main
 from shoal.node.commands.simulate.cuts import AnchorsDiffer
 from shoal.node.commands.simulate.plan import Plan
 from shoal.node.commands.simulate.simulate import Measured, World, read_texts
+from shoal.node.commands.simulate.strategies.delta_log import DeltaLog, LogState
+from shoal.node.commands.simulate.strategies.dpsgd import Dpsgd, MixingState
 from tests.gossip.builders import hashed_delta
 
 PLAN = Plan(peers=8, rounds=20, local_steps=10, hidden=24, batch=2)
@@ -213,9 +213,11 @@ def test_a_delta_of_four_times_the_steps_counts_a_quarter() -> None:
     for each in (plan, replace(plan, normalise_steps=True)):
         _, world = play(each)
         state: LogState = world.states[world.ids[0]]
-        assert set(state.epoch.trust) == {FULL_PERMILLE}
+        assert set(state.newest.trust) == {FULL_PERMILLE}
         assert world.cuts.checked == 2, "all anchors were equal"
-        shares += [share_of_the_fast(world, epoch) for epoch in (state.epochs[0], state.epoch)]
+        shares += [
+            share_of_the_fast(world, epoch) for epoch in (state.recent_terms[0], state.newest)
+        ]
     full, *quarters = shares
     assert quarters == pytest.approx([full / 4] * 3, rel=1e-2)
 

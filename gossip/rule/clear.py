@@ -1,0 +1,248 @@
+"""The rule for deltas in clear: each adds to the anchor by itself, by the terms of its height.
+
+    committed(h) = genesis + everything in the cuts 1..h         certified, equal everywhere
+    live         = committed(h) + every valid delta held         what the next round starts from
+
+Sums of integers can be undone exactly, so the result of a cut is a copy of the live anchor without
+the deltas that the cut leaves out; usually there are none. rule.py says what each method is for.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.compression.codec import SparseDelta, decode, max_frame_bytes
+from shoal.compression.frame import parse_frame
+from shoal.compression.layout import CHUNK
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import Delta, DeltaHeader, Verify
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.next_terms import next_terms
+from shoal.gossip.rule.rule import (
+    Change,
+    Cut,
+    Deltas,
+    Earlier,
+    Expired,
+    Outcome,
+    Part,
+    Roster,
+    Shortcut,
+)
+from shoal.gossip.schema import ModelSchema
+from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales, contribution_of, first_terms
+from shoal.gossip.weighting.density import budget_for
+from shoal.gossip.weighting.sample import Sample
+
+# Decoded deltas to keep while the terms of a cut are computed; others are decoded for each use.
+HELD_BYTES_MAX = 128 << 20
+
+
+class Heights(Protocol):
+    """The newest committed height, and the terms of those that deltas may still name."""
+
+    @property
+    def height(self) -> int: ...
+
+    def terms(self, height: int) -> DeltaTerms: ...
+
+
+class Opened(NamedTuple):
+    """A delta's positions, and the integers that it subtracts there: int32 [T, 4]."""
+
+    header: DeltaHeader
+    sparse: SparseDelta
+    increments: NDArray[np.int32]
+
+
+def weigh(
+    delta: Delta, base: Heights, schema: ModelSchema, sparse: SparseDelta | None = None
+) -> Opened:
+    """What a delta adds, whoever signed it. sparse: its frame, if that is decoded already."""
+    header, terms = delta.header, base.terms(delta.header.height)
+    if sparse is None:
+        sparse = decode(delta.frame, schema.layout, kept_per_chunk=terms.kept_per_chunk)
+    increments = terms.increments(sparse, sender=header.sender, steps=header.steps, schema=schema)
+    return Opened(header, sparse, increments)
+
+
+@dataclass
+class ClearRule:
+    """sampled: gain and trust of a large model are measured on a part of it."""
+
+    schema: ModelSchema
+    verify: Verify
+    sampled: bool = False
+    is_sparse = True
+
+    def first_terms(self, roster: Roster) -> DeltaTerms:
+        mesh = roster.mesh.worked_out(len(roster.members))
+        return first_terms(
+            roster.members,
+            self.schema,
+            kept_per_chunk=mesh.kept_per_chunk(len(roster.members)),
+            alpha=mesh.alpha,
+            largest_value=mesh.largest_first_value,
+            steps=mesh.local_steps if mesh.normalise_steps else 0,
+        )
+
+    def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
+        return max_frame_bytes(self.schema.layout, kept_per_chunk)
+
+    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+        return count * budget_for(terms.kept_per_chunk, members=2) * self.schema.layout.total
+
+    def looks_back_to(self, height: int) -> range:
+        return range(0)
+
+    def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Opened:
+        base.examine(delta.header)
+        delta.require_signature(self.verify)
+        return weigh(delta, base, self.schema, sparse)
+
+    def terms_after(self, base: Heights, cut: Deltas, roster: Roster) -> DeltaTerms:
+        schema = self.schema
+        sample = Sample(schema, (delta.header.id for delta in cut)) if self.sampled else None
+        held, parts = _Held(sample), []
+        for delta in cut:
+            terms = base.terms(delta.header.height)
+            frame = parse_frame(delta.frame, schema.layout, kept_per_chunk=terms.kept_per_chunk)
+            load = partial(held.load, delta, schema)
+            parts.append(
+                contribution_of(delta.header, frame, terms=terms, schema=schema, load=load)
+            )
+        measured = schema if sample is None else sample.schema
+        return next_terms(base.terms(base.height), parts, roster, measured)
+
+    def apply_cut(
+        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+    ) -> Outcome:
+        self.add(anchor, cut, base)
+        return Outcome.of(base, anchor, cut, terms)
+
+    def add(self, anchor: Anchor, deltas: Deltas, base: DeltaIndex) -> None:
+        """Check deltas, and add them."""
+        for delta in deltas:
+            opened = self.open(delta, base)
+            anchor.apply(opened.sparse, opened.increments)
+
+    def undo(self, anchor: Anchor, delta: Delta, base: DeltaIndex) -> SparseDelta:
+        """Remove a delta, which was checked when it was added; returns it decoded."""
+        opened = weigh(delta, base, self.schema)
+        anchor.undo(opened.sparse, opened.increments)
+        return opened.sparse
+
+    def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
+        found = {}
+        for member in sorted({delta.header.sender for delta in cut}):
+            own = [delta for delta in cut if delta.header.sender == member]
+            moved = Anchor.zeros(self.schema)
+            kept = sum(len(self.undo(moved, delta, base).indices) for delta in own)
+            found[member] = Part(kept, sum(delta.header.tokens for delta in own), moved.norm())
+        return found
+
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "ClearTally":
+        return ClearTally(self, me, index, committed)
+
+
+@dataclass
+class ClearTally:
+    """The live anchor, with every pending delta in it."""
+
+    rule: ClearRule
+    me: bytes
+    index: DeltaIndex
+    live: Anchor
+
+    def add(self, opened: Opened) -> list[Change]:
+        self.live.apply(opened.sparse, opened.increments)
+        return [opened.header]
+
+    def commit(
+        self,
+        base: DeltaIndex,
+        outcome: Outcome,
+        unknown: Deltas,
+        expired: Deltas,
+        earlier: Earlier | None,
+    ) -> list[Change]:
+        self.rule.add(self.live, unknown, base)
+        own: list[Change] = []
+        for delta in expired:
+            header, sparse = delta.header, self.rule.undo(self.live, delta, base)
+            if header.sender == self.me:
+                scales = clip_scales(base.terms(header.height), sparse, header.steps)
+                own.append(Expired(header, sparse, scales))
+        return own
+
+    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> None:
+        self.live = committed
+        self.rule.add(self.live, pending, self.index)
+
+    def deltas_wanted(self, mesh: MeshParameters) -> int:
+        return mesh.rounds_per_checkpoint
+
+    def why_due(
+        self,
+        mesh: MeshParameters,
+        validators: Collection[bytes],
+        quorum: int,
+        away: Collection[bytes],
+        quiet_s: float | None,
+    ) -> str:
+        rounds = self.deltas_wanted(mesh)
+        if self.index.due(validators, quorum=quorum, rounds_per_checkpoint=rounds):
+            ready = sum(self.index.pending_of(each) >= rounds for each in validators)
+            return f"{ready} of {len(validators)} validators had {rounds} deltas or more here"
+        if quiet_s is not None and self.index.pending():
+            return f"no delta had arrived for {quiet_s:.0f} s"
+        return ""
+
+    def cut(self, limit: int) -> Cut:
+        return self.index.cut(limit)
+
+    def shortcut(self, cut: Cut) -> Shortcut | None:
+        held = {header.reference for header in self.index.pending()}
+        # When cuts are slow there is ever more surplus, which must not make them slower.
+        if len(held - set(cut)) > len(held & set(cut)):
+            return None
+        anchor = self.live.copy()
+
+        def finish(base: DeltaIndex, cut: Deltas, terms: DeltaTerms, surplus: Deltas) -> Outcome:
+            for delta in surplus:
+                self.rule.undo(anchor, delta, base)
+            self.rule.add(anchor, [each for each in cut if each.header.reference not in held], base)
+            return Outcome.of(base, anchor, cut, terms)
+
+        return Shortcut(sorted(held - set(cut)), finish)
+
+    def is_fair(self, outcome: Outcome) -> bool:
+        return True
+
+
+class _Held:
+    """Decoded deltas: each is needed several times, and not all may fit into memory."""
+
+    def __init__(self, sample: Sample | None) -> None:
+        self._sample = sample
+        self._room = HELD_BYTES_MAX
+        self._deltas: dict[bytes, SparseDelta] = {}
+
+    def load(self, delta: Delta, schema: ModelSchema) -> SparseDelta:
+        """Return a delta, or its part in the sample, decoded now or before."""
+        known = self._deltas.get(delta.header.id)
+        if known is not None:
+            return known
+        sparse = decode(delta.frame, schema.layout)
+        if self._sample is not None:
+            sparse = self._sample.of(sparse)
+        size = sparse.indices.nbytes + sparse.codes.nbytes
+        if size <= self._room:
+            self._room -= size
+            self._deltas[delta.header.id] = sparse
+        return sparse

@@ -1,0 +1,234 @@
+"""The rule for masked sums (masking/): a delta changes nothing by itself, only a round's sum does.
+
+    committed(h) = genesis + the sums that checkpoints 1..h opened
+    live         = committed(h) + the sum that the keys held here open already
+
+What a checkpoint opens was said in the one before it, under the keys of the one before that.
+rule.py says what each method is for.
+"""
+
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+from shoal.compression.codec import SparseDelta
+from shoal.compression.layout import CHUNK
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import Delta, DeltaHeader, Verify
+from shoal.gossip.masking.groups import MEMBERS_MIN, needed
+from shoal.gossip.masking.messages import (
+    GROUP_MAX,
+    Keys,
+    Message,
+    Plan,
+    frame_bytes_max,
+    is_update,
+    parse_message,
+)
+from shoal.gossip.masking.ring import packed_bytes, width_for
+from shoal.gossip.masking.round import Heard, NotOpened, Round, open_all, rounds_of
+from shoal.gossip.masking.step import Step, apply, step_of, terms_after
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.relay.settled import CUT_MAX
+from shoal.gossip.rule.clear import ClearRule
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.rule import Change, Cut, Deltas, Earlier, Outcome, Part, Roster, Summed
+from shoal.gossip.schema import ModelSchema
+from shoal.gossip.weighting.delta_terms import DeltaTerms
+
+Opened = tuple[DeltaHeader, Message]
+
+
+class MaskedRule:
+    """Remembers what the last cuts said, as each is needed for two more."""
+
+    is_sparse = False
+
+    def __init__(self, schema: ModelSchema, verify: Verify) -> None:
+        self.schema, self._verify = schema, verify
+        self._read: dict[bytes, Message] = {}
+
+    def first_terms(self, roster: Roster) -> DeltaTerms:
+        limit = roster.mesh.worked_out(len(roster.members)).largest_first_value
+        terms = ClearRule(self.schema, self._verify).first_terms(roster)
+        return replace(terms, clip=(limit,) * len(self.schema.tensors))
+
+    def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
+        return frame_bytes_max(self.schema)
+
+    def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
+        width = width_for(min(len(terms.members), GROUP_MAX))
+        return count // 2 * packed_bytes(self.schema.layout.total, width)
+
+    def looks_back_to(self, height: int) -> range:
+        return range(max(1, height - 1), height + 1)
+
+    def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Opened:
+        base.examine(delta.header)
+        delta.require_signature(self._verify)
+        return delta.header, parse_message(delta.frame, self.schema)
+
+    def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
+        return terms_after(
+            base.terms(base.height),
+            [member for member, *_ in roster.members],
+            tokens=sum(delta.header.tokens for delta in cut if is_update(delta.frame)),
+            kept_per_chunk=roster.mesh.kept_per_chunk(len(roster.members)),
+        )
+
+    def apply_cut(
+        self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
+    ) -> Outcome:
+        opening, _ = self.rounds(base, earlier)
+        told = [self.open(delta, base) for delta in cut]
+        step, problems = self.step(opening, told, base.terms(base.height))
+        if step is not None:
+            apply(anchor, step)
+        outcome = Outcome.of(base, anchor, cut, terms)
+        return replace(outcome, step=step, problems=tuple(map(str, problems)))
+
+    def rounds(self, base: DeltaIndex, earlier: Earlier) -> tuple[list[Round], list[Round]]:
+        """The groups of the round that the next cut opens, and of the one that has begun."""
+        known = self._read
+        self._read = read = {
+            delta.header.id: known.get(delta.header.id) or parse_message(delta.frame, self.schema)
+            for cut in earlier.values()
+            for delta in cut
+        }
+
+        def heard(height: int) -> Heard:
+            headers = (delta.header for delta in earlier.get(height, ()))
+            return Heard.of(height, ((header, read[header.id]) for header in headers))
+
+        def groups(height: int) -> list[Round]:
+            if height < 1:
+                return []
+            keys, updates = heard(height).keys, heard(height + 1).updates
+            return rounds_of(base.mesh_id, height, base.terms(height - 1).members, keys, updates)
+
+        return groups(base.height - 1), groups(base.height)
+
+    def step(
+        self, opening: Iterable[Round], told: Iterable[Opened], terms: DeltaTerms
+    ) -> tuple[Step | None, list[NotOpened]]:
+        """What a round does to the anchor, None if nothing; and why some groups have no sum."""
+        sums, problems = open_all(opening, Heard.of(terms.height + 1, told).keys)
+        return (step_of(sums, terms.clip, self.schema) if sums else None), problems
+
+    def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
+        """Equal ones: nobody knows the single shares of a sum."""
+        if outcome.step is None:
+            return {}
+        moved, members = Anchor.zeros(self.schema), sorted(outcome.step.members)
+        apply(moved, outcome.step)
+        tokens = {each.header.sender: each.header.tokens for each in cut if is_update(each.frame)}
+        kept, norm = self.schema.layout.total, moved.norm() / len(members)
+        return {member: Part(kept, tokens.get(member, 0), norm) for member in members}
+
+    def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "MaskedTally":
+        return MaskedTally(self, index, committed)
+
+
+class MaskedTally:
+    """The live anchor, with a round's sum in it as soon as the pending keys open that."""
+
+    def __init__(self, rule: MaskedRule, index: DeltaIndex, committed: Anchor) -> None:
+        self.rule, self.index = rule, index
+        self.begin(committed, (), None)
+
+    def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> None:
+        self._messages = {each.header.id: self.rule.open(each, self.index) for each in pending}
+        rounds = ([], []) if earlier is None else self.rule.rounds(self.index, earlier)
+        self.opening, self.begun = rounds
+        self.live = committed
+        # What the live anchor has of the round that is being opened.
+        self._step: Step | None = None
+        # Of the height for which all this holds; it lags behind while a cut is being committed.
+        self.terms = self.index.terms(self.index.height)
+
+    def add(self, opened: Opened) -> list[Change]:
+        self._messages[opened[0].id] = opened
+        if self._step is not None or not any(each.counts for each in self.opening):
+            return []
+        step, problems = self.rule.step(self.opening, self._messages.values(), self.terms)
+        # Groups with too few members stay closed whatever arrives.
+        if step is None or any(problem.reason == "too-few-shares" for problem in problems):
+            return []
+        apply(self.live, step)
+        self._step = step
+        return [Summed(self.terms.height - 1, step, 1)]
+
+    def commit(
+        self,
+        base: DeltaIndex,
+        outcome: Outcome,
+        unknown: Deltas,
+        expired: Deltas,
+        earlier: Earlier | None,
+    ) -> list[Change]:
+        """Nothing goes back: what no sum took has never left its member's residual."""
+        before = self._step
+        # What is still pending was made under an older height, too late for its round.
+        self.begin(outcome.anchor.copy(), (), earlier)
+        if before is None and outcome.step is not None:
+            return [Summed(base.height - 1, outcome.step, 1)]
+        if before is not None and outcome.step is None:
+            return [Summed(base.height - 1, before, -1)]
+        return []
+
+    def deltas_wanted(self, mesh: MeshParameters) -> int:
+        """Keys and an update."""
+        return 2
+
+    def why_due(
+        self,
+        mesh: MeshParameters,
+        validators: Collection[bytes],
+        quorum: int,
+        away: Collection[bytes],
+        quiet_s: float | None,
+    ) -> str:
+        """A checkpoint is due once all who respond have said what they announced.
+
+        One with keys alone is of use only if they open a sum, or let a new round begin."""
+        plans: dict[bytes, Plan] = {}
+        spoke: set[bytes] = set()
+        # A node that restarts sends new keys, and has another plan then.
+        for header, message in sorted(self._messages.values(), key=lambda each: each[0].key):
+            if header.height == self.index.height and isinstance(message, Keys):
+                plans[header.sender] = message.plan
+            elif header.height == self.index.height:
+                spoke.add(header.sender)
+        enough = max(MEMBERS_MIN, needed(len(self.terms.members)))
+        speakers = {member for member, plan in plans.items() if plan is Plan.SPEAK}
+        if len(plans) < enough:
+            return ""
+        if speakers:
+            if spoke and not speakers - spoke - set(away):
+                return f"{len(spoke)} of {len(plans)} members had an update"
+            # Nobody speaks while a sum is closed. One that cannot be opened is given up.
+            stuck = self._step is None and any(each.counts for each in self.opening)
+            if quiet_s is not None and (spoke or stuck):
+                return f"no delta had arrived for {quiet_s:.0f} s"
+            return ""
+        begins = sum(plan is Plan.WAIT for plan in plans.values()) >= enough
+        return "keys were enough" if begins or self._step is not None else ""
+
+    def awaits(self, member: bytes) -> bool:
+        """Whether a sum that holds this member's last update is to be opened still."""
+        return self._step is None and any(
+            each.counts and member in (each.group[place] for place in each.spoke)
+            for each in self.opening
+        )
+
+    def cut(self, limit: int) -> Cut:
+        """What was made under the newest checkpoint; the rest came too late for its round."""
+        pending = [each for each in self.index.pending() if each.height == self.index.height]
+        return tuple(header.reference for header in pending[:CUT_MAX])
+
+    def shortcut(self, cut: Cut) -> None:
+        return None
+
+    def is_fair(self, outcome: Outcome) -> bool:
+        """Whether it opens the sum, if that can be opened."""
+        step, here = outcome.step, self._step
+        return here is None or (step is not None and step.members >= here.members)

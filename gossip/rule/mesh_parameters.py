@@ -1,0 +1,168 @@
+"""The parameters that all members of a mesh share, their ranges, and what is derived from them.
+
+The genesis has the first values; an epoch's record may change them (parameters_in_force.py). The
+length of a round and the size of a delta follow from the budget and the number of members.
+"""
+
+from dataclasses import dataclass, field, fields, replace
+from functools import cache
+from typing import Any, NamedTuple
+
+from shoal.gossip.weighting.density import SAID_MIN, kept_per_chunk, stretch
+
+# Steps per round if the budget is large enough.
+USUAL_STEPS = 5
+# With a small budget more stays in the residual, so members start from more of it: SHARE_STEP more
+# per doubling of the round, up to SHARE_MAX (docs/adr/0030).
+SHARE_STEP, SHARE_MAX = 0.1, 0.5
+# Of the oldest encoding.
+FIRST_VERSION = 3
+
+
+class Declared(NamedTuple):
+    """What holds for a parameter besides its default and its meaning.
+
+    low, high: its range, both included; it is a whole number or a switch where both are. code: its
+    bytes in an epoch's record, for `struct`; since: the first version of these that has it. fixed:
+    why it cannot change, in place of a code."""
+
+    low: float
+    high: float
+    code: str = ""
+    since: int = FIRST_VERSION
+    fixed: str = ""
+
+
+def _declare(default: float, declared: Declared) -> Any:
+    return field(default=default, metadata={Declared: declared})
+
+
+@dataclass(frozen=True, slots=True)
+class MeshParameters:
+    """What every member must do alike; set when the mesh is created.
+
+    A quorum can change most of them later: see node/settings/parameters_in_force.py. Their order
+    here is that of their bytes, so a new one goes to the end.
+    """
+
+    local_steps: int = _declare(0, Declared(0, 100_000, "I"))
+    """optimiser steps between two deltas (H); 0: 5, or more if the budget is small"""
+    rounds_per_checkpoint: int = _declare(8, Declared(1, 1024, "H"))
+    """deltas of a member between two checkpoints (E), of 5 steps each if local_steps is 0"""
+    # The density of deltas follows from it and the number of members
+    # (gossip/weighting/density.py).
+    budget: float = _declare(0.06, Declared(0.0001, 1000.0, "d"))
+    """bytes per parameter that a member sends per round, or per 5 steps if local_steps is 0"""
+    beta: float = _declare(0.95, Declared(0.001, 1.0, "d"))
+    """error feedback: the residual is multiplied by this factor each round"""
+    start_share: float = _declare(0.3, Declared(0.0, 1.0, "d"))
+    """share of its residual that a node applies to the weights it starts a round from"""
+    # Later heights measure theirs (gossip/weighting/delta_terms.py).
+    alpha: float = _declare(
+        1.0,
+        Declared(0.01, 100.0, fixed="only the first height uses it; later ones measure their gain"),
+    )
+    """gain of the first height"""
+    clip_factor: float = _declare(2.0, Declared(0.1, 1e6, "d"))
+    """clip radius, in median message norms of the previous height"""
+    staleness: int = _declare(
+        2,
+        Declared(
+            0,
+            16,
+            fixed="members remember settled deltas for this many cuts; with more, one that was "
+            "already counted or expired could count again",
+        ),
+    )
+    """cuts that a delta can miss before it expires"""
+    learning_rate: float = _declare(1e-3, Declared(1e-9, 10.0, "d"))
+    """peak learning rate of AdamW"""
+    muon_scale: float = _declare(
+        4.0,
+        Declared(
+            0.0,
+            100.0,
+            fixed="Muon and AdamW keep different optimiser states, which cannot be converted",
+        ),
+    )
+    """learning rate of Muon for hidden matrices, as a multiple of AdamW's; 0: AdamW trains them"""
+    warmup_tokens: int = _declare(100_000, Declared(0, 2**62, "Q"))
+    """warm-up of the learning rate, in tokens of the whole mesh"""
+    schedule_tokens: int = _declare(100_000_000, Declared(1, 2**62, "Q"))
+    """end of the learning rate's decay, in tokens of the whole mesh"""
+    normalise_steps: bool = _declare(False, Declared(False, True, "B"))
+    """scale each delta as if it came from the mesh's usual number of steps"""
+    trust: bool = _declare(True, Declared(False, True, "B"))
+    """give members whose deltas oppose the others' less weight, down to a tenth"""
+    evict_harmful: bool = _declare(False, Declared(False, True, "B"))
+    """members test each other's deltas on held-out text; a quorum expels harmful members"""
+    ends: bool = _declare(False, Declared(False, True, "B", since=4))
+    """the run ends once all members' text has been learned, and goes on when there is new text"""
+    epochs: float = _declare(0.0, Declared(0.0, 1000.0, "d", since=4))
+    """how many times all text is read until then; 0: as often as suits its amount"""
+
+    def worked_out(self, members: int) -> "MeshParameters":
+        """Return a copy with the values that follow from the budget and the number of members.
+
+        Longer rounds do not change the number of steps between checkpoints.
+        """
+        if self.local_steps:
+            return self
+        longer = stretch(self.budget, members)
+        more = SHARE_STEP * (longer.bit_length() - 1)
+        return replace(
+            self,
+            local_steps=longer * USUAL_STEPS,
+            rounds_per_checkpoint=max(1, self.rounds_per_checkpoint // longer),
+            budget=longer * self.budget,
+            start_share=max(self.start_share, min(self.start_share + more, SHARE_MAX)),
+        )
+
+    def kept_per_chunk(self, members: int) -> int:
+        """Values of each 4096 that a member sends per round in a mesh of this size."""
+        return kept_per_chunk(self.worked_out(members).budget, members)
+
+    @property
+    def largest_first_value(self) -> float:
+        """Bound on the deltas of the first height: the root mean square of their kept values.
+
+        A step of AdamW moves a value by about the learning rate, one of Muon by a fifth of its
+        own, so an honest round stays below it.
+        """
+        assert self.local_steps, "call worked_out() first"
+        step = self.learning_rate * max(1.0, self.muon_scale)
+        return self.clip_factor * self.local_steps * step
+
+    @property
+    def version(self) -> int:
+        """The oldest encoding that can say them, so that older members take part where they can."""
+        changed = (f.name for f in fields(self) if getattr(self, f.name) != f.default)
+        return max((DECLARED[name].since for name in changed), default=FIRST_VERSION)
+
+    def problems(self) -> list[str]:
+        """Return one short phrase per invalid value."""
+        found = []
+        for name, (low, high) in RANGES.items():
+            value = getattr(self, name)
+            whole = isinstance(low, int) and isinstance(high, int)
+            if isinstance(low, bool):
+                if not isinstance(value, bool):
+                    found.append(f"{name} must be true or false")
+            elif isinstance(value, bool) or not isinstance(value, int if whole else (int, float)):
+                found.append(f"{name} must be a {'whole ' if whole else ''}number")
+            elif not low <= value <= high:  # Also refuses NaN.
+                found.append(f"{name} must be from {low} to {high}")
+        return found
+
+
+DECLARED: dict[str, Declared] = {f.name: f.metadata[Declared] for f in fields(MeshParameters)}
+RANGES = {name: (each.low, each.high) for name, each in DECLARED.items()}
+CHANGEABLE = tuple(name for name, each in DECLARED.items() if each.code)
+FIXED = {name: each.fixed for name, each in DECLARED.items() if each.fixed}
+
+
+@cache
+def most_kept_per_chunk(mesh: MeshParameters) -> int:
+    """The most that a member ever keeps, whatever the number of members becomes."""
+    # From SAID_MIN members on, one value each is enough.
+    return max(mesh.kept_per_chunk(members) for members in range(1, SAID_MIN + 1))

@@ -1,0 +1,72 @@
+"""The terms of the next height, from the clear deltas of a cut.
+
+weighting/delta_terms.py has the formulas.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
+
+import numpy as np
+
+from shoal.gossip.delta import COUNTER_MAX
+from shoal.gossip.rule.rule import Roster
+from shoal.gossip.schema import ModelSchema
+from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE, next_trust
+from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms, median_clip
+from shoal.gossip.weighting.gain import Contribution, measure_gain
+from shoal.gossip.weighting.weights import Member, objective_weights, pace_gain, usual_steps
+
+
+def next_terms(
+    previous: DeltaTerms, contributions: Sequence[Contribution], roster: Roster, schema: ModelSchema
+) -> DeltaTerms:
+    """The same bits on every machine, in whatever order members and contributions are."""
+    mesh, members, weights = roster
+    keys = {(contribution.member, contribution.sequence) for contribution in contributions}
+    assert len(keys) == len(contributions), "a delta is in a cut once"
+    tokens: Counter[bytes] = Counter()
+    for part in contributions:
+        tokens[part.member] += part.usual_tokens
+    steps = usual_steps((part.member, part.steps) for part in contributions)
+    trust = next_trust(previous.trusted, contributions, schema) if mesh.trust else {}
+    trusted = [Member(*member, trust.get(member[0], FULL_PERMILLE)) for member in members]
+    weights = weights or objective_weights(trusted, tokens)
+    return DeltaTerms(
+        height=previous.height + 1,
+        alpha=_next_alpha(previous.alpha, contributions, schema, weights, tokens),
+        weights=weights,
+        clip=_next_clip(previous.clip, contributions, mesh.clip_factor),
+        kept_per_chunk=mesh.kept_per_chunk(len(members)),
+        tokens=min(COUNTER_MAX, previous.tokens + sum(part.tokens for part in contributions)),
+        trust=tuple(each.trust_permille for each in sorted(trusted)),
+        steps=(steps or previous.steps) if mesh.normalise_steps else 0,
+    )
+
+
+def _next_alpha(
+    previous: float,
+    contributions: Sequence[Contribution],
+    schema: ModelSchema,
+    weights: Sequence[tuple[bytes, float]],
+    tokens: Mapping[bytes, int],
+) -> float:
+    members = len(weights)
+    if members == 1:
+        return 1.0
+    kappa = measure_gain(contributions, schema)
+    if kappa is None:
+        return previous
+    # kappa exceeds sqrt(n) only if a sum of magnitudes wrapped around.
+    gain = GAIN * min(max(1.0, float(min(kappa, Fraction(members)))), math.sqrt(members))
+    return gain * pace_gain(weights, tokens)
+
+
+def _next_clip(
+    previous: tuple[float, ...], contributions: Sequence[Contribution], factor: float
+) -> tuple[float, ...]:
+    if not contributions:
+        return previous
+    norms = np.stack([contribution.norms for contribution in contributions])
+    return median_clip(previous, norms, factor)

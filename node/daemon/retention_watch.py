@@ -1,0 +1,41 @@
+"""Says when a neighbour keeps other checkpoints than this node.
+
+Each counts on the others for their pieces of old ones, which then have fewer copies than it thinks.
+"""
+
+import asyncio
+from contextlib import suppress
+
+import structlog
+
+from shoal.node.common.errors import UnreachableError
+from shoal.node.daemon.status import NodeState
+from shoal.node.identity.identity import short
+from shoal.node.replication.archive import retention_of
+from shoal.node.telemetry.mesh_view import SENTENCE_MAX, clean
+from shoal.node.telemetry.status_client import ask_status
+
+log = structlog.get_logger()
+
+ASK_S = 60.0
+
+
+async def watch_retention(state: NodeState) -> None:
+    """Keep a warning about the first such neighbour in the status, until cancelled."""
+    own, links = retention_of(state.settings).common, state.links
+    while True:
+        await asyncio.sleep(ASK_S)
+        found = []
+        for peer in sorted(links.connected):
+            with suppress(UnreachableError):
+                theirs = (await ask_status(links.channel(peer), peer.hex())).retention
+                # Older versions do not say it.
+                if theirs and theirs != own:
+                    found.append(
+                        f"member {short(peer)} has {clean(theirs, SENTENCE_MAX)} under "
+                        f"[retention], this node {own}; make them the same, or old checkpoints "
+                        "have too few copies"
+                    )
+        if found and found[:1] != state.warnings:
+            log.warning("retention.differs", why=found[0])
+        state.warnings = found[:1]

@@ -1,0 +1,124 @@
+"""Members, and a stranger who sees cuts alone, come to one model under each rule: no node runs."""
+
+import hashlib
+import random
+from functools import partial
+
+import pytest
+import torch
+
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.delta import make_delta
+from shoal.gossip.masking.member import Member
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.rule.clear import ClearRule
+from shoal.gossip.rule.masked import MaskedRule
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.rule import Roster
+from shoal.gossip.rule.senders import sender_of
+from tests.gossip.builders import MESH, SCHEMA, members
+
+PARAMETERS = MeshParameters(local_steps=5, rounds_per_checkpoint=1, trust=False, budget=8.0)
+ROSTER = Roster(PARAMETERS, members(4))
+IDS = [me for me, *_ in ROSTER.members]
+TARGET = 0.01 * torch.randn(SCHEMA.layout.total, generator=torch.Generator().manual_seed(0))
+
+
+def common_secret(*both):
+    return hashlib.sha256(b"".join(sorted(both))).digest()
+
+
+class Mesh:
+    """Four members that hear each other at once."""
+
+    def __init__(self, kind):
+        self.rule = kind(SCHEMA, lambda *signed: True)
+        self.settled = SettledState.genesis(self.rule.first_terms(ROSTER), staleness=2)
+        self.committed, self.cuts, self.deltas = Anchor.zeros(SCHEMA), {}, {}
+        self.tallies, self.senders = {}, {}
+        for me in IDS:
+            tally = self.rule.tally(me, DeltaIndex(MESH, self.settled), self.committed.copy())
+            draw = random.Random(me).randbytes
+            member = Member(me, draw=draw, shared_with=partial(common_secret, me))
+            self.tallies[me], self.senders[me] = tally, sender_of(tally, member, 0)
+
+    def publish(self, me, draft):
+        if draft is None:
+            return
+        head = {"height": draft.height, "steps": draft.steps, "tokens": draft.tokens}
+        head |= {"mesh_id": MESH, "sender": me, "sequence": len(self.deltas) + 1}
+        delta = make_delta(draft.frame, **head, sign=lambda data: bytes(64))
+        self.deltas[delta.header.reference] = delta
+        for other, tally in self.tallies.items():
+            tally.index.admit(delta.header)
+            for change in tally.add(self.rule.open(delta, tally.index)):
+                self.senders[other].hear(change)
+
+    def keys(self):
+        for me, sender in self.senders.items():
+            self.publish(me, sender.keys(trains=True))
+
+    def train(self):
+        for me, sender in self.senders.items():
+            sender.start(0.3, start := torch.empty_like(TARGET))
+            sender.absorb(0.2 * (start - TARGET), 5, 100)
+            self.publish(me, sender.speak(self.settled.terms(self.settled.height)))
+
+    def earlier(self):
+        return {h: self.cuts[h] for h in self.rule.looks_back_to(self.settled.height)}
+
+    def commit(self, *, empty=False):
+        base = DeltaIndex(MESH, self.settled)
+        cut = () if empty else self.tallies[IDS[0]].cut(100)
+        self.cuts[base.height + 1] = deltas = [self.deltas[each] for each in cut]
+        terms = self.rule.terms_after(base, deltas, ROSTER)
+        outcome = self.rule.apply_cut(base, self.committed, deltas, terms, self.earlier())
+        self.settled = outcome.settled
+        for me, tally in self.tallies.items():
+            assert empty or tally.is_fair(outcome)
+            expired = [self.deltas[h.reference] for h in tally.index.commit(cut, terms).expired]
+            for change in tally.commit(base, outcome, (), expired, self.earlier()):
+                self.senders[me].hear(change)
+
+    def run(self, heights):
+        for _ in range(heights):
+            assert not self.tallies[IDS[0]].why_due(PARAMETERS, IDS, 3, (), None)
+            self.keys()
+            self.train()
+            assert self.tallies[IDS[0]].why_due(PARAMETERS, IDS, 3, (), None)
+            before = self.roots()
+            self.commit()
+            assert before == self.roots() == {self.committed.root()}
+
+    def roots(self):
+        return {tally.live.root() for tally in self.tallies.values()}
+
+
+@pytest.mark.parametrize("kind", [ClearRule, MaskedRule])
+def test_all_learn_one_model(kind):
+    mesh = Mesh(kind)
+    mesh.run(12)
+    assert (mesh.committed.to_weights() - TARGET).norm() < 0.2 * TARGET.norm()
+
+
+def test_a_delta_that_no_cut_takes_is_back_in_its_residual():
+    mesh = Mesh(ClearRule)
+    mesh.train()
+    for _ in range(3):
+        assert mesh.roots() != {mesh.committed.root()}
+        mesh.commit(empty=True)
+    assert mesh.roots() == {mesh.committed.root()}
+    torch.testing.assert_close(mesh.senders[IDS[0]].residual.error, -0.2 * TARGET)
+
+
+def test_so_is_a_sum():
+    mesh = Mesh(MaskedRule)
+    mesh.run(2)
+    error = mesh.senders[IDS[0]].residual.error
+    before = error.clone()
+    mesh.keys()
+    assert error.norm() < 0.5 * before.norm()
+    mesh.commit(empty=True)
+    assert mesh.roots() == {mesh.committed.root()}
+    torch.testing.assert_close(error, before)

@@ -1,0 +1,22 @@
+"""Members that keep different checkpoints are told so."""
+
+import asyncio
+
+from shoal.node.daemon import retention_watch
+from shoal.node.settings.presets import Preset, apply_preset
+from testing.mesh import found_mesh, running, until
+
+
+def test_a_neighbour_with_other_settings_is_named(tmp_path, monkeypatch):
+    monkeypatch.setattr(retention_watch, "ASK_S", 0.2)
+    homes = found_mesh(tmp_path, nodes=3)
+    apply_preset(Preset(mesh={}, settings={}), homes[2], {"retention.keep_every": 7})
+
+    async def story():
+        async with running(homes, rounds=1) as nodes:
+            await until(lambda: bool(nodes[0].node.state.warnings), nodes)
+            said = nodes[0].node.status().warnings[-1]
+            assert said.startswith(f"member {nodes[2].id.hex()[:8]} has")
+            assert "keep_every = 7" in said and "keep_every = 10" in said
+
+    asyncio.run(story())
