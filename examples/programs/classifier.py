@@ -4,6 +4,7 @@ Each has notes of three wards of five.
 """
 
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from transformers import (
@@ -66,4 +67,4 @@ def score(checkpoint: Path) -> float:
     """The share of new notes that go to the right ward."""
     sort = pipeline("text-classification", model=str(checkpoint))
     notes = [(NEW_NOTE.format(sign), ward) for ward, signs in WARDS.items() for sign in signs]
-    return sum(sort(note)[0]["label"] == ward for note, ward in notes) / len(notes)
+    return fmean(sort(note)[0]["label"] == ward for note, ward in notes)

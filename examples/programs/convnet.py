@@ -9,7 +9,7 @@ from typing import Any
 
 import lightning
 import torch
-from digits import images
+from digits import images  # type: ignore[import-not-found]
 from safetensors.torch import load_file
 from torch import nn
 from torch.nn import functional

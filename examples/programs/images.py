@@ -5,6 +5,7 @@ Each has pictures of three kinds of four.
 
 import random
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from PIL import Image, ImageDraw
@@ -38,7 +39,7 @@ def load(base: str) -> tuple[Any, Any]:
         base, id2label=dict(enumerate(PARTS)), ignore_mismatched_sizes=True
     )
     model.base_model.requires_grad_(False)
-    return model, AutoImageProcessor.from_pretrained(base)
+    return model, AutoImageProcessor.from_pretrained(base)  # type: ignore[no-untyped-call]
 
 
 def found(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
@@ -69,4 +70,4 @@ def score(checkpoint: Path) -> float:
     """The share of new pictures whose part is told."""
     tell = pipeline("image-classification", model=str(checkpoint))
     draw, parts = random.Random(2), [*PARTS] * 6
-    return sum(tell(picture(part, draw))[0]["label"] == part for part in parts) / len(parts)
+    return fmean(tell(picture(part, draw))[0]["label"] == part for part in parts)

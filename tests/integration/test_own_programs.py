@@ -10,20 +10,32 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
+from safetensors.numpy import load_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 
 import shoal
 from shoal.node.common.errors import UserError
+from shoal.node.common.free_ports import free_ports
+from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.telemetry.run_events import RoundDone
 from shoal.node.telemetry.run_store import rows_of, runs_of
+from testing.processes import command, run_node, wait_until
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.timeout(600)]
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "programs"
 TEMPLATE = (
     "{% for each in messages %}{{ each.role }} {{ each.content }} </s> {% endfor %}"
     "{% if add_generation_prompt %}assistant {% endif %}"
 )
+PULL = """
+import sys, time, shoal
+with shoal.join_training(sys.argv[1]) as mesh:
+    while not mesh.done:
+        weights = mesh.receive()["w"]
+        time.sleep(0.1)
+        mesh.send({"w": weights + 0.05 * (float(sys.argv[2]) - weights)}, examples=20)
+"""
 
 
 def right(example, place, *more):
@@ -110,3 +122,36 @@ def test_trainers_of_images(tmp_path):
     sizes |= {"num_hidden_layers": 1, "image_size": 32, "patch_size": 4, "initializer_range": 0.1}
     base = small(tmp_path, transformers.ViTModel, processor, **sizes)
     assert right("images", tmp_path, *base, "--steps", 600, "--rate", 1e-2) > 0.75
+
+
+def test_programs_learn_by_masked_sums(tmp_path):
+    nodes = shoal.found_mesh(
+        tmp_path, {"w": torch.zeros(99)}, nodes=3, port=free_ports(1)[0], masked_sums=True
+    )
+    # Each pulls towards a value of its own.
+    programs = [
+        subprocess.Popen([sys.executable, "-c", PULL, str(node), str(target)])
+        for node, target in zip(nodes, (0.1, 0.2, 0.3), strict=True)
+    ]
+    members = [run_node(node) for node in nodes]
+    try:
+        wait_until(lambda: len(members[0].events("sum.opened")) >= 12, members)
+    finally:
+        for each in (*programs, *members):
+            each.kill()
+        for each in programs:
+            each.wait()
+    learned = load_file(newest_checkpoint(nodes[0]) / "model.safetensors")["w"]
+    assert 0.03 < learned.mean() < 0.4
+
+
+def test_a_node_with_a_program_stops_when_all_is_learned(tmp_path):
+    (node,) = shoal.found_mesh(
+        tmp_path, {"w": torch.zeros(99)}, host="127.0.0.1", port=free_ports(1)[0], examples=400
+    )
+    with subprocess.Popen([sys.executable, "-c", PULL, str(node), "0.1"]) as program:
+        try:
+            said = subprocess.check_output(command("run", node, "--until-done"), timeout=240)
+        finally:
+            program.kill()
+    assert b"done: " in said and b"the model is in" in said

@@ -2,8 +2,9 @@
 
 import pytest
 
-from shoal.node.telemetry.learning_state import about, best_state, learning_state
+from shoal.node.telemetry.learning_state import about, best_state, learning_state, metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
+from shoal.node.telemetry.status_client import StatusReply
 from tests.node.fake_node import example_checkpoint, example_reply
 
 
@@ -64,3 +65,13 @@ def test_a_checkpoint_without_any_learned_delta_is_the_model_as_it_was() -> None
 )
 def test_estimates_are_no_more_exact_than_they_are(seconds, words) -> None:
     assert about(seconds) == words
+
+
+def test_a_programs_metrics_are_shown_and_what_it_does_not_measure():
+    reply = StatusReply()
+    assert metrics_state(reply) == ""
+    reply.training.by_program = True
+    reply.training.metrics.add(name="accuracy", value=0.91234)
+    assert metrics_state(reply).startswith("accuracy 0.9123, no held-out loss")
+    reply.checkpoints.add(held_out_loss=0.5)
+    assert metrics_state(reply) == "accuracy 0.9123"
