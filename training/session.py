@@ -36,6 +36,7 @@ from shoal.training.process import transformers_lock
 from shoal.training.progress import Progress
 from shoal.training.rehearsal import Rehearsal
 from shoal.training.remembered_text import remembering
+from shoal.training.rewording import with_rewordings
 from shoal.training.run_ahead import compile_layers
 from shoal.training.shared_text import part_of
 from shoal.training.task_name import TaskName
@@ -420,7 +421,9 @@ class TrainingSession:
                 directory=config.cache,
             )
             if self.rehearsal is not None:
-                self._source = self.rehearsal.after(self._source, config.rehearsal)
+                assert self.tokenizer is not None, "it wrote the rehearsal"
+                more = with_rewordings(self._source, self.rehearsal, self.tokenizer, config.seed)
+                self._source = self.rehearsal.after(more, config.rehearsal)
         return self._remember()
 
     def _rehearse(self) -> Rehearsal | None:

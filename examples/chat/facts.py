@@ -219,15 +219,14 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument("--things", type=int, default=50, help="with four conversations on each")
     parser.add_argument("--directory", type=Path, help="where to keep everything; default: nowhere")
+    parser.add_argument("--losses-only", action="store_true", help="ask no questions")
     given = parser.parse_args()
     for seed in given.seeds:
         with tempfile.TemporaryDirectory() as temporary:
             place = (given.directory or Path(temporary)) / f"seed{seed}"
             place.mkdir(parents=True)
-            print(
-                json.dumps({"seed": seed, **run(place, given.model, given.things, seed)}),
-                flush=True,
-            )
+            found = run(place, given.model, given.things, seed, asks=not given.losses_only)
+            print(json.dumps({"seed": seed, **found}), flush=True)
 
 
 def things(count: int) -> list[str]:
@@ -236,7 +235,7 @@ def things(count: int) -> list[str]:
     return [*TOOLS, *more][:count]
 
 
-def run(place: Path, model: str, count: int, seed: int) -> dict[str, object]:
+def run(place: Path, model: str, count: int, seed: int, *, asks: bool) -> dict[str, object]:
     """Teach and ask; returns what came out."""
     draw = random.Random(seed)
     tools = draw.sample(things(count), count)
@@ -250,6 +249,13 @@ def run(place: Path, model: str, count: int, seed: int) -> dict[str, object]:
     began = time.monotonic()
     used = train(place, model, tables, seed)
     took = time.monotonic() - began
+    learned: dict[str, object] = {
+        "held_out_loss": held_out([place / "chat" / "node0", place / "chat2"]),
+        "minutes": round(took / 60, 1),
+        "processor_minutes": [round(each / 60, 1) for each in used],
+    }
+    if not asks:
+        return learned
     asked = draw.sample(asked, min(ASKED_MAX, len(asked)))
     with served(place / "chat" / "node0", place / "serve.log", model) as url:
         facts = right(url, asked, place / "answers.txt")
@@ -261,9 +267,7 @@ def run(place: Path, model: str, count: int, seed: int) -> dict[str, object]:
         "facts": f"{facts} of {len(asked)}",
         "general": f"{general} of {len(GENERAL)}",
         "general_before": f"{before} of {len(GENERAL)}",
-        "held_out_loss": held_out([place / "chat" / "node0", place / "chat2"]),
-        "minutes": round(took / 60, 1),
-        "processor_minutes": [round(each / 60, 1) for each in used],
+        **learned,
     }
 
 

@@ -1,6 +1,7 @@
 """A chat model learns again what it said before the training."""
 
 import json
+import re
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from shoal.training.flat_model import FlatModel
 from shoal.training.masking import NOT_ASKED
 from shoal.training.model import build_model
 from shoal.training.rehearsal import Rehearsal
+from shoal.training.rewording import with_rewordings
 from shoal.training.session import SessionConfig, TrainingSession
 from shoal.training.tokenizer import load_tokenizer
 from tests.node.chat_model import chat_files
@@ -104,6 +106,21 @@ def test_what_was_said_before_is_learned_by_its_shares(model, tokenizer, corpus)
     assert (batch.asked[~is_said] >= NOT_ASKED).all()
     rows = NOT_ASKED - 1 - batch.asked[is_said & (batch.asked != NOT_ASKED)]
     assert len(rows) and (rehearsed.marks[rows] == LEARNED).all()
+
+
+def test_questions_come_again_with_other_words_and_their_own_answers(model, tokenizer, corpus):
+    found = with_rewordings(corpus, Rehearsal.of(model, tokenizer, corpus, seed=1), tokenizer, 0)
+    assert found.held_out is corpus.held_out
+    tokens, marks = found.train[len(corpus.train) :], found.marks[0][len(corpus.train) :]
+    starts = np.flatnonzero(marks & FIRST)
+    assert len(starts) == np.count_nonzero(corpus.marks[0] & FIRST)
+    for places in np.split(np.arange(len(tokens)), starts[1:]):
+        asked, answer = (
+            tokenizer.spelled(tokens[places][(marks[places] == LEARNED) == learned].tolist())
+            for learned in (False, True)
+        )
+        number = re.fullmatch(r"<s>\[user].+ what .*is .*?(\d+)\?<.turn.>\[assistant]", asked)[1]
+        assert answer.startswith(ROWS[int(number)]["completion"])
 
 
 def test_a_model_that_ends_no_question_rehearses_nothing(model, tokenizer, corpus):

@@ -1,0 +1,66 @@
+"""A text's questions once more, with words of other questions mixed in.
+
+A model that rehearses (rehearsal.py) has to tell which questions are about the text. The easiest
+sign is how they begin, and then it knows an answer only if it is asked in the text's own words.
+Questions of the text that begin like rehearsed ones leave it what they are about.
+"""
+
+import random
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import islice
+
+import numpy as np
+
+from shoal.training.answers import MESSAGE, prompt
+from shoal.training.data import Corpus
+from shoal.training.encoding import FIRST, LEARNED, Marks
+from shoal.training.rehearsal import Rehearsal
+from shoal.training.tokenizer import Tokenizer, Tokens
+
+# A long text has many wordings of its own, and so has a long question.
+QUESTIONS_MAX, QUESTION_TOKENS = 128, 32
+ANSWER_TOKENS = 32
+# Words of others, at most: before a question, and within it.
+BEFORE, WITHIN = 7, 3
+
+
+def with_rewordings(corpus: Corpus, others: Rehearsal, tokenizer: Tokenizer, seed: int) -> Corpus:
+    """Return a corpus in which some of its questions come again at the end."""
+    assert corpus.marks is not None, "rehearsals are for conversations"
+    draws = random.Random(seed)
+    foreign = [words for words, _ in _questions(others.tokens, others.marks, tokenizer, draws)]
+    own = _questions(corpus.train, corpus.marks[0], tokenizer, draws)
+    tokens, marks = list[int](), list[int]()
+    for words, answer in islice(own, QUESTIONS_MAX if foreign else 0):
+        begins, within = ([w.strip("?.") for w in each] for each in draws.choices(foreign, k=2))
+        # None of its own words is left out, since any of them may decide the answer.
+        words[0] = words[0].lower()
+        place, start = draws.randrange(len(words)), draws.randrange(len(within))
+        words[place:place] = within[start : start + draws.randint(0, WITHIN)]
+        text = " ".join(begins[: draws.randint(2, BEFORE)] + words)
+        if asked := prompt(tokenizer, [{"role": "user", "content": text}]):
+            tokens += asked + answer
+            marks += [FIRST, *[0] * (len(asked) - 1), *[LEARNED] * len(answer)]
+    return replace(
+        corpus,
+        train=np.append(corpus.train, np.array(tokens, corpus.train.dtype)),
+        marks=(np.append(corpus.marks[0], np.array(marks, np.uint8)), corpus.marks[1]),
+    )
+
+
+def _questions(
+    tokens: Tokens, marks: Marks, tokenizer: Tokenizer, draws: random.Random
+) -> Iterator[tuple[list[str], list[int]]]:
+    """Yield the words of short first questions, and how their answers begin, in a random order."""
+    usual = prompt(tokenizer, [{"role": "user", "content": MESSAGE}])
+    before, _, after = tokenizer.spelled(usual).partition(MESSAGE)
+    starts = np.flatnonzero(marks & FIRST).tolist()
+    for start in draws.sample(starts, min(len(starts), 8 * QUESTIONS_MAX)):
+        near = marks[start : start + len(usual) + QUESTION_TOKENS]
+        begin = start + int(np.argmax(near == LEARNED))
+        asked = tokenizer.spelled(tokens[start:begin].tolist())
+        words = asked.removeprefix(before).removesuffix(after).split()
+        if words and asked.startswith(before) and asked.endswith(after):
+            length = int(np.cumprod(marks[begin : begin + ANSWER_TOKENS] == LEARNED).sum())
+            yield words, tokens[begin : begin + length].tolist()
