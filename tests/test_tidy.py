@@ -286,7 +286,7 @@ OTHER_TEXTS = [
     each
     for pattern in ("*.md", "*.yml", "docs/**/*.md", "examples/**/*.*", "deploy/**/*", "scripts/*")
     for each in sorted(ROOT.glob(pattern))
-    if each.is_file() and each.suffix != ".py" and "src" not in each.parts
+    if each.is_file() and each.suffix not in (".py", ".pyc") and "src" not in each.parts
 ]
 
 

@@ -27,6 +27,8 @@ from testing.mesh import TEXT, TINY_MODEL
 
 # A round of training takes about a second beside four others on two cores.
 LOCAL_STEPS = 60
+# With the usual rate, so long a round can move a weight by more than a delta may.
+LEARNING_RATE = 2e-4
 SETTINGS: dict[str, object] = {
     "train.batch": 2,
     "train.sequence": 16,
@@ -63,7 +65,10 @@ def found_nodes(
         data=str(text),
         model_config=TINY_MODEL,
         parameters=MeshParameters(
-            local_steps=LOCAL_STEPS, rounds_per_checkpoint=2, budget=budget_for(256, nodes)
+            local_steps=LOCAL_STEPS,
+            learning_rate=LEARNING_RATE,
+            rounds_per_checkpoint=2,
+            budget=budget_for(256, nodes),
         ),
         seed=0,
         names=names,

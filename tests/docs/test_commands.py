@@ -29,7 +29,7 @@ ELSEWHERE = {
     "make bench": "minutes; benchmarks/RESULTS.md is what it wrote",
     "make docs": "tests/docs/test_site.py builds the site in the same way",
     "make compose-test": "needs a container engine; it is itself the test",
-    "make lowest": "CI, after this suite",
+    "make lowest": "CI, before this suite",
     **dict.fromkeys(
         (
             "shoal promote runs/mesh/node0",

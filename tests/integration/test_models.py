@@ -72,6 +72,8 @@ def certified_by_four(tmp_path: Path, **mesh: Any) -> list[Process]:
     addresses = [load_settings(directory).node.inspect_listen for directory in directories]
     processes = [run_node(directory) for directory in directories]
     try:
+        # On a busy machine, loading their libraries takes as long as all that follows.
+        wait_until(lambda: any(each.events("round.published") for each in processes), processes)
         wait_until(lambda: all(materialised_height(a) >= 2 for a in addresses), processes)
         assert len({root_at(address, 2) for address in addresses}) == 1
         # On a busy machine rounds have fewer steps, so this takes another checkpoint.

@@ -21,7 +21,7 @@ from shoal.node.telemetry.run_events import RoundDone
 from shoal.node.telemetry.run_store import rows_of, runs_of
 from testing.processes import command, run_node, wait_until
 
-pytestmark = [pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "programs"
 TEMPLATE = (

@@ -191,7 +191,7 @@ def test_liars_lose_their_weight_by_the_first_cut_and_the_honest_keep_theirs() -
     attacked = replace(PLAN, attack="ipm", attackers=2, rounds=6)
     _, world = play(attacked)
     honest, liars = world.ids[:-2], world.ids[-2:]
-    trust = world.states[honest[0]].epoch.trusted
+    trust = world.states[honest[0]].newest.trusted
     assert {trust[me] for me in liars} == {FLOOR_PERMILLE}
     assert {trust[me] for me in honest} == {FULL_PERMILLE}
 
