@@ -10,7 +10,8 @@ from flwr.serverapp.strategy import FedAvg
 
 from benchmarks.own_programs.work import LEARNING_RATE, MEMBERS, Work
 
-client, server = ClientApp(), ServerApp()
+client = ClientApp()
+server = ServerApp()
 
 
 @client.train()
