@@ -86,9 +86,11 @@ class ProxyNetwork:
     async def _serve(
         self, target: int, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        source = dialler(writer.get_extra_info("peername")[1], self._pids())
         ends = [writer]
         try:
+            # It reads the system's whole table of sockets, and all links would stand meanwhile.
+            theirs = writer.get_extra_info("peername")[1]
+            source = await asyncio.to_thread(dialler, theirs, self._pids())
             if source is not None:
                 await self._until_open((source, target), (target, source))
             back, onward = await asyncio.wait_for(
