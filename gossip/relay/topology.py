@@ -9,8 +9,8 @@ Protocols that sample neighbours from addresses which peers recommend can be poi
 recommends its own nodes until a victim links to no others. Here every member knows the whole
 agreed list, so there are no recommendations.
 
-Strategies that only mix with neighbours choose among named graphs; mixing.py has the weights of
-their edges.
+Strategies that only mix with neighbours choose among named graphs; the simulator's mixing.py has
+the weights of their edges.
 """
 
 import hashlib
