@@ -46,6 +46,7 @@ TEXT_TOKENS = 100_000
 MEASURED = 32
 POLL_S = 0.5
 LONGEST_S = 1800.0
+LOG_SHOWN = 2000
 
 
 def prepare(directory: Path, base: Path, steps: int, local_steps: int) -> None:
@@ -168,7 +169,12 @@ def measure(system: str, base: Path, steps: int, local_steps: int) -> dict[str, 
         directory = Path(scratch)
         prepare(directory, base, steps, local_steps)
         with Star(MEMBERS + 1) as star:
-            models = run(system, directory, star, steps)
+            try:
+                models = run(system, directory, star, steps)
+            except SystemFailed as error:
+                for log in sorted(directory.glob("*.log")):
+                    error.add_note(f"{log.name}: {log.read_text()[-LOG_SHOWN:]}")
+                raise
             sent = [star.sent_bytes(index) for index in range(MEMBERS + 1)]
         times = [
             [*map(float, (directory / f"member{index}" / "times").read_text().split())]
