@@ -26,12 +26,12 @@ from shoal.training.flat_model import FlatModel
 from shoal.training.packing import Likely
 from shoal.training.tokenizer import Tokenizer, Tokens
 
-QUESTIONS = 128
+QUESTIONS = 256
 # How many tokens some of them have in common with a question in the text.
 BEGUN_MAX = 2
 QUESTION_TOKENS = 24
 # How an answer begins matters most.
-ANSWER_TOKENS = 16
+ANSWER_TOKENS = 24
 # That are remembered at each place; the others hardly ever come there.
 LIKELY_TOKENS = 16
 # Of answers, that begin with the same two tokens.
