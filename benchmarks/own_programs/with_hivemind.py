@@ -23,7 +23,7 @@ def main() -> None:
         use_local_updates=True,
         matchmaking_time=5.0,
         averaging_timeout=60.0,
-        state_averaging_compression=hivemind.Float16Compression(),
+        state_averaging_compression=hivemind.compression.Float16Compression(),
     )
     for batch in work.batches():
         loss = model(input_ids=batch, labels=batch).loss
