@@ -320,6 +320,7 @@ class Example(_message.Message):
     WANTED_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
     NOW_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
     question: _builtins.str
     wanted: _builtins.str
     """the answer in the text"""
@@ -327,6 +328,10 @@ class Example(_message.Message):
     """what the model said before the training"""
     now: _builtins.str
     """what the newest checkpoint says that was asked"""
+    @_builtins.property
+    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Answer]:
+        """on the way there, each one that differs; at most 8"""
+
     def __init__(
         self,
         *,
@@ -334,14 +339,39 @@ class Example(_message.Message):
         wanted: _builtins.str = ...,
         before: _builtins.str = ...,
         now: _builtins.str = ...,
+        answers: _abc.Iterable[Global___Answer] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "now", b"now", "question", b"question", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "before", b"before", "now", b"now", "question", b"question", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Example: _TypeAlias = Example  # noqa: Y015
+
+@_typing.final
+class Answer(_message.Message):
+    """What a checkpoint answered."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEIGHT_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    height: _builtins.int
+    text: _builtins.str
+    def __init__(
+        self,
+        *,
+        height: _builtins.int = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["height", b"height", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Answer: _TypeAlias = Answer  # noqa: Y015
 
 @_typing.final
 class MeshParameters(_message.Message):
@@ -475,6 +505,7 @@ class Training(_message.Message):
     ROUND_STEPS_FIELD_NUMBER: _builtins.int
     BY_PROGRAM_FIELD_NUMBER: _builtins.int
     METRICS_FIELD_NUMBER: _builtins.int
+    TREND_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """starting, training, finished, failed: MESSAGE"""
     device: _builtins.str
@@ -506,6 +537,10 @@ class Training(_message.Message):
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
         """the newest besides the loss, at most 16"""
 
+    @_builtins.property
+    def trend(self) -> Global___Trend:
+        """unset: too few rounds"""
+
     def __init__(
         self,
         *,
@@ -526,14 +561,43 @@ class Training(_message.Message):
         round_steps: _builtins.int = ...,
         by_program: _builtins.bool = ...,
         metrics: _abc.Iterable[Global___Metric] | None = ...,
+        trend: Global___Trend | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["trend", b"trend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Training: _TypeAlias = Training  # noqa: Y015
+
+@_typing.final
+class Trend(_message.Message):
+    """The training loss, as means of some rounds, since single ones are noise."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NOW_FIELD_NUMBER: _builtins.int
+    EARLIER_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    now: _builtins.float
+    earlier: _builtins.float
+    seconds: _builtins.float
+    """between the two"""
+    def __init__(
+        self,
+        *,
+        now: _builtins.float = ...,
+        earlier: _builtins.float = ...,
+        seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier", b"earlier", "now", b"now", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Trend: _TypeAlias = Trend  # noqa: Y015
 
 @_typing.final
 class Metric(_message.Message):
@@ -573,6 +637,7 @@ class Gossip(_message.Message):
     APPLIED_DELTAS_FIELD_NUMBER: _builtins.int
     LATE_DELTAS_FIELD_NUMBER: _builtins.int
     FETCHES_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
     pending_deltas: _builtins.int
     """held, not yet in a committed cut"""
     missing_deltas: _builtins.int
@@ -590,6 +655,8 @@ class Gossip(_message.Message):
     """of these, taken out again: no cut took them in time"""
     fetches: _builtins.int
     """deltas that are being pulled now"""
+    tokens: _builtins.int
+    """learned by all members, in cuts and in the deltas that are held"""
     def __init__(
         self,
         *,
@@ -603,10 +670,11 @@ class Gossip(_message.Message):
         applied_deltas: _builtins.int = ...,
         late_deltas: _builtins.int = ...,
         fetches: _builtins.int = ...,
+        tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "applied_deltas", b"applied_deltas", "bits_per_kept_value", b"bits_per_kept_value", "compression_vs_fp32", b"compression_vs_fp32", "fetches", b"fetches", "kept_per_chunk", b"kept_per_chunk", "late_deltas", b"late_deltas", "missing_deltas", b"missing_deltas", "pending_deltas", b"pending_deltas", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "applied_deltas", b"applied_deltas", "bits_per_kept_value", b"bits_per_kept_value", "compression_vs_fp32", b"compression_vs_fp32", "fetches", b"fetches", "kept_per_chunk", b"kept_per_chunk", "late_deltas", b"late_deltas", "missing_deltas", b"missing_deltas", "pending_deltas", b"pending_deltas", "tokens", b"tokens", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -765,6 +833,7 @@ class Peer(_message.Message):
     THROUGH_FIELD_NUMBER: _builtins.int
     JOIN_ADDRESS_FIELD_NUMBER: _builtins.int
     MAY_VOTE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     state: _builtins.str
@@ -799,6 +868,8 @@ class Peer(_message.Message):
     """where newcomers reach it; empty: not known, or no such port"""
     may_vote: _builtins.bool
     """it offers to vote, if a quorum of the validators wants that"""
+    name: _builtins.str
+    """as it calls itself; empty: it has not been asked yet"""
     @_builtins.property
     def accusers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """others that get no answer from it either"""
@@ -829,10 +900,11 @@ class Peer(_message.Message):
         through: _builtins.str = ...,
         join_address: _builtins.str = ...,
         may_vote: _builtins.bool = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accusers", b"accusers", "address", b"address", "committed_height", b"committed_height", "deadline_ms", b"deadline_ms", "heard_seconds", b"heard_seconds", "incarnation", b"incarnation", "join_address", b"join_address", "last_error", b"last_error", "last_sequence", b"last_sequence", "liveness", b"liveness", "may_vote", b"may_vote", "node_id", b"node_id", "pending_deltas", b"pending_deltas", "received_bytes", b"received_bytes", "round_trip_ms", b"round_trip_ms", "sent_bytes", b"sent_bytes", "silent_seconds", b"silent_seconds", "state", b"state", "strikes", b"strikes", "through", b"through", "timeout_seconds", b"timeout_seconds", "validator", b"validator", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accusers", b"accusers", "address", b"address", "committed_height", b"committed_height", "deadline_ms", b"deadline_ms", "heard_seconds", b"heard_seconds", "incarnation", b"incarnation", "join_address", b"join_address", "last_error", b"last_error", "last_sequence", b"last_sequence", "liveness", b"liveness", "may_vote", b"may_vote", "name", b"name", "node_id", b"node_id", "pending_deltas", b"pending_deltas", "received_bytes", b"received_bytes", "round_trip_ms", b"round_trip_ms", "sent_bytes", b"sent_bytes", "silent_seconds", b"silent_seconds", "state", b"state", "strikes", b"strikes", "through", b"through", "timeout_seconds", b"timeout_seconds", "validator", b"validator", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

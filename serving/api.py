@@ -113,13 +113,18 @@ class _Information:
     async def models(self, request: HttpRequest) -> Response:
         """List the models, that of the node first."""
         found = self._desk.models()
-        content = {"object": "list", "data": [_describe(*each) for each in found.items()]}
+        content: dict[str, Any] = {
+            "object": "list",
+            "data": [_describe(*each) for each in found.items()],
+        }
+        if (more := self._desk.given.more) is not None:
+            content["on_request"] = [name for name in more.names() if name not in found]
         return JSONResponse(content, headers=self._desk.given.current().origin.headers)
 
     async def model(self, request: HttpRequest) -> Response:
         """Return a model by its name."""
         name = request.path_params["name"]
-        served = self._desk.model(name)
+        served = await self._desk.model(name)
         return JSONResponse(_describe(name, served), headers=served.origin.headers)
 
 

@@ -83,6 +83,21 @@ class Served:
     name: str
     chat: ChatFormat
 
+    def retire(self) -> None:
+        """Release its engine once the texts in progress are written."""
+        if self.engine is not None:
+            self.engine.retire()
+
+
+class More(Protocol):
+    """Models that are opened when a request names them."""
+
+    def names(self) -> list[str]:
+        """What may be asked for now."""
+
+    async def open(self, name: str) -> Served | None:
+        """None if there is no such model; raises RequestError."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Surroundings:
@@ -91,7 +106,7 @@ class Surroundings:
     current: returns the checkpoint to serve; run: runs blocking work in one thread, in order;
     clock: seconds since 1970; chance: returns 63 random bits; key: the API key, "" for none; hosts:
     accepted host names, empty for any; requests_max: how many texts are written at a time; others:
-    models beside the checkpoint, by name;
+    models beside the checkpoint, by name; more: further ones;
     unchecked_s: for how many seconds nobody has said that the checkpoint is the newest, None where
     nobody is asked.
     """
@@ -104,6 +119,7 @@ class Surroundings:
     hosts: Collection[str] = ()
     requests_max: int = REQUESTS_MAX
     others: Mapping[str, Served] = field(default_factory=dict)
+    more: More | None = None
     unchecked_s: Callable[[], float] | None = None
 
 
@@ -148,10 +164,12 @@ class Desk:
         """The models by name, that of the node first."""
         return {MODEL: self.given.current(), **self.given.others}
 
-    def model(self, name: str) -> Served:
+    async def model(self, name: str) -> Served:
         """Return the model of this name; raises RequestError."""
         found = self.models()
         if name not in found:
+            if self.given.more is not None and (opened := await self.given.more.open(name)):
+                return opened
             known = " and ".join(f'"{each}"' for each in found)
             raise RequestError(
                 f"there is no model {name!r:.80} here, only {known}",
@@ -181,7 +199,7 @@ class Desk:
 
         seed: used if the request has none; each further choice has the next one.
         """
-        served = self.model(asked.model)
+        served = await self.model(asked.model)
         if isinstance(asked, CompletionRequest) and len(asked.prompt) * asked.n > CHOICES_MAX:
             raise RequestError(
                 f"{len(asked.prompt)} prompts with n = {asked.n} are more than {CHOICES_MAX} texts"

@@ -1,6 +1,8 @@
 """`shoal dashboard`: the mesh as a page in a browser."""
 
 import asyncio
+import time
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -12,20 +14,32 @@ from shoal.node.common.addresses import DEFAULT_DASHBOARD, DEFAULT_INSPECT
 def dashboard(
     target: Target = DEFAULT_INSPECT,
     listen: Annotated[str, typer.Option(help="loopback host:port of the page")] = DEFAULT_DASHBOARD,
+    beside: Annotated[
+        list[Path] | None, typer.Option(metavar="DIR", help="a node of another run, to compare")
+    ] = None,
 ) -> None:
-    """Show the mesh in a browser, until Ctrl-C.
+    """See the model learn in a browser, and talk to it, until Ctrl-C.
 
     With a node's directory it queries all members as that node; with an address, only that node.
 
     Example: shoal dashboard runs/mesh/node0
     """
+    from shoal.node.models.dashboard_routes import model_routes
     from shoal.node.telemetry.dashboard import serve
-    from shoal.node.telemetry.mesh_poller import find_target
+    from shoal.node.telemetry.loss_curves import other_run
+    from shoal.node.telemetry.mesh_poller import MeshWatch, find_target
+
+    found = find_target(target)
+    watch = MeshWatch(found, time.time, [p for each in beside or () for p in other_run(each)])
 
     def ready(address: str) -> None:
         print(f"open {address} in a browser on this machine", flush=True)
 
-    asyncio.run(serve(find_target(target), listen, ready))
+    async def show() -> None:
+        async with model_routes(found.records) as routes:
+            await serve(watch, listen, ready, routes)
+
+    asyncio.run(show())
 
 
 def register(app: typer.Typer) -> None:

@@ -2,7 +2,6 @@
 
 from enum import StrEnum
 from pathlib import Path
-from shlex import quote
 from typing import Annotated
 
 import typer
@@ -66,10 +65,7 @@ def export(
     from_where = f"checkpoint {facts['height']} of mesh {facts['mesh_id']}"
     lines = [f"{gguf}: {size(gguf.stat().st_size)}, {from_where}"]
     if found.modelfile is not None:
-        lines += [
-            f"Ollama:    ollama create {gguf.stem.lower()} -f {quote(str(found.modelfile))}",
-            f"llama.cpp: llama-server --jinja -m {quote(str(gguf))}",
-        ]
+        lines += gguf_file.how_to_use(gguf, found.modelfile)
     answer(facts, lines, as_json=as_json)
 
 

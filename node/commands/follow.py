@@ -80,8 +80,7 @@ def follow(
 
     async def answer() -> None:
         await follower.begun.wait()
-        first = await asyncio.to_thread(watcher.look)
-        assert first is not None, "the first one is newer than none"
+        first = await asyncio.to_thread(watcher.first)
         await run(
             Serving(watcher, first),
             listen,

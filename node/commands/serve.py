@@ -121,8 +121,7 @@ def serve(
         newest=newest,
     )
     with shown("verifying the checkpoint"):
-        first = follower.look()
-    assert first is not None, "the first one is newer than none"
+        first = follower.first()
     others = {}
     for name, where in beside.items():
         opened_by = opener(own_base(where, None) or node_base, required=engine is Engine.LLAMA)

@@ -22,6 +22,7 @@ from shoal.node.telemetry.status_client import (
 from shoal.node.telemetry.voters import voters
 
 _LAG_WARNING_MS = 100.0
+_STYLES = {"good": "green", "plain": "", "warn": "bold yellow", "bad": "bold red"}
 _BY = {
     "evidence": "proof of misbehaviour",
     "people": "decision of a quorum",
@@ -31,8 +32,8 @@ _BY = {
 
 def status_view(reply: StatusReply) -> RenderableType:
     """The whole status of one node."""
-    committing, sentence = mesh_state(reply)
-    state = Text(printable(sentence), style="green" if committing else "bold red")
+    _, sentence, tone = mesh_state(reply)
+    state = Text(printable(sentence), style=_STYLES[tone])
     parts: list[RenderableType] = [_headline(reply), state]
     parts += [Text(printable(warning), style="bold red") for warning in reply.warnings]
     for part in (

@@ -119,7 +119,7 @@ class Evaluation:
         if held_out is not None:
             await self._found(height, held_out)
         if now >= self._ask_from or self._facts.state == "finished":
-            took_s = await self._questions.ask(trainer, weights)
+            took_s = await self._questions.ask(trainer, height, weights)
             self._ask_from = now + ASK_REST * took_s
 
     async def close(self) -> None:

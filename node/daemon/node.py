@@ -40,14 +40,15 @@ from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
 from shoal.node.daemon.gossip_driver import GossipDriver, relay_settings
 from shoal.node.daemon.liveness_driver import detection_of_node
 from shoal.node.daemon.message_capture import open_capture
+from shoal.node.daemon.neighbour_watch import watch_neighbours
 from shoal.node.daemon.peer_selection import PeerSelection, contacts
-from shoal.node.daemon.questions import BEFORE, Questions
+from shoal.node.daemon.questions import ANSWERS, Questions
 from shoal.node.daemon.recall_driver import RecallDriver
-from shoal.node.daemon.retention_watch import watch_retention
 from shoal.node.daemon.round import Publisher, RoundFacts, RoundLoop
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text
 from shoal.node.daemon.spot_checks import SpotChecks
+from shoal.node.daemon.state_log import log_state
 from shoal.node.daemon.status import (
     CHECKPOINTS_SHOWN,
     NodeState,
@@ -280,7 +281,7 @@ class Node:
         """Work until cancelled. Raises UserError where training cannot start; all else is ours."""
         applied = await self._database.get_meta(APPLIED)
         self._best.restore(await self._database.get_meta(FOUND))
-        self._questions.restore(await self._database.get_meta(BEFORE))
+        self._questions.restore(await self._database.get_meta(ANSWERS))
         self.state.facts.evaluations.update(self._best.own)
         height = self._model.height
         shown = await self._database.cuts(height - CHECKPOINTS_SHOWN + 1, height)
@@ -320,7 +321,8 @@ class Node:
             ),
             self._take_part(trainer),
             self.publisher.send_keys(trains=self._settings.train.enabled),
-            watch_retention(self.state),
+            watch_neighbours(self.state),
+            log_state(self.status),
         ]
         async with asyncio.TaskGroup() as group:
             for work in works:

@@ -38,6 +38,7 @@ from shoal.node.models.local_average import OwnMean
 from shoal.node.models.weight_snapshots import WeightSnapshots
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.run_length import schedule
+from shoal.node.telemetry.loss_trend import RecentLosses
 from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
 from shoal.training.privacy.privacy import Privacy
 
@@ -65,6 +66,7 @@ class RoundFacts:
     state: str = "starting"
     sequence: int = 0
     loss: float = 0.0
+    losses: RecentLosses = field(default_factory=RecentLosses)
     steps: int = 0
     tokens: int = 0
     tokens_per_second: float = 0.0
@@ -425,6 +427,7 @@ class RoundLoop:
     def _note(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:
         facts = self.facts
         facts.loss = result.loss
+        facts.losses.add(self._loop.time(), result.loss)
         metrics = other_metrics(result.metrics or {})
         facts.metrics = other_metrics(facts.metrics | metrics)
         facts.steps += result.steps
@@ -448,6 +451,7 @@ class RoundLoop:
                 steps=result.steps,
                 tokens=result.tokens,
                 tokens_total=facts.tokens,
+                mesh_tokens=self._model.tokens,
                 seconds=round(result.seconds, 4),
                 delta_bytes=frame_bytes,
                 epsilon=facts.epsilon if self._privacy is not None else None,

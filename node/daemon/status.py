@@ -14,6 +14,7 @@ import psutil
 from shoal import __version__
 from shoal.compression.layout import CHUNK
 from shoal.consensus.quorum import quorum
+from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.spot_check import Strikes
@@ -103,6 +104,8 @@ class NodeState:
     trainer: TrainerProcess | None = None
     shard_tokens: int = 0
     warnings: list[str] = field(default_factory=list)
+    # What members call themselves, of those that have been neighbours.
+    names: dict[bytes, str] = field(default_factory=dict)
     checkpoints: dict[int, CheckpointFacts] = field(default_factory=dict)
     # In event loop time; 0 if nothing was committed since this node started.
     committed_at: float = 0.0
@@ -203,6 +206,7 @@ def without_private_facts(reply: StatusReply) -> StatusReply:
     """Remove what a mesh with privacy promises not to tell: losses on private text, its amount, and
     how much this member would say."""
     reply.training.loss = 0.0
+    reply.training.ClearField("trend")
     del reply.training.metrics[:]
     reply.training.residual_norm = 0.0
     reply.training.shard_tokens = 0
@@ -221,6 +225,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
     if facts.ended_at:
         elapsed = facts.ended_at - facts.began_at
     awaits = state.awaits_program and facts.state == "training"
+    trend = facts.losses.trend()
     return inspect_pb2.Training(
         state="waiting for your program" if awaits else facts.state,
         device=state.device,
@@ -231,6 +236,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         rounds_per_checkpoint=mesh.rounds_per_checkpoint,
         # A program of one's own need not say it.
         loss=0.0 if math.isnan(facts.loss) else facts.loss,
+        trend=None if trend is None else inspect_pb2.Trend(**trend._asdict()),
         tokens_per_second=facts.tokens_per_second,
         steps=facts.steps,
         tokens=facts.tokens,
@@ -292,6 +298,7 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
         missing_deltas=state.gossip.missing,
         applied_deltas=state.model.applied,
         late_deltas=state.model.late,
+        tokens=min(state.model.tokens, COUNTER_MAX),
         fetches=state.gossip.fetching,
         bits_per_kept_value=8 * facts.frame_bytes / max(1, facts.values_kept),
         compression_vs_fp32=4 * facts.values_dense / max(1, facts.frame_bytes),
@@ -359,6 +366,7 @@ def _peers(state: NodeState) -> list[inspect_pb2.Peer]:
         )
         found = inspect_pb2.Peer(
             node_id=peer.hex(),
+            name=state.names.get(peer, ""),
             address=record.address,
             join_address=record.join_address,
             state=record.state,

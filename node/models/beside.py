@@ -10,12 +10,11 @@ from pathlib import Path
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, memory_facts
-from shoal.node.models.checkpoint_watcher import CheckpointWatcher
+from shoal.node.models.checkpoint_watcher import CheckpointWatcher, uncertified
 from shoal.node.models.model_files import read_configuration
 from shoal.node.models.open_text import TextOpener
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, is_certified
-from shoal.serving.answers import Origin
 from shoal.serving.desk import Served
 from shoal.serving.requests import MODEL
 from shoal.training.compress import low_rank
@@ -59,19 +58,9 @@ def open_beside(directory: Path, open_text: TextOpener, clock: Callable[[], floa
     is_plain = not is_certified(directory)
     place = directory if is_plain else chosen_checkpoint(directory)
     _require_room(place)
-    if not is_plain:
-        served = CheckpointWatcher(place, trust=None, open_text=open_text, clock=clock).look()
-        assert served is not None, "the first one is newer than none"
-        return served
-    opened = open_text.plain(place)
-    return Served(
-        model=opened.model,
-        engine=opened.engine,
-        origin=Origin(height=0, root="", mesh=""),
-        created=int(clock()),
-        name=place.name,
-        chat=opened.chat,
-    )
+    if is_plain:
+        return uncertified(place, open_text, clock)
+    return CheckpointWatcher(place, trust=None, open_text=open_text, clock=clock).first()
 
 
 def _require_room(directory: Path) -> None:

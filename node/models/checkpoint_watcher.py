@@ -10,7 +10,7 @@ import json
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 from shoal.node.common.errors import DamagedError
 from shoal.node.models.proofs import prove
@@ -30,6 +30,8 @@ from shoal.training.chat_template import PLAIN_CHAT_STOP, Render, TemplateRefusa
 from shoal.training.conversations import messages_of
 from shoal.training.errors import TrainingError
 
+UNTUNED, NEWEST = "untuned", "newest"
+
 
 class Opened(NamedTuple):
     """A model that writes text. engine: None if `model` writes it itself."""
@@ -39,8 +41,30 @@ class Opened(NamedTuple):
     chat: ChatFormat
 
 
-# Opens the newest of these checkpoints, or their mean; blocks. Raises UserError.
-Open: TypeAlias = Callable[[Sequence[Proof]], Opened]
+class Open(Protocol):
+    """Opens models; blocks, and raises UserError."""
+
+    # The directory of the model that adapters are for.
+    base: Path | None
+
+    def __call__(self, proofs: Sequence[Proof]) -> Opened:
+        """Open the newest of these checkpoints, or their mean."""
+
+    def plain(self, directory: Path) -> Opened:
+        """Open a model that no mesh has certified."""
+
+
+def uncertified(directory: Path, open_text: Open, clock: Callable[[], float]) -> Served:
+    """Open a model as it is."""
+    opened = open_text.plain(directory)
+    return Served(
+        model=opened.model,
+        engine=opened.engine,
+        origin=Origin(height=0, root="", mesh=""),
+        created=int(clock()),
+        name=directory.name,
+        chat=opened.chat,
+    )
 
 
 class CheckpointWatcher:
@@ -72,6 +96,32 @@ class CheckpointWatcher:
         self._find = newest_checkpoint if newest or average > 1 else chosen_checkpoint
         self._height = 0
         self._seen: object = None
+
+    def first(self) -> Served:
+        """Look for the first time."""
+        served = self.look()
+        assert served is not None, "the first one is newer than none"
+        return served
+
+    def others(self) -> dict[str, Path]:
+        """What else is here to compare with, by name: a node's checkpoints, and their base."""
+        heights = checkpoint_directories(self._directory)
+        found = {f"checkpoint-{height}": heights[height] for height in reversed(heights)}
+        base = self._open_text.base
+        return {
+            **({NEWEST: heights[max(heights)]} if heights else {}),
+            **({} if base is None else {UNTUNED: base}),
+            **found,
+        }
+
+    def open_other(self, directory: Path) -> Served:
+        """Open one of these (blocks); raises UserError."""
+        open_text, clock = self._open_text, self._clock
+        if directory == open_text.base:
+            return uncertified(directory, open_text, clock)
+        return CheckpointWatcher(
+            directory, trust=self._trust, open_text=open_text, clock=clock
+        ).first()
 
     def look(self) -> Served | None:
         """Open the checkpoint to use if it is another than the last one opened (blocks).

@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
 from shoal.node.common.errors import DamagedError, UserError
@@ -108,6 +109,15 @@ def export(
     settings = text_model(proof.directory, model, tokenizer).settings
     chat = chat_format(proof.directory, open_template)
     return Exported(file, proof, precision, write_modelfile(file, chat, settings, tokenizer))
+
+
+def how_to_use(file: Path, modelfile: Path) -> list[str]:
+    """The commands that give an exported model to other programs."""
+    return [
+        f"Ollama:    ollama create {file.stem.lower()} -f {quote(str(modelfile))}",
+        f"LM Studio: lms import {quote(str(file))}",
+        f"llama.cpp: llama-server --jinja -m {quote(str(file))}",
+    ]
 
 
 def matches(file: Path, checkpoint: Path, *, base: Path | None, trust: bytes | None) -> Exported:

@@ -157,7 +157,7 @@ def read_tensors(
     Raises DamagedError if a file cannot be read.
     """
     if not (directory / ADAPTER_WEIGHTS).is_file():
-        for name, stored in _listed(directory / MODEL_WEIGHTS).items():
+        for name, stored in _all_of(directory).items():
             yield name, stored.read()
         return
     assert base is not None, "whoever opens adapters has checked their base"

@@ -23,6 +23,7 @@ PARAMETERS = {
     "min_p": "min_p",
     "repetition_penalty": "repeat_penalty",
 }
+MODELFILE = "Modelfile"
 QUOTES = '"""'
 NO_TEMPLATE = (
     "# What the model's chat template writes cannot be said here; Ollama chooses another one."
@@ -47,7 +48,7 @@ def write_modelfile(
     usual = Sampling(tokens_max=1)
     for name, own in PARAMETERS.items():
         lines.append(f"PARAMETER {own} {settings.drawing.get(name, getattr(usual, name))}")
-    path = file.with_name("Modelfile")
+    path = file.with_name(MODELFILE)
     if path.exists():
         path = file.with_suffix(".Modelfile")
     path.write_text("\n".join(lines) + "\n", encoding="utf-8")

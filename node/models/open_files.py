@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from shoal.node.models.checkpoint_watcher import Opened, chat_format
-from shoal.node.models.gguf_writer import Source, label_of
+from shoal.node.models.gguf_writer import Label, Source, label_of
 from shoal.node.models.llama_engine import EngineSettings, start_engine
 from shoal.node.models.model_files import (
     by_usual_names,
@@ -30,7 +30,7 @@ class FileOpener:
 
     def __init__(self, *, base: Path | None, engine: EngineSettings) -> None:
         """base: directory of the base model, for a mesh that trains adapters."""
-        self._base = base
+        self.base = base
         self._engine = engine
 
     def __call__(self, proofs: Sequence[Proof]) -> Opened:
@@ -41,7 +41,14 @@ class FileOpener:
         if (directory / ADAPTER_CONFIG).is_file():
             lora = parse_document((directory / "genesis.json").read_bytes()).lora
             assert lora is not None, "a verified checkpoint of adapters is of a mesh with them"
-            base = require_base(lora, None if self._base is None else str(self._base))
+            base = require_base(lora, None if self.base is None else str(self.base))
+        return self._opened(directory, base, label_of(proof, self._engine.precision))
+
+    def plain(self, directory: Path) -> Opened:
+        """Open a model that no mesh has certified; raises UserError."""
+        return self._opened(directory, None, label=lambda writer: None)
+
+    def _opened(self, directory: Path, base: Path | None, label: Label) -> Opened:
         config = by_usual_names(with_defaults(read_configuration(directory)))
         tokenizer = load_tokenizer(directory)
         text = TextFormat(
@@ -63,5 +70,5 @@ class FileOpener:
             ends=text.settings.ends,
         )
         chat = chat_format(directory, sandboxed_template)
-        engine = start_engine(self._engine, text, source, label_of(proof, self._engine.precision))
+        engine = start_engine(self._engine, text, source, label)
         return Opened(text, engine, chat)

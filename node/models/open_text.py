@@ -36,7 +36,7 @@ class TextOpener:
     ) -> None:
         """base: directory of the base model for adapters; engine: for llama.cpp, None to write with
         torch; engine_required: refuse models that it cannot run."""
-        self._base = base
+        self.base = base
         self._device = device
         self._engine = engine
         self._engine_required = engine_required
@@ -44,7 +44,7 @@ class TextOpener:
     def __call__(self, proofs: Sequence[Proof]) -> Opened:
         """Open the newest checkpoint, or the mean of several; raises UserError."""
         newest = proofs[-1].directory
-        model, tokenizer = open_model(newest, self._base)
+        model, tokenizer = open_model(newest, self.base)
         if len(proofs) > 1:
             means = mean([proof.directory / proof.weights_name for proof in proofs])
             in_order = [means[name].flatten() for name, _ in model.names_and_shapes()]
@@ -57,7 +57,7 @@ class TextOpener:
         own = directory / GGUF_WEIGHTS
         return self._opened(
             directory,
-            *open_model(directory, self._base),
+            *open_model(directory, self.base),
             label=lambda writer: None,
             file=own if own.is_file() else None,
         )

@@ -10,7 +10,7 @@ import secrets
 import signal
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import structlog
@@ -21,6 +21,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.threads import OneThread
 from shoal.node.common.web_page import WithHeaders, page_files
 from shoal.node.models.checkpoint_watcher import CheckpointWatcher
+from shoal.node.models.on_request import OnRequest
 from shoal.node.models.text_service import start_text_server
 from shoal.serving.api import make_app
 from shoal.serving.desk import REQUESTS_MAX, Desk, Served, Surroundings
@@ -52,6 +53,39 @@ class Serving:
         self._look_every_s = look_every_s
         self.served = first
 
+    @contextlib.contextmanager
+    def desk(
+        self,
+        *,
+        key: str = "",
+        requests_max: int = REQUESTS_MAX,
+        others: Mapping[str, Served] = NOTHING,
+        unchecked_s: Callable[[], float] | None = None,
+    ) -> Iterator[Desk]:
+        """What takes the requests, with these Surroundings; all models end with it.
+
+        Without a key it accepts only the host names of this machine."""
+        thread, more = OneThread("generation"), OnRequest(self._follower, lambda: self.served)
+        given = Surroundings(
+            current=lambda: self.served,
+            run=thread.run,
+            clock=time.time,
+            chance=lambda: secrets.randbits(63),
+            key=key,
+            hosts=() if key else ("127.0.0.1", "localhost", "::1"),
+            requests_max=requests_max,
+            others=others,
+            more=more,
+            unchecked_s=unchecked_s,
+        )
+        try:
+            yield Desk(given)
+        finally:
+            more.close()
+            for each in (self.served, *others.values()):
+                each.retire()
+            thread.close()
+
     async def follow(self) -> None:
         """Switch to each newer checkpoint once it is verified; never returns."""
         while True:
@@ -63,8 +97,7 @@ class Serving:
                 continue
             if newer is not None:
                 older, self.served = self.served, newer
-                if older.engine is not None:
-                    older.engine.retire()
+                older.retire()
                 log.info("serve.checkpoint", **newer.origin.to_json())
 
 
@@ -99,28 +132,23 @@ async def serve(
     others: Mapping[str, Served] = NOTHING,
     unchecked_s: Callable[[], float] | None = None,
 ) -> None:
-    """Serve until `stop` is set. Without a key it accepts only the host names of this machine.
+    """Serve until `stop` is set.
 
     grpc: host:port of the gRPC API, "" for none; raises UserError if it is not available.
     others, unchecked_s: as in Surroundings.
     """
-    thread = OneThread("generation")
-    given = Surroundings(
-        current=lambda: serving.served,
-        run=thread.run,
-        clock=time.time,
-        chance=lambda: secrets.randbits(63),
-        key=key,
-        hosts=() if key else ("127.0.0.1", "localhost", "::1"),
-        requests_max=requests_max,
-        others=others,
-        unchecked_s=unchecked_s,
-    )
-    desk = Desk(given)
+    with serving.desk(
+        key=key, requests_max=requests_max, others=others, unchecked_s=unchecked_s
+    ) as desk:
+        await _answer(serving, desk, listener, stop, grpc)
+
+
+async def _answer(
+    serving: Serving, desk: Desk, listener: socket.socket, stop: asyncio.Event, grpc: str
+) -> None:
     try:
         text = await start_text_server(desk, grpc) if grpc else None
     except UserError:
-        thread.close()
         listener.close()
         raise
     server = _Server(
@@ -153,10 +181,6 @@ async def serve(
         stopped.cancel()
         if text is not None:
             await text.stop(STOP_S)
-        for each in (serving.served, *others.values()):
-            if each.engine is not None:
-                each.engine.retire()
-        thread.close()
 
 
 async def run(

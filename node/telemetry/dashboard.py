@@ -7,8 +7,7 @@ it (no CORS, and the Host header must name this machine) nor frame it (common/we
 import asyncio
 import json
 import socket
-import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,36 +17,42 @@ from starlette.middleware import Middleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
-from starlette.routing import Mount, Route
+from starlette.routing import BaseRoute, Mount, Route
 
 from shoal.node.common.addresses import is_loopback, split_address
 from shoal.node.common.errors import UserError
 from shoal.node.common.web_page import WithHeaders, page_files
-from shoal.node.telemetry.mesh_poller import MeshWatch, Target
+from shoal.node.telemetry.mesh_poller import MeshWatch
 
 PAGE = Path(__file__).parent / "page"
 READERS_MAX = 32
 
 
-async def _stream(watch: MeshWatch, ending: Callable[[], bool]) -> AsyncIterator[str]:
+async def _stream(
+    watch: MeshWatch, ending: Callable[[], bool], *, has_model: bool
+) -> AsyncIterator[str]:
     """Server-sent events: the current state of the mesh, and entries new to this reader."""
     entries, told = watch.past(), watch.journal.count
     while not ending():
-        data = {"mesh": watch.picture, "entries": entries}
+        data = {"mesh": watch.picture, "entries": entries, "has_model": has_model}
         yield f"data: {json.dumps(data, allow_nan=False)}\n\n"
         await watch.ticked.wait()
         entries, told = watch.journal.since(told), watch.journal.count
 
 
-def make_app(watch: MeshWatch, ending: Callable[[], bool]) -> Starlette:
+def make_app(
+    watch: MeshWatch, ending: Callable[[], bool], of_model: Sequence[BaseRoute]
+) -> Starlette:
     """Return the ASGI application; its streams end once `ending` is true."""
 
     async def events(_: Request) -> Response:
-        return StreamingResponse(_stream(watch, ending), media_type="text/event-stream")
+        stream = _stream(watch, ending, has_model=bool(of_model))
+        return StreamingResponse(stream, media_type="text/event-stream")
 
     return Starlette(
         routes=[
             Route("/events", events),
+            *of_model,
             Mount("/", page_files(PAGE)),
         ],
         middleware=[
@@ -57,13 +62,16 @@ def make_app(watch: MeshWatch, ending: Callable[[], bool]) -> Starlette:
     )
 
 
-async def serve(target: Target, listen: str, ready: Callable[[str], None]) -> None:
-    """Serve the page until SIGINT or SIGTERM; `ready` gets its address. Raises UserError."""
+async def serve(
+    watch: MeshWatch, listen: str, ready: Callable[[str], None], of_model: Sequence[BaseRoute] = ()
+) -> None:
+    """Serve the page until SIGINT or SIGTERM; `ready` gets its address. Raises UserError.
+
+    of_model: what talks to the model and exports it (models/dashboard_routes.py)."""
     listener = _bind(listen)
     host, port = listener.getsockname()[:2]
-    watch = MeshWatch(target, time.time)
     server: uvicorn.Server
-    app = make_app(watch, lambda: server.should_exit)
+    app = make_app(watch, lambda: server.should_exit, of_model)
     server = uvicorn.Server(
         uvicorn.Config(
             app,

@@ -1,9 +1,25 @@
-"""What people ask of a run that ends: how far is it, and which checkpoint is best? Pure."""
+"""What people ask of a run: does it learn, how far is it, and which checkpoint is best? Pure."""
+
+import math
 
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
 
 # How much higher a newer checkpoint's loss is that has forgotten something, in nats per token.
 WORSE = 0.1
+# A change of the training loss by less than this share is none.
+STEADY = 0.01
+
+
+def loss_state(reply: StatusReply) -> str:
+    """This node's training loss and where it is going; "" before the first round."""
+    training, trend = reply.training, reply.training.trend
+    if not 0 < trend.seconds < math.inf:
+        return f"loss {training.loss:.3g}" if training.loss else ""
+    change = trend.now - trend.earlier
+    how = f"{'down' if change < 0 else 'up'} {abs(change):.2g} in"
+    if abs(change) <= STEADY * abs(trend.earlier):
+        how = "steady for"
+    return f"loss {trend.now:.3g}, {how} {about(trend.seconds)}"
 
 
 def learning_state(reply: StatusReply) -> str:

@@ -8,7 +8,7 @@ The list of members comes from the named node alone, since another one could inv
 import asyncio
 import os
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -18,7 +18,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import KEY_NAME
 from shoal.node.settings.node_settings import CONFIG_NAME, load_settings
-from shoal.node.telemetry.loss_curves import SHARED, LossCurves, recorded_losses
+from shoal.node.telemetry.loss_curves import SHARED, LossCurves, Point, recorded_losses
 from shoal.node.telemetry.mesh_view import Answer, Picture, clean, news, picture
 from shoal.node.telemetry.status_client import StatusReply, watch_status
 
@@ -83,8 +83,10 @@ class Journal:
 class MeshWatch:
     """The current state of a mesh, and its recent history."""
 
-    def __init__(self, target: Target, wall_clock: Callable[[], float]) -> None:
-        """wall_clock: seconds since 1970, for the events."""
+    def __init__(
+        self, target: Target, wall_clock: Callable[[], float], beside: Iterable[Point] = ()
+    ) -> None:
+        """wall_clock: seconds since 1970, for the events. beside: losses of other runs."""
         self.journal = Journal()
         self.picture: Picture = {"trouble": f"asking {target.address}"}
         self.ticked = asyncio.Event()
@@ -95,6 +97,8 @@ class MeshWatch:
         self._addresses: dict[str, str] = {}
         self._asked: set[str] = set()
         self._losses = LossCurves()
+        for point in beside:
+            self._losses.add(point)
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -112,14 +116,13 @@ class MeshWatch:
 
     def past(self) -> list[dict[str, Any]]:
         """What a new reader is told first: all curves, and the events."""
-        losses = [{"loss": point} for point in self._losses]
+        losses = [point.as_entry() for point in self._losses]
         return [*losses, *(entry for entry in self.journal.since(0) if "text" in entry)]
 
     async def _recall(self, directory: Path) -> None:
-        """Add what was recorded before this began; what nodes have answered meanwhile stays."""
-        for name, number, loss in await asyncio.to_thread(recorded_losses, directory):
-            if (name, number) not in self._losses:
-                self._note_loss(name, number, loss)
+        """Add what was recorded before this began."""
+        for point in await asyncio.to_thread(recorded_losses, directory):
+            self._note(point)
 
     async def _ask_home(self, address: str) -> None:
         while True:
@@ -142,17 +145,16 @@ class MeshWatch:
                 after["trouble"] += f" `shoal runs show {self._target.records}` shows its last run"
         for tone, text in news(self.picture, after):
             self.journal.add(at=self._wall_clock(), tone=tone, text=text)
-        for member in after.get("members", []):
-            self._note_loss(member["id"], member["round"], member["loss"])
-        for each in reversed(after.get("checkpoints", [])):
-            self._note_loss(SHARED, each["round"], each["loss"])
+        if "trouble" not in after:
+            for point in _losses(after, self._wall_clock()):
+                self._note(point)
         self.picture = after
         self.ticked.set()
         self.ticked = asyncio.Event()
 
-    def _note_loss(self, series: str, number: int, loss: float) -> None:
-        if loss and self._losses.add(series, number, loss):
-            self.journal.add(loss=[series, number, loss])
+    def _note(self, point: Point) -> None:
+        if point.loss and (new := self._losses.add(point)):
+            self.journal.add(**new.as_entry())
 
     async def _follow(self, node: str, replies: AsyncIterator[StatusReply]) -> None:
         """Read a node's stream until it ends. `node`: the required id; "" accepts any node."""
@@ -187,3 +189,16 @@ class MeshWatch:
         for gone in self._addresses.keys() - known.keys():
             self._answers.pop(gone, None)
         self._addresses = dict(sorted(known.items())[:MEMBERS_MAX])
+
+
+def _losses(mesh: Picture, now: float) -> Iterable[Point]:
+    """The newest loss of each member, and those of checkpoints."""
+    for member in mesh["members"]:
+        at = now if member["trains"] else 0.0
+        yield Point(member["id"], member["round"], member["loss"], at, member["mesh_tokens"])
+    yield Point(SHARED, 0, mesh["loss_before"])
+    # Of two in one round, the newer.
+    for each in {c["round"]: c for c in reversed(mesh["checkpoints"]) if c["loss"]}.values():
+        is_dated = each["height"] == mesh["height"] and mesh["committed_s"] >= 0
+        at = now - mesh["committed_s"] if is_dated else 0.0
+        yield Point(SHARED, each["round"], each["loss"], at, each["tokens"], each["height"])

@@ -1,19 +1,21 @@
-"""One sentence on the state of the mesh: it trains and commits checkpoints, or why not. Pure.
+"""One sentence on the state of the mesh: how it learns, or why it does not. Pure.
 
 It is judged from one node's status, so it is what that node can see.
 """
 
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple
 
 from shoal.gossip.relay.due import is_due
 from shoal.node.common.terminal import duration
-from shoal.node.telemetry.learning_state import best_state, is_untrained, learning_state
+from shoal.node.telemetry.learning_state import best_state, is_untrained, learning_state, loss_state
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply, as_plain
 from shoal.node.telemetry.voters import voters
 
 # A checkpoint is late after this many of the usual intervals, and never before so many seconds.
 LATE_INTERVALS = 5
 LATE_S = 60.0
+AWAY_NAMED = 2
 
 
 def is_late(silent_s: float, usual_s: float) -> bool:
@@ -22,38 +24,67 @@ def is_late(silent_s: float, usual_s: float) -> bool:
 
 
 class MeshState(NamedTuple):
-    """committing: whether checkpoints come as they should."""
+    """committing: whether checkpoints come as they should. tone: warn if they do although something
+    is wrong, plain if it is too early to tell."""
 
     committing: bool
     sentence: str
+    tone: Literal["good", "plain", "warn", "bad"]
 
 
-def mesh_state(reply: StatusReply) -> MeshState:
-    """Judge the mesh by a node's status."""
+def mesh_state(reply: StatusReply, names: Mapping[str, str] | None = None) -> MeshState:
+    """Judge the mesh by a node's status. names: of members by id, besides those that it knows."""
     consensus, training = reply.consensus, reply.training
     if reply.role == "joining":
-        return MeshState(False, f"joining for {duration(reply.uptime_seconds)}: no member yet")
+        joining = f"joining for {duration(reply.uptime_seconds)}: no member yet"
+        return MeshState(False, joining, "bad" if is_late(reply.uptime_seconds, 0) else "plain")
     learning, best = learning_state(reply), best_state(reply)
     if reply.run.done and not reply.gossip.pending_deltas:
-        return MeshState(True, "; ".join(filter(None, (learning, best))))
-    newest = max(reply.checkpoints, key=lambda each: each.height, default=CheckpointReply())
+        return MeshState(True, _joined(learning, best), "good")
     committed = consensus.commit_seconds >= 0
     silent_s = consensus.commit_seconds if committed else reply.uptime_seconds
     last = f"no checkpoint for {duration(silent_s)}"
     if (seen := voters(reply)).spare < 0:
-        return MeshState(False, f"{last}: {seen.sentence}")
+        return MeshState(False, f"{last}: {seen.sentence}", "bad")
     if why := why_late(reply):
-        return MeshState(False, f"{last}: {why}")
+        return MeshState(False, f"{last}: {why}", "bad")
+    away, loss = _away(reply, names or {}), loss_state(reply)
+    is_ill = bool(away) or training.state.startswith("failed")
     if not committed:
-        return MeshState(False, f"starting: {last}")
-    sentence = f"checkpoint {newest.height} was committed {duration(silent_s)} ago"
+        sentence = _joined(f"starting: {last}", loss, learning, away)
+        return MeshState(False, sentence, "warn" if is_ill else "plain")
+    newest = max(reply.checkpoints, key=lambda each: each.height, default=CheckpointReply())
+    checkpoint = f"checkpoint {newest.height} was committed {duration(silent_s)} ago"
     if is_untrained(newest) and reply.run.length:
-        sentence = f"checkpoint {newest.height} is the model as it was, nothing is learned yet"
+        checkpoint = f"checkpoint {newest.height} is the model as it was, nothing is learned yet"
     if training.state == "training":
-        sentence = f"training and committing: {sentence}"
+        # Where a run ends, when the next checkpoint comes says more than when the last one did.
+        of_model = best if learning and best else _joined(checkpoint, best)
+        sentence = f"learning: {_joined(loss, learning, of_model)}"
     else:
-        sentence = f"{sentence}; this node: {training.state or 'does not train'}"
-    return MeshState(True, "; ".join(filter(None, (sentence, learning, best))))
+        own = f"this node: {training.state or 'does not train'}"
+        sentence = _joined(checkpoint, own, learning, best)
+    return MeshState(True, _joined(sentence, away), "warn" if is_ill else "good")
+
+
+def _joined(*parts: str) -> str:
+    return "; ".join(filter(None, parts))
+
+
+def _away(reply: StatusReply, names: Mapping[str, str]) -> str:
+    """Who is dead, and whether the mesh can do without more; "" if nobody is."""
+    gone = sorted(
+        names.get(peer.node_id) or peer.name or peer.node_id[:8]
+        for peer in reply.peers
+        if peer.liveness == "dead"
+    )
+    if not gone:
+        return ""
+    who = " and ".join(gone) if len(gone) <= AWAY_NAMED else f"{len(gone)} members"
+    said, seen = f"{who} {'is' if len(gone) == 1 else 'are'} away", voters(reply)
+    if seen.silent and not seen.spare:
+        return f"{said}, one more validator and no checkpoint can be made"
+    return said
 
 
 def why_late(reply: StatusReply) -> str:

@@ -21,6 +21,8 @@ from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, Statu
 # One height behind is normal while a checkpoint is being rebuilt.
 BEHIND_HEIGHTS = 2
 CHECKPOINTS_SHOWN = 20
+# As in page/graph.js.
+CROWD = 20
 WORD_MAX = 64
 SENTENCE_MAX = 200
 # Of the mesh's state, and of answers.
@@ -60,8 +62,9 @@ def picture(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") -
     replies = [fresh[node] for node in sorted(fresh, key=lambda node: (node != home, node))]
     told_by, height = replies[0], _height(replies)
     checkpoints = list(_checkpoints(replies, height))
-    state = mesh_state(told_by)
-    seen = {node: _opinions(node, fresh) for node in ids}
+    state = mesh_state(told_by, {node: clean(each.reply.node) for node, each in answers.items()})
+    seen = _opinions(ids, fresh)
+    before = [loss for each in replies if (loss := _finite(each.run.loss_before))]
     return {
         "id": clean(told_by.mesh_id),
         "version": clean(told_by.version),
@@ -73,7 +76,11 @@ def picture(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") -
         "validators": told_by.consensus.validators,
         "quorum": told_by.consensus.quorum,
         "height": height,
-        "state": {"committing": state.committing, "sentence": clean(state.sentence, TEXT_MAX)},
+        "state": state._replace(sentence=clean(state.sentence, TEXT_MAX))._asdict(),
+        "tokens": _tokens(told_by),
+        "length": told_by.run.length,
+        "done": told_by.run.done,
+        "loss_before": fmean(before) if before else 0.0,
         "privacy": _privacy(replies),
         "committed_s": _finite(told_by.consensus.commit_seconds),
         "loss": next((each["loss"] for each in checkpoints if each["loss"]), 0.0),
@@ -82,25 +89,33 @@ def picture(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") -
             (_member(node, seen[node], answers.get(node), height) for node in ids),
             key=lambda member: (member["name"], member["id"]),
         ),
-        "links": list(_links(ids, fresh, seen)),
+        "links": list(_links(ids, seen)),
         "bytes": list(_bytes(replies)),
         "checkpoints": checkpoints,
         "best": told_by.best_height,
         "examples": [
             {name: clean(getattr(each, name), TEXT_MAX) for name in EXAMPLE}
+            | {"answers": [(said.height, clean(said.text, TEXT_MAX)) for said in each.answers]}
             for each in told_by.examples
         ],
     }
 
 
-def _opinions(node: str, fresh: Mapping[str, StatusReply]) -> dict[str, PeerReply]:
-    """What each of the other nodes that answer reports about a node."""
-    return {
-        other: peer
-        for other, reply in fresh.items()
-        for peer in reply.peers
-        if peer.node_id == node and other != node
-    }
+def _opinions(
+    ids: Sequence[str], fresh: Mapping[str, StatusReply]
+) -> dict[str, dict[str, PeerReply]]:
+    """For each node, what each of the others that answer reports about it."""
+    seen: dict[str, dict[str, PeerReply]] = {node: {} for node in ids}
+    for other, reply in fresh.items():
+        for peer in reply.peers:
+            if peer.node_id in seen and peer.node_id != other:
+                seen[peer.node_id][other] = peer
+    return seen
+
+
+def _tokens(reply: StatusReply) -> int:
+    """What all members have learned; older versions say it of checkpoints alone."""
+    return reply.gossip.tokens or max((each.tokens for each in reply.checkpoints), default=0)
 
 
 def verdict(opinions: Sequence[str], *, answers: bool) -> str:
@@ -118,6 +133,7 @@ def _member(
 ) -> Picture:
     reply = answer.reply if answer is not None else StatusReply()
     fresh = answer is not None and answer.fresh
+    trains = fresh and reply.training.state == "training"
     state = verdict([peer.liveness for peer in said.values()], answers=fresh)
     own = [each.height for each in reply.checkpoints if each.materialised]
     height = max([*own, *(peer.committed_height for peer in said.values())], default=0)
@@ -128,7 +144,7 @@ def _member(
     validator = reply.role == "validator" if fresh else any(p.validator for p in said.values())
     return {
         "id": node,
-        "name": clean(reply.node) or node[:8],
+        "name": clean(reply.node or max((p.name for p in said.values()), default="")) or node[:8],
         "role": "validator" if validator else clean(reply.role) or "member",
         "answers": fresh,
         "state": state,
@@ -139,8 +155,13 @@ def _member(
         "height": height,
         "round": reply.training.round,
         "loss": _finite(reply.training.loss),
+        "trains": trains,
+        "tokens": reply.training.tokens,
+        "mesh_tokens": _tokens(reply),
+        "device": clean(reply.training.device),
+        "up_s": _finite(reply.uptime_seconds) if fresh else 0.0,
         "metrics": clean(metrics_state(reply), TEXT_MAX),
-        "tokens_per_second": _finite(reply.training.tokens_per_second) if fresh else 0.0,
+        "tokens_per_second": _finite(reply.training.tokens_per_second) if trains else 0.0,
         "sent": sum(reply.sent_bytes.values()),
         "received": sum(reply.received_bytes.values()),
         "newest": newest,
@@ -172,16 +193,12 @@ def _words(state: str, behind: int) -> str:
     return "no status yet" if state == "unknown" else state
 
 
-def _links(
-    ids: Sequence[str],
-    fresh: Mapping[str, StatusReply],
-    seen: Mapping[str, Mapping[str, PeerReply]],
-) -> Iterator[Picture]:
-    """Pairs of which at least one side answers and knows the other."""
+def _links(ids: Sequence[str], seen: Mapping[str, Mapping[str, PeerReply]]) -> Iterator[Picture]:
+    """Pairs of which at least one side answers and knows the other; in a crowd, linked ones."""
     for a, b in combinations(ids, 2):
         ends = [seen[a].get(b), seen[b].get(a)]
         said = [peer.state for peer in ends if peer is not None]
-        if said:
+        if "connected" in said or (said and len(ids) <= CROWD):
             yield {"a": a, "b": b, "up": "connected" in said}
 
 
@@ -219,6 +236,7 @@ def _checkpoints(replies: Sequence[StatusReply], newest: int) -> Iterator[Pictur
             "roots": len({each.root for each in found}),
             "signatures": told.signatures,
             "signers": [clean(signer) for signer in told.signers],
+            "tokens": told.tokens,
             "deltas": told.deltas,
             "loss": fmean(losses) if losses else 0.0,
         }

@@ -171,7 +171,7 @@ def families(reply: StatusReply) -> Iterator[Metric]:
         },
     )
     # The sentence is for people who read this; as a label it would begin a new series each time.
-    committing, sentence = mesh_state(reply)
+    committing, sentence, _ = mesh_state(reply)
     meaning = f"1 while checkpoints come as they should. Now: {printable(sentence)}"
     yield GaugeMetricFamily("shoal_committing", meaning, value=float(committing))
     for kind, name, text, number in NUMBERS:

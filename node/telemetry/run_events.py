@@ -86,6 +86,8 @@ class RoundDone:
     seconds: Seconds
     delta_bytes: int
     stages: list[Stage]
+    # Learned by all members so far; 0 in rows of older versions.
+    mesh_tokens: int = 0
     # What privacy has cost so far; None in a mesh without.
     epsilon: float | None = None
     # What a program measured besides its loss.

@@ -52,6 +52,7 @@ STATUSES = Screen(
         "StatusReply.reached_through": 16,
         "Training.metrics": 16,
         "StatusReply.examples": 10,
+        "Example.answers": 8,
     },
     unknown_max=64,
 )

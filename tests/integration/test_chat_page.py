@@ -97,7 +97,7 @@ def test_models_answer_beside_each_other(tmp_path: Path, browser: Browser) -> No
             expect(busy).to_have_attribute("aria-busy", "false")
             page.get_by_role("checkbox", name="shoal").uncheck()
         assert sorted(asked) == [("older", 1), ("older", 3), ("shoal", 1)]
-        expect(page.locator("#talk .name").first).to_have_text("shoal: ")
+        expect(page.locator("#talk .name").first).to_have_text("shoal, checkpoint 5: ")
         left, right = (page.locator("#talk .model").nth(index).bounding_box() for index in (0, 1))
         assert left and right and left["y"] == right["y"] and left["x"] < right["x"]
         page.get_by_role("checkbox", name="older").uncheck()

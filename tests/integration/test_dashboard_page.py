@@ -1,6 +1,7 @@
 """The dashboard in a real browser: it follows a mesh, and nobody takes it over."""
 
 import re
+import shutil
 import time
 from pathlib import Path
 
@@ -8,17 +9,21 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from shoal.node.settings.node_settings import load_settings
+from shoal.node.storage.checkpoint_dirs import name_best
 from testing.mesh import found_mesh
 from testing.processes import Process, run_node, status, wait_until
 from tests.integration.watched import Watched
+from tests.node.chat_model import MODEL, chat_files
+from tests.node.example_runs import keep, whole_run
 from tests.node.fake_node import example_reply, fake_node
+from tests.node.serving_fixtures import certify
 from tests.node.telemetry.test_dashboard import dashboard
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 
 EVIL = "<img src=x onerror=document.title='owned'>"
-# What a person is promised is 5 s from the kill to the red square.
-RED_S = 5.0
+# What a person is promised is 5 s from the kill to the red square, and 10 s to the sentence.
+RED_S, YELLOW_S = 5.0, 10.0
 
 
 def test_the_page_follows_a_mesh_through_a_checkpoint_and_a_death(
@@ -38,6 +43,8 @@ def test_the_page_follows_a_mesh_through_a_checkpoint_and_a_death(
             expect(page.locator("#graph .link:not(.down)")).to_have_count(6, timeout=60_000)
             page.evaluate("document.body.dataset.loaded = 'once'")
 
+            expect(page.get_by_text("Quorum")).to_be_hidden()
+            page.get_by_text("Details").click()
             rows = page.locator("#checkpoints tbody tr")
             expect(rows.first).to_be_visible(timeout=120_000)
             height = int(rows.first.locator("th").inner_text())
@@ -61,6 +68,8 @@ def _one_is_killed(victim: Process, page: Page) -> None:
     dead = page.locator("#graph .member.dead")
     expect(dead.locator(".name")).to_have_text("node3", timeout=60_000)
     assert time.monotonic() - since < RED_S
+    expect(page.locator("#state.warn")).to_contain_text("node3 is away, one more validator")
+    assert time.monotonic() - since < YELLOW_S
     colour = "node => getComputedStyle(node.querySelector('path')).stroke"
     red, green, blue = numbers_of(str(dead.evaluate(colour)))
     assert red > 2 * green and red > 2 * blue
@@ -83,11 +92,20 @@ def test_what_a_peer_calls_itself_is_shown_and_never_run(browser: Browser) -> No
     reply.sent_bytes[EVIL] = 5
     reply.checkpoints[-1].root = EVIL
     reply.checkpoints[-1].signers.append(EVIL)
+    reply.peers[1].name = f"{EVIL}!"
+    example = reply.examples.add(question=EVIL, wanted=EVIL, now=EVIL)
+    for height, text in ((0, "at first"), (2, EVIL)):
+        example.answers.add(height=height, text=text)
     with fake_node(reply, lasting=True) as address, dashboard(address) as server:
         watched = Watched(browser, server.address)
         page = watched.page
-        expect(page.locator("#members tbody th").filter(has_text=EVIL)).to_have_count(1)
-        expect(page.get_by_role("listitem", name=EVIL)).to_have_count(1)
+        expect(page.locator("#members tbody th").filter(has_text=EVIL)).to_have_count(2)
+        expect(page.get_by_role("listitem", name=EVIL)).to_have_count(2)
+        expect(page.locator("#questions tbody tr > *")).to_have_text([EVIL, "at first", EVIL, EVIL])
+        page.get_by_label("earlier").select_option("2")
+        expect(page.locator("#questions tbody tr > *")).to_have_text([EVIL] * 4)
+        page.get_by_text("Details").click()
+        expect(page.locator("#traffic")).to_contain_text(EVIL)
         expect(page.locator("#members .words").filter(has_text=EVIL)).to_have_count(1)
         assert page.locator("main img").count() == 0
         assert page.title() == "Shoal"
@@ -112,8 +130,12 @@ def test_the_page_can_be_used_with_a_keyboard_and_on_a_phone(browser: Browser) -
         expect(page.locator("#graph .member")).to_have_count(3)
         wide = "document.documentElement.scrollWidth > document.documentElement.clientWidth"
         assert not page.evaluate(wide), "nothing sticks out to the side"
+        assert page.locator("#members .scroll").evaluate("e => e.scrollWidth <= e.clientWidth")
         page.keyboard.press("Tab")
         expect(page.locator(".skip")).to_be_focused()
+        for place in ("#axis", "#loss", "#find", "#order", "#members .scroll"):
+            page.keyboard.press("Tab")
+            expect(page.locator(place)).to_be_focused()
         for index in range(3):
             page.keyboard.press("Tab")
             member = page.locator("#graph .member").nth(index)
@@ -121,9 +143,6 @@ def test_the_page_can_be_used_with_a_keyboard_and_on_a_phone(browser: Browser) -
             expect(member).to_have_attribute(
                 "aria-label", re.compile(r": (alive|dead|2 checkpoints behind), ")
             )
-        for place in ("#find", "#order", "#members .scroll"):
-            page.keyboard.press("Tab")
-            expect(page.locator(place)).to_be_focused()
         page.locator(".skip").focus()
         page.keyboard.press("Enter")
         expect(page.locator("#members")).to_be_focused()
@@ -157,4 +176,65 @@ def test_the_page_says_first_what_is_wrong_also_among_many(browser: Browser) -> 
         assert page.locator("#graph .member[tabindex='0']").count() == 3
         page.locator("#find").fill("0000003b")
         expect(names).to_have_count(1)
+        watched.done(server.address)
+
+
+def test_a_page_that_is_opened_late_shows_the_whole_history(tmp_path, browser):
+    (node,), (other,) = (found_mesh(tmp_path / name, nodes=1) for name in ("mesh", "other"))
+    keep(node, whole_run(rounds=40))
+    keep(other, whole_run(rounds=12, mesh_id="dd" * 32))
+    with dashboard(str(node), "--beside", other) as server:
+        watched = Watched(browser, server.address)
+        page = watched.page
+        dots, chart = page.locator("#loss .dot"), page.locator("#loss")
+        expect(dots).to_have_count(10)
+        expect(page.locator("#loss .other")).to_have_count(1)
+        for axis in ("seconds", "tokens", "round"):
+            page.locator("#axis").select_option(axis)
+            assert len(re.findall("[ML]", page.locator("#loss .d0").get_attribute("d"))) == 40
+            box = chart.bounding_box()
+            page.mouse.move(box["x"] + 40, box["y"] + 5)
+            expect(page.locator("#pointed")).to_contain_text("5.000 (round 1,")
+            page.mouse.down()
+            page.mouse.move(box["x"] + box["width"] / 2, box["y"] + 5)
+            page.mouse.up()
+            assert 0 < dots.count() < 10
+            page.get_by_role("button", name="Whole run").click()
+            expect(dots).to_have_count(10)
+        chart.press("ArrowLeft")
+        expect(page.locator("#pointed")).to_contain_text("checkpoint 10:")
+        chart.press("+")
+        assert dots.count() < 10
+        watched.done(server.address)
+
+
+def test_two_checkpoints_answer_side_by_side_and_one_is_exported(tmp_path, browser):
+    files = chat_files(tmp_path / "files") | {"generation_config.json": b'{"max_new_tokens": 5}'}
+    node = tmp_path / "fish"
+    for height in (4, 5):
+        certify(node, height, tokenizer=files, model=MODEL)
+    name_best(node, 4)
+    shutil.copy(found_mesh(tmp_path / "mesh", nodes=1)[0] / "node.toml", node)
+    with dashboard(str(node)) as server:
+        watched = Watched(browser, server.address, viewport={"width": 1400, "height": 900})
+        page = watched.page
+        page.get_by_role("button", name="Load the best checkpoint").click()
+        page.get_by_label("Compare with").select_option("newest", timeout=180_000)
+        page.get_by_label("Your question").fill(EVIL)
+        with page.expect_response("**/chat/completions", timeout=120_000) as response:
+            page.keyboard.press("Enter")
+        assert response.value.headers["content-type"].startswith("text/event-stream")
+        names = page.locator("#talk .name")
+        expect(names).to_have_text(
+            ["shoal, checkpoint 4: ", "newest, checkpoint 5: "], timeout=120_000
+        )
+        left, right = (each.bounding_box() for each in names.all())
+        assert left["y"] == right["y"] and left["x"] < right["x"]
+        assert page.locator("#talk img").count() == 0
+        # What a form on another site can send.
+        assert page.request.post(f"http://{server.address}/export", form={}).status == 400
+        assert not (node / "exports").exists()
+        page.get_by_role("button", name="Export").click()
+        expect(page.locator("#exported")).to_contain_text("ollama create shoal-4", timeout=120_000)
+        assert (node / "exports/4/Modelfile").read_text().startswith("FROM ./shoal-4.gguf")
         watched.done(server.address)

@@ -47,11 +47,14 @@ export function keyed(parent, items, key, make, update) {
 // A table's rows. A cell is a text, or {text, kind: a class, share: 0 to 1 for a bar}.
 export function rows(section, items, key, cells) {
   const body = section.querySelector("tbody");
+  const heads = section.querySelectorAll("thead th");
   keyed(body, items, key, () => html("tr"), (row, item) => {
     cells(item).forEach((given, index) => {
       const cell = given?.text === undefined ? { text: given } : given;
       const made = row.children[index] ?? row.appendChild(html(index ? "td" : "th"));
       if (!index) made.scope = "row";
+      // On a phone each cell says what it is.
+      set(made, { "data-head": heads[index].textContent });
       if (made.className !== (cell.kind ?? "")) made.className = cell.kind ?? "";
       if (cell.share === undefined) {
         say(made, cell.text);
@@ -64,12 +67,12 @@ export function rows(section, items, key, cells) {
   });
 }
 
-export function size(count) {
+export function size(bytes) {
   for (const unit of ["B", "kB", "MB", "GB"]) {
-    if (count < 1000) return `${unit === "B" ? count : count.toFixed(1)} ${unit}`;
-    count /= 1000;
+    if (bytes < 1000) return `${unit === "B" ? bytes : bytes.toFixed(1)} ${unit}`;
+    bytes /= 1000;
   }
-  return `${count.toFixed(1)} TB`;
+  return `${bytes.toFixed(1)} TB`;
 }
 
 // How long something took or is ago, in one unit.
@@ -79,3 +82,5 @@ export function duration(seconds) {
 }
 
 export const loss = (value) => (value ? value.toFixed(3) : "–");
+
+export const count = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 }).format;

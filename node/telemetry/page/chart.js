@@ -1,20 +1,47 @@
-// Loss by round: a line for each node's training loss, and one for the shared model.
+// The history of the loss: a line for each node's training, one for the shared model on held-out
+// text, and one for that of each other run. It can be pointed at and zoomed, also by keyboard.
 
-import { byId, html, keyed, loss, say, set, svg } from "./dom.js";
+import { byId, count, duration, html, keyed, loss, say, set, svg } from "./dom.js";
 
-export const SHARED = "shared";
-const HEIGHT = 360;
-const EDGE = { left: 46, right: 12, top: 10, bottom: 26 };
-const COLOURS = 6;
-// Of one line, as in loss_curves.py.
+// These three as in loss_curves.py.
+const SHARED = "shared";
+const OTHER = "run:";
 const POINTS_MAX = 1024;
+const HEIGHT = 320;
+const EDGE = { left: 46, right: 20, top: 10, bottom: 26 };
+const COLOURS = 6;
+// With more, members' lines are one grey band; with more checkpoints, only the best has a dot.
+const NAMED_MAX = 12;
+const DOTS_MAX = 40;
+// Nothing is drawn across a gap of so many usual steps: nobody knows what was there.
+const GAP = 8;
+const DRAG_MIN = 8;
+const UNITS = {
+  tokens: [[1e9, "B"], [1e6, "M"], [1e3, "K"], [1, ""]],
+  seconds: [[86400, " d"], [3600, " h"], [60, " min"], [1, " s"]],
+  round: [[1, ""]],
+};
 
-// series id -> Map of round -> loss
+const chart = byId("loss");
+const [across, down, plot, band, ring] = [
+  svg("g"), svg("g"), svg("svg"), svg("rect", { class: "band", height: HEIGHT - EDGE.bottom }), svg("circle", { class: "ring" }),
+].map((each) => chart.appendChild(each));
+const [lines, dots, bestLabel] = [svg("g"), svg("g"), svg("text", { class: "best" })].map((each) => plot.appendChild(each));
+
+// series id -> Map of round -> point
 const series = new Map();
+let mesh = { members: [] };
+// [from, to] on the axis; null: the whole run.
+let zoom = null;
+// What is drawn: the points, line by line, and the value on the axis at a column.
+let visible = [];
+let valueAt = () => 0;
+let pointed = null;
+let draggedFrom = null;
 
-export function addLoss([id, round, value]) {
+export function addLoss({ loss: [id, round, value], at, tokens, height }) {
   if (!series.has(id)) series.set(id, new Map());
-  const values = series.get(id).set(round, value);
+  const values = series.get(id).set(round, { id, round, value, at, tokens, height });
   if (values.size > POINTS_MAX) thinOut(values);
 }
 
@@ -32,63 +59,151 @@ function thinOut(values) {
 
 export const forget = () => series.clear();
 
-function ticks(low, high, count) {
-  const rough = (high - low) / count || 1;
+function ticks(low, high, wanted, unit = 1) {
+  const rough = (high - low) / wanted / unit || 1;
   const power = 10 ** Math.floor(Math.log10(rough));
-  const step = [1, 2, 5, 10].find((each) => each * power >= rough) * power;
-  const found = [];
-  for (let at = Math.ceil(low / step) * step; at <= high + step / 1e6; at += step) found.push(at);
-  return found;
+  const step = [1, 2, 5, 10].find((each) => each * power >= rough) * power * unit;
+  const first = Math.ceil(low / step);
+  return Array.from({ length: Math.floor(high / step) - first + 1 }, (_, index) => (first + index) * step);
 }
 
-function line(points, x, y) {
-  // A first point alone is a dot: a line of no length with round ends.
-  const path = points.map(([at, value], i) => `${i ? "L" : "M"}${x(at)} ${y(value)}`).join("");
-  return points.length === 1 ? `${path}h0` : path;
+function line(points) {
+  const steps = points.slice(1).map((point, index) => point.x - points[index].x);
+  const usual = [...steps].sort((a, b) => a - b)[steps.length >> 1];
+  const begins = (index) => !index || steps[index - 1] > GAP * Math.max(usual, 4);
+  // A point alone is a dot: a line of no length with round ends.
+  return points.map(({ x, y }, index) => (begins(index) ? `M${x} ${y}h0` : `L${x} ${y}`)).join("");
 }
 
-export function drawLoss(mesh) {
-  const chart = byId("loss");
-  const names = new Map(mesh.members.map((member) => [member.id, member.name]));
-  const shown = [...series]
-    .filter(([id]) => id === SHARED || names.has(id))
+function look(id) {
+  if (id === SHARED) return { kind: "shared", name: "shared model, held-out text", order: 2 };
+  const place = [...series.keys()].filter((each) => each !== SHARED).indexOf(id);
+  if (id.startsWith(OTHER)) return { kind: `other s${place % COLOURS}`, name: id.slice(OTHER.length), order: 1 };
+  const name = mesh.members.find((member) => member.id === id)?.name ?? id.slice(0, 8);
+  const kind = series.size > NAMED_MAX ? "crowd" : `s${place % COLOURS} d${Math.floor(place / COLOURS)}`;
+  return { kind, name, order: 0 };
+}
+
+// Each run's time counts from its own beginning.
+function curves(axis) {
+  const began = new Map();
+  const run = (id) => (id.startsWith(OTHER) ? id : "");
+  for (const [id, values] of series) {
+    for (const { at } of values.values()) if (at && !(began.get(run(id)) < at)) began.set(run(id), at);
+  }
+  return [...series]
     .map(([id, values]) => {
-      const place = mesh.members.findIndex((member) => member.id === id);
-      const kind = id === SHARED ? "shared" : `s${place % COLOURS} d${Math.floor(place / COLOURS) % 3}`;
-      const name = names.get(id) ?? "shared model, held-out text";
-      return { id, kind, name, points: [...values].sort(([a], [b]) => a - b) };
+      for (const point of values.values()) point.seconds = point.at ? point.at - began.get(run(id)) : null;
+      const points = [...values.values()].filter((point) => point[axis] !== null);
+      return { id, ...look(id), points: points.sort((a, b) => a[axis] - b[axis] || a.round - b.round) };
     })
-    .sort((one, other) => (one.id === SHARED) - (other.id === SHARED));
-  if (!shown.length) return;
-  const width = chart.clientWidth || 560;
-  set(chart, { viewBox: `0 0 ${width} ${HEIGHT}`, height: HEIGHT });
-  if (!chart.firstElementChild) chart.append(svg("g"), svg("g"), svg("g"), svg("g"));
-  const [across, down, lines, dots] = chart.children;
+    .filter((one) => one.points.length)
+    .sort((one, other) => one.order - other.order);
+}
 
+export function drawLoss(now = mesh) {
+  mesh = now;
+  const axis = byId("axis").value;
+  const shown = curves(axis);
   const all = shown.flatMap((one) => one.points);
-  const [low, high] = range(all.map(([, value]) => value), 0.05);
-  const [first, last] = range(all.map(([round]) => round), 0);
-  const scale = (from, to, start, end) => (value) =>
-    (start + ((value - from) / (to - from)) * (end - start)).toFixed(1);
-  const x = scale(first, last, EDGE.left, width - EDGE.right);
-  const y = scale(low, high, HEIGHT - EDGE.bottom, EDGE.top);
+  if (!all.length) return;
+  const within = ([from, to]) => all.filter((point) => from <= point[axis] && point[axis] <= to);
+  if (zoom && !within(zoom).length) zoom = null;
+  byId("whole").hidden = !zoom;
+  const [first, last] = zoom ?? range(all.map((point) => point[axis]), 0.015);
+  visible = within([first, last]);
+  const [low, high] = range(visible.map((point) => point.value), 0.06);
+  const [width, bottom] = [chart.clientWidth || 560, HEIGHT - EDGE.bottom];
+  const wide = width - EDGE.left - EDGE.right;
+  const x = (value) => Number((EDGE.left + ((value - first) / (last - first)) * wide).toFixed(1));
+  const y = (value) => Number((bottom - ((value - low) / (high - low)) * (bottom - EDGE.top)).toFixed(1));
+  valueAt = (column) => first + ((column - EDGE.left) / wide) * (last - first);
+  for (const point of all) Object.assign(point, { x: x(point[axis]), y: y(point.value) });
+  set(chart, { viewBox: `0 0 ${width} ${HEIGHT}`, height: HEIGHT });
+  // An inner picture cuts off what a zoom leaves outside.
+  set(plot, { x: EDGE.left, width: wide, height: bottom, viewBox: `${EDGE.left} 0 ${wide} ${bottom}` });
 
-  tickMarks(across, ticks(low, high, 5), (tick) => ({
+  tickMarks(across, ticks(low, high, 6), exact, (tick) => ({
     x1: EDGE.left, x2: width - EDGE.right, y1: y(tick), y2: y(tick),
   }), (tick) => ({ x: EDGE.left - 8, y: y(tick), class: "left" }));
-  const whole = ticks(first, last, 6).filter(Number.isInteger);
-  tickMarks(down, whole, (tick) => ({
-    x1: x(tick), x2: x(tick), y1: HEIGHT - EDGE.bottom, y2: HEIGHT - EDGE.bottom + 4,
+  const [unit, sign] = UNITS[axis].find(([size]) => last - first >= 2 * size) ?? UNITS[axis].at(-1);
+  const marks = ticks(Math.max(0, first), last, wide / 80, unit).filter(Number.isInteger);
+  tickMarks(down, marks, (tick) => `${exact(tick / unit)}${sign}`, (tick) => ({
+    x1: x(tick), x2: x(tick), y1: bottom, y2: bottom + 4,
   }), (tick) => ({ x: x(tick), y: HEIGHT - 8, class: "below" }));
   keyed(lines, shown, (one) => one.id, () => svg("path"), (path, one) => {
-    set(path, { d: line(one.points, x, y), class: `line ${one.kind}` });
+    set(path, { d: line(one.points), class: `line ${one.kind}` });
   });
-  const certified = shown.filter((one) => one.id === SHARED).flatMap((one) => one.points);
-  keyed(dots, certified, ([round]) => round, () => svg("circle", { r: 3.5 }), (dot, [at, value]) => {
-    set(dot, { cx: x(at), cy: y(value), class: "dot" });
-  });
-  describe(chart, shown);
+  drawCheckpoints(visible.filter((point) => point.id === SHARED), width);
+  describe(shown.filter((one) => one.kind !== "crowd"));
+  pointAt(visible.includes(pointed) ? pointed : null);
 }
+
+const exact = (value) => Number(value.toPrecision(6));
+
+function drawCheckpoints(points, width) {
+  const best = points.find((point) => point.height && point.height === mesh.best);
+  const marked = points.filter((point) => point === best || points.length <= DOTS_MAX);
+  keyed(dots, marked, (point) => point.round, () => svg("circle"), (dot, point) => {
+    set(dot, { cx: point.x, cy: point.y, r: point === best ? 6 : 3.5, class: point === best ? "dot best" : "dot" });
+  });
+  say(bestLabel, best ? "best" : "");
+  if (best) set(bestLabel, { x: Math.min(best.x, width - EDGE.right - 18), y: best.y - 17 });
+}
+
+function pointAt(point) {
+  pointed = point;
+  set(ring, point ? { cx: point.x, cy: point.y, r: 8 } : { r: 0 });
+  if (!point) return say(byId("pointed"), "");
+  const checkpoint = point.height ? `checkpoint ${point.height}` : "before the training";
+  const when = [`round ${point.round}`, `${count(point.tokens)} tokens`];
+  if (point.seconds !== null) when.push(`after ${duration(point.seconds)}`);
+  const who = point.id === SHARED ? checkpoint : look(point.id).name;
+  return say(byId("pointed"), `${who}: ${loss(point.value)} (${when.join(", ")})`);
+}
+
+function zoomTo(columns) {
+  zoom = columns?.map(valueAt).sort((a, b) => a - b) ?? null;
+  drawLoss();
+}
+
+function placeOf(event) {
+  const { left, top } = chart.getBoundingClientRect();
+  return [event.clientX - left, event.clientY - top];
+}
+
+function follow(event) {
+  const [x, y] = placeOf(event);
+  const far = (point) => (point ? Math.hypot(point.x - x, point.y - y) : Infinity);
+  pointAt(visible.reduce((one, other) => (far(other) <= far(one) ? other : one), null));
+  if (draggedFrom !== null) set(band, { x: Math.min(x, draggedFrom), width: Math.abs(x - draggedFrom) });
+}
+
+chart.addEventListener("pointermove", follow);
+chart.addEventListener("pointerdown", (event) => {
+  [draggedFrom] = placeOf(event);
+  chart.setPointerCapture(event.pointerId);
+  follow(event);
+});
+chart.addEventListener("pointerup", (event) => {
+  const [x] = placeOf(event);
+  if (draggedFrom !== null && Math.abs(x - draggedFrom) >= DRAG_MIN) zoomTo([draggedFrom, x]);
+});
+chart.addEventListener("lostpointercapture", () => {
+  draggedFrom = null;
+  set(band, { width: 0 });
+});
+// A finger leaves as soon as it is lifted.
+chart.addEventListener("pointerleave", (event) => event.pointerType === "mouse" && pointAt(null));
+chart.addEventListener("keydown", (event) => {
+  const way = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
+  const [middle, quarter] = [pointed?.x ?? chart.clientWidth / 2, chart.clientWidth / 5];
+  if (way) pointAt(visible.at(pointed ? (visible.indexOf(pointed) + way) % visible.length : -1));
+  else if (event.key === "+") zoomTo([middle - quarter, middle + quarter]);
+  else if (event.key === "Escape") zoomTo(null);
+});
+byId("whole").addEventListener("click", () => zoomTo(null));
+byId("axis").addEventListener("input", () => zoomTo(null));
 
 function range(values, share) {
   // Not Math.min(...values): thousands of arguments are too many for some browsers.
@@ -98,20 +213,20 @@ function range(values, share) {
   return high > low ? [low - room, high + room] : [low - 0.5, high + 0.5];
 }
 
-function tickMarks(group, marks, place, label) {
-  keyed(group, marks, (tick) => tick.toPrecision(6), () => {
+function tickMarks(group, marks, words, place, label) {
+  keyed(group, marks, (tick) => tick, () => {
     const mark = svg("g");
     mark.append(svg("line", { class: "tick" }), svg("text"));
     return mark;
   }, (mark, tick) => {
     set(mark.firstElementChild, place(tick));
-    set(say(mark.lastElementChild, Number(tick.toPrecision(4))), label(tick));
+    set(say(mark.lastElementChild, words(tick)), label(tick));
   });
 }
 
-function describe(chart, shown) {
-  const last = shown.map((one) => [one, ...one.points.at(-1)]);
-  const words = last.map(([one, round, value]) => `${one.name} ${loss(value)} at round ${round}`);
+function describe(shown) {
+  const last = shown.map((one) => [one, one.points.at(-1)]);
+  const words = last.map(([one, { round, value }]) => `${one.name} ${loss(value)} at round ${round}`);
   set(chart, { "aria-label": `Loss: ${words.join("; ")}` });
   keyed(byId("loss-legend"), last, ([one]) => one.id, () => {
     const entry = html("li");
@@ -119,7 +234,7 @@ function describe(chart, shown) {
     sample.append(svg("path", { d: "M1 5H27" }));
     entry.append(sample, html("span"));
     return entry;
-  }, (entry, [one, , value]) => {
+  }, (entry, [one, { value }]) => {
     set(entry.querySelector("path"), { class: `line ${one.kind}` });
     say(entry.lastElementChild, `${one.name} ${loss(value)}`);
   });

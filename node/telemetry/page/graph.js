@@ -71,14 +71,15 @@ export function drawGraph(mesh) {
   set(graph, { viewBox: `0 0 ${width} ${HEIGHT}`, height: HEIGHT });
   const at = places(mesh.members.length, width);
   const spots = new Map(mesh.members.map((member, index) => [member.id, at[index]]));
-  const r = mesh.members.length <= 8 ? 26 : mesh.members.length <= CROWD ? 15 : 8;
+  const r = mesh.members.length <= 8 ? 26 : mesh.members.length <= CROWD ? 15 : Math.min(8, 380 / mesh.members.length);
   const crowded = mesh.members.length > CROWD;
+  graph.classList.toggle("crowded", crowded);
   keyed(links, mesh.links, (link) => `${link.a}-${link.b}`, () => svg("line"), (line, link) => {
     const [[x1, y1], [x2, y2]] = [spots.get(link.a), spots.get(link.b)];
     set(line, { x1, y1, x2, y2, class: link.up ? "link" : "link down" });
   });
   keyed(members, mesh.members, (member) => member.id, makeMember, (group, member) => {
-    drawMember(group, member, spots.get(member.id), r, crowded);
+    drawMember(group, member, spots.get(member.id), member.shown === "alive" ? r : Math.max(r, 8), crowded);
   });
 }
 

@@ -1,12 +1,14 @@
 // Receives the state of the mesh from the page's server once a second, and displays it.
 
 import { addLoss, drawLoss, forget } from "./chart.js";
-import { byId, duration, html, keyed, loss, rows, say, size } from "./dom.js";
+import { byId, count, duration, html, keyed, loss, rows, say, size } from "./dom.js";
 import { drawGraph } from "./graph.js";
+import "./model.js";
 
 const NEWS_MAX = 50;
 const NEIGHBOURS_NAMED = 8;
 const WORST_FIRST = ["dead", "suspect", "unknown", "behind", "alive"];
+const TONES = { good: "live", plain: "starting", warn: "needs a look", bad: "no new checkpoints" };
 let news = [];
 let latest;
 
@@ -19,9 +21,10 @@ stream.addEventListener("open", () => {
 stream.addEventListener("error", () => line("bad", "the dashboard's server does not respond"));
 stream.addEventListener("message", (event) => show(JSON.parse(event.data)));
 
-for (const control of ["find", "order"]) {
-  byId(control).addEventListener("input", () => latest && drawMembers(latest));
+for (const control of ["find", "order", "earlier"]) {
+  byId(control).addEventListener("input", () => latest && draw(latest));
 }
+byId("details").addEventListener("toggle", () => latest && draw(latest));
 
 // The short word is read aloud when it changes, the sentence with its seconds is not.
 function line(kind, text, sentence = "") {
@@ -31,53 +34,72 @@ function line(kind, text, sentence = "") {
   say(byId("state"), sentence);
 }
 
-function show({ mesh, entries }) {
+function show({ mesh, entries, has_model: hasModel }) {
   for (const entry of entries) {
-    if (entry.loss) addLoss(entry.loss);
+    if (entry.loss) addLoss(entry);
     else news.unshift(entry);
   }
   news.length = Math.min(news.length, NEWS_MAX);
   drawNews();
+  byId("chat").hidden = !hasModel;
+  byId("history").classList.toggle("half", hasModel);
+  // The history and the model are on the disk, also when no node runs.
+  document.body.classList.toggle("unheard", Boolean(mesh.trouble) && !latest);
   if (mesh.trouble) {
-    line("bad", mesh.trouble);
+    line("bad", "no node answers", mesh.trouble);
+    drawLoss(latest ?? { members: [] });
     return;
   }
   latest = mesh;
-  const { committing, sentence } = mesh.state;
-  line(committing ? "good" : "bad", committing ? "live" : "no new checkpoints", sentence);
+  const { tone, sentence } = mesh.state;
+  line(tone, mesh.done && tone === "good" ? "done" : TONES[tone], sentence);
   const { id, version, parameters } = mesh;
   say(byId("mesh"), `mesh ${id.slice(0, 12)}, ${parameters.toLocaleString("en")} parameters, Shoal ${version}`);
-  drawTiles(mesh);
-  drawGraph(mesh);
-  drawLoss(mesh);
-  drawMembers(mesh);
-  drawFlight(mesh);
-  drawTraffic(mesh);
-  drawCheckpoints(mesh);
-  drawQuestions(mesh);
+  draw(mesh);
 }
 
-function drawTiles(mesh) {
+function draw(mesh) {
+  const parts = [drawGlance, drawLoss, drawQuestions, drawMembers, drawGraph];
+  if (byId("details").open) parts.push(drawProtocol, drawLinks, drawFlight, drawTraffic, drawCheckpoints);
+  for (const part of parts) part(mesh);
+}
+
+const sum = (items, name) => items.reduce((total, each) => total + each[name], 0);
+const namesOf = (mesh) => new Map(mesh.members.map((member) => [member.id, member.name]));
+
+function drawGlance(mesh) {
   const alive = mesh.members.filter((member) => member.state === "alive").length;
-  const sent = mesh.bytes.reduce((sum, each) => sum + each.sent, 0);
-  const speed = mesh.members.reduce((sum, member) => sum + member.tokens_per_second, 0);
-  const view = `${mesh.epoch}, ${mesh.view}${mesh.view_active ? "" : " (changing)"}`;
-  const age = mesh.committed_s < 0 ? "signed by a quorum" : `${duration(mesh.committed_s)} ago`;
+  const measured = mesh.checkpoints.find((each) => each.loss);
+  const age = mesh.committed_s < 0 ? "" : `${duration(mesh.committed_s)} ago`;
+  const said = (...parts) => parts.filter(Boolean).join("; ");
   const tiles = [
-    ["Members alive", `${alive} of ${mesh.members.length}`, "as the others see them", alive < mesh.members.length && "bad"],
-    ["Checkpoint", mesh.height, age],
-    ["Shared model’s loss", loss(mesh.loss), "on text held out of training"],
-    ["Tokens a second", Math.round(speed).toLocaleString("en"), "of all that answer"],
-    ["Quorum", `${mesh.quorum} of ${mesh.validators}`, "validators that must sign"],
-    ["Epoch, view", view, "changes of members, of the leader"],
-    ["Sent so far", size(sent), "by all that answer"],
+    mesh.length
+      ? ["Learned", `${Math.min(100, Math.floor((100 * mesh.tokens) / mesh.length))} %`, `of ${count(mesh.length)} tokens`]
+      : ["Learned", count(mesh.tokens), "tokens"],
+    ["Held-out loss", loss(mesh.loss), said(measured && `checkpoint ${measured.height}`, mesh.loss_before && `${loss(mesh.loss_before)} before`)],
+    ["Checkpoint", mesh.height || "–", said(age, mesh.best && `the best is ${mesh.best}`)],
+    ["Members alive", `${alive} of ${mesh.members.length}`, "as the others see them", alive < mesh.members.length && mesh.state.tone],
+    ["Tokens a second", count(sum(mesh.members, "tokens_per_second")), "of all that answer"],
   ];
   if (mesh.privacy) {
     const { epsilon, limit, rounds_left: left } = mesh.privacy;
     const meaning = `epsilon, lasts ${left} more rounds`;
     tiles.push(["Privacy spent", `${epsilon.toFixed(2)} of ${limit}`, meaning, !left && "bad"]);
   }
-  keyed(byId("tiles"), tiles, ([name]) => name, ([name]) => {
+  drawTiles(byId("tiles"), tiles);
+}
+
+function drawProtocol(mesh) {
+  const view = `${mesh.epoch}, ${mesh.view}${mesh.view_active ? "" : " (changing)"}`;
+  drawTiles(byId("protocol"), [
+    ["Quorum", `${mesh.quorum} of ${mesh.validators}`, "validators that must sign"],
+    ["Epoch, view", view, "changes of members, of the leader"],
+    ["Sent so far", size(sum(mesh.bytes, "sent")), "by all that answer"],
+  ]);
+}
+
+function drawTiles(list, tiles) {
+  keyed(list, tiles, ([name]) => name, ([name]) => {
     const tile = html("div");
     tile.append(say(html("dt"), name), html("dd"));
     tile.lastElementChild.append(html("span"), html("small"));
@@ -100,28 +122,40 @@ function inOrder(members) {
 }
 
 function drawMembers(mesh) {
-  const names = new Map(mesh.members.map((member) => [member.id, member.name]));
-  const neighbours = (id) => {
-    const linked = mesh.links.filter((link) => link.up && (link.a === id || link.b === id));
-    if (linked.length > NEIGHBOURS_NAMED) return linked.length;
-    return linked.map((link) => names.get(link.a === id ? link.b : link.a)).join(", ");
-  };
+  const names = namesOf(mesh);
+  const work = sum(mesh.members, "tokens") || 1;
   const note = (member) => {
     if (!member.answers) return "cannot be queried from here";
     const through = member.through.map((id) => names.get(id) ?? id.slice(0, 8)).join(", ");
     return [member.metrics, through && `some members reach it through ${through}`].filter(Boolean).join("; ");
   };
   rows(byId("members"), inOrder(mesh.members), (member) => member.id, (member) => [
-    { text: `${member.name} (${member.role})`, kind: "name" },
+    { text: member.name, kind: "name" },
     { text: member.words, kind: `state ${member.shown}` },
-    neighbours(member.id) || "none",
-    { text: member.round || "–", kind: "n" },
+    { text: `${((100 * member.tokens) / work).toFixed(1)} %`, kind: "share", share: member.tokens / work },
+    { text: member.up_s ? duration(member.up_s) : "–", kind: "n" },
+    { text: count(member.tokens_per_second), kind: "n" },
     { text: loss(member.loss), kind: "n" },
-    { text: Math.round(member.tokens_per_second).toLocaleString("en"), kind: "n" },
+    member.device,
+    { text: member.why || note(member), kind: "words" },
+  ]);
+}
+
+function drawLinks(mesh) {
+  const names = namesOf(mesh);
+  const neighbours = (id) => {
+    const linked = mesh.links.filter((link) => link.up && (link.a === id || link.b === id));
+    if (linked.length > NEIGHBOURS_NAMED) return linked.length;
+    return linked.map((link) => names.get(link.a === id ? link.b : link.a)).join(", ");
+  };
+  rows(byId("links"), inOrder(mesh.members), (member) => member.id, (member) => [
+    member.name,
+    member.role,
+    { text: neighbours(member.id) || "none", kind: "words" },
+    { text: member.round || "–", kind: "n" },
     { text: member.height, kind: "n" },
     { text: size(member.sent), kind: "n" },
     { text: size(member.received), kind: "n" },
-    { text: member.why || note(member), kind: "words" },
   ]);
 }
 
@@ -142,7 +176,7 @@ function drawFlight(mesh) {
 }
 
 function drawTraffic(mesh) {
-  const sent = mesh.bytes.reduce((sum, each) => sum + each.sent, 0) || 1;
+  const sent = sum(mesh.bytes, "sent") || 1;
   rows(byId("traffic"), mesh.bytes, (each) => each.kind, (each) => [
     each.kind,
     { text: size(each.sent), kind: "n" },
@@ -152,7 +186,7 @@ function drawTraffic(mesh) {
 }
 
 function drawCheckpoints(mesh) {
-  const names = new Map(mesh.members.map((member) => [member.id, member.name]));
+  const names = namesOf(mesh);
   const signers = (each) =>
     each.signers.map((id) => names.get(id) ?? id.slice(0, 8)).sort().join(", ");
   rows(byId("checkpoints"), mesh.checkpoints, (each) => each.height, (each) => [
@@ -164,16 +198,21 @@ function drawCheckpoints(mesh) {
     each.roots === 1
       ? { text: each.root.slice(0, 12), kind: "root" }
       : { text: `${each.roots} DIFFERENT ROOTS`, kind: "state dead" },
-    signers(each) || `${each.signatures} validators`,
+    { text: signers(each) || `${each.signatures} validators`, kind: "words" },
   ]);
 }
 
 function drawQuestions(mesh) {
   byId("questions").hidden = !mesh.examples.length;
+  const heights = [...new Set(mesh.examples.flatMap((each) => each.answers.map(([height]) => height)))];
+  keyed(byId("earlier"), heights.sort((a, b) => a - b), (height) => height, (height) =>
+    new Option(height ? `checkpoint ${height}` : "before the training", height), () => {});
+  // Only answers that differ from the one before are told.
+  const earlier = (each) => each.answers.findLast(([height]) => height <= Number(byId("earlier").value));
   rows(byId("questions"), mesh.examples, (each) => each.question, (each) => [
     each.question,
-    { text: each.before, kind: "words" },
-    { text: each.now, kind: "words" },
+    { text: earlier(each)?.[1] ?? "", kind: "words" },
+    { text: each.now, kind: "words now" },
     { text: each.wanted, kind: "words" },
   ]);
 }

@@ -54,8 +54,8 @@ class Page:
 
 
 @contextmanager
-def dashboard(target: str) -> Iterator[Page]:
-    words = command("dashboard", target, "--listen", "127.0.0.1:0")
+def dashboard(target: str, *more: object) -> Iterator[Page]:
+    words = command("dashboard", target, *more, "--listen", "127.0.0.1:0")
     pipe = subprocess.PIPE
     with subprocess.Popen(words, stdout=pipe, stderr=pipe, text=True) as process:
         try:

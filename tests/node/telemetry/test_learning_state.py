@@ -2,7 +2,9 @@
 
 import pytest
 
+from shoal.node.daemon.status import without_private_facts
 from shoal.node.telemetry.learning_state import about, best_state, learning_state, metrics_state
+from shoal.node.telemetry.loss_trend import RecentLosses
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import StatusReply
 from tests.node.fake_node import example_checkpoint, example_reply
@@ -37,7 +39,7 @@ def test_the_end_is_no_fault_even_when_everybody_has_gone_home() -> None:
     del reply.peers[:]
     reply.best_height = 2
     told = "done: all text has been learned; checkpoint 2 is the best so far (held-out loss 2.600)"
-    assert mesh_state(reply) == (True, told)
+    assert mesh_state(reply) == (True, told, "good")
 
 
 def test_a_newer_checkpoint_that_is_worse_is_called_so() -> None:
@@ -75,3 +77,17 @@ def test_a_programs_metrics_are_shown_and_what_it_does_not_measure():
     assert metrics_state(reply).startswith("accuracy 0.9123, no held-out loss")
     reply.checkpoints.add(held_out_loss=0.5)
     assert metrics_state(reply) == "accuracy 0.9123"
+
+
+@pytest.mark.parametrize(
+    ("an_hour", "told"),
+    [(-0.8, "1.22, down 0.1 in"), (0.8, "2.78, up 0.1 in"), (0.0, "2, steady for")],
+)
+def test_the_trend_is_of_the_last_ten_minutes_and_not_of_noise(an_hour, told):
+    losses, reply = RecentLosses(), in_a_run()
+    for second in range(3600):
+        losses.add(second, 2 + an_hour * second / 3600 + 0.3 * (-1) ** second)
+    trend = reply.training.trend
+    trend.now, trend.earlier, trend.seconds = losses.trend()
+    assert mesh_state(reply).sentence.startswith(f"learning: loss {told} 10 minutes; round 18")
+    assert "loss" not in mesh_state(without_private_facts(reply)).sentence

@@ -3,7 +3,14 @@
 from itertools import pairwise
 from pathlib import Path
 
-from shoal.node.telemetry.loss_curves import POINTS_MAX, SHARED, LossCurves, recorded_losses
+from shoal.node.telemetry.loss_curves import (
+    POINTS_MAX,
+    SHARED,
+    LossCurves,
+    Point,
+    other_run,
+    recorded_losses,
+)
 from shoal.node.telemetry.mesh_poller import MeshWatch, Target
 from tests.node.event_loop import played_plainly
 from tests.node.example_runs import keep, whole_run
@@ -12,12 +19,12 @@ from tests.node.example_runs import keep, whole_run
 def test_a_curve_of_months_keeps_its_shape_in_few_points() -> None:
     curves = LossCurves()
     for number in range(1, 100_001):
-        assert curves.add("node", number, 1 / number)
-    numbers = [number for _, number, _ in curves]
+        assert curves.add(Point("node", number, 1 / number))
+    numbers = [point.round for point in curves]
     assert len(numbers) <= POINTS_MAX
     assert numbers[0] == 1 and numbers[-100:] == list(range(99_901, 100_001))
     assert max(b - a for a, b in pairwise(numbers)) < 1000, "no part is forgotten"
-    assert not curves.add("node", 100_000, 1 / 100_000), "it is known already"
+    assert not curves.add(Point("node", 100_000, 1 / 100_000)), "it is known already"
 
 
 def nodes_of_two_meshes(parent: Path) -> list[Path]:
@@ -35,7 +42,7 @@ def nodes_of_two_meshes(parent: Path) -> list[Path]:
 
 def test_all_runs_of_the_mesh_on_this_disk_are_told(tmp_path: Path) -> None:
     first, second, _ = nodes_of_two_meshes(tmp_path)
-    points = set(recorded_losses(first))
+    points = {point[:3] for point in recorded_losses(first)}
     assert {(name, number) for name, number, _ in points} == {
         *(("ab" * 32, number) for number in range(1, 9)),
         *(("bb" * 32, number) for number in range(1, 6)),
@@ -43,7 +50,8 @@ def test_all_runs_of_the_mesh_on_this_disk_are_told(tmp_path: Path) -> None:
         (SHARED, 8),
     }
     assert ("ab" * 32, 1, 5.0) in points and (SHARED, 8, 2.0) in points
-    assert set(recorded_losses(second)) == points
+    assert set(recorded_losses(second)) == set(recorded_losses(first))
+    assert {point[:2] for point in other_run(first)} == {(f"run:{first}", n) for n in (4, 8)}
     assert not list(recorded_losses(tmp_path)), "a directory without runs has no past"
 
 

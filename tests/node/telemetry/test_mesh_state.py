@@ -23,7 +23,9 @@ def seen(
     reply.consensus.view, reply.consensus.view_active = 7, more.get("view_active", True)
     reply.consensus.commit_seconds, reply.consensus.commit_interval_seconds = silent_s, usual_s
     reply.peers.extend(
-        PeerReply(validator=True, liveness="alive" if number < alive else "dead")
+        PeerReply(
+            name=f"node{number}", validator=True, liveness="alive" if number < alive else "dead"
+        )
         for number in range(1, 4)
     )
     # Members that do not vote are not counted.
@@ -34,8 +36,7 @@ def seen(
 @pytest.mark.parametrize(
     ("given", "committing", "sentence"),
     [
-        ({}, True, "training and committing: checkpoint 41 was committed 12 s ago"),
-        ({"alive": 3}, True, "training and committing: checkpoint 41 was committed 12 s ago"),
+        ({}, True, "learning: checkpoint 41 was committed 12 s ago"),
         (
             {"alive": 2, "silent_s": 245.0},
             False,
@@ -44,7 +45,7 @@ def seen(
         (
             {"silent_s": 90.0, "usual_s": 30.0},
             True,
-            "training and committing: checkpoint 41 was committed 1 min 30 s ago",
+            "learning: checkpoint 41 was committed 1 min 30 s ago",
         ),
         (
             {"silent_s": 200.0, "usual_s": 30.0},
@@ -95,7 +96,7 @@ def seen(
 def test_it_says_whether_checkpoints_come_and_why_not(
     given: dict[str, Any], committing: bool, sentence: str
 ) -> None:
-    assert seen(**given) == (committing, sentence)
+    assert seen(**given)[:2] == (committing, sentence)
 
 
 def test_a_node_without_opinions_yet_goes_by_its_links() -> None:
@@ -105,3 +106,13 @@ def test_a_node_without_opinions_yet_goes_by_its_links() -> None:
     assert "needed" not in mesh_state(reply).sentence
     reply.peers[0].state = "dialling"
     assert "0 of 1 validators answer, 1 are needed" in mesh_state(reply).sentence
+
+
+def test_it_is_yellow_before_it_is_red():
+    assert [seen(alive=alive).tone for alive in (4, 3, 2)] == ["good", "warn", "bad"]
+    assert seen(alive=3).committing
+    assert seen(alive=3).sentence.endswith(
+        "; node3 is away, one more validator and no checkpoint can be made"
+    )
+    assert seen(training="failed: no memory").tone == "warn"
+    assert seen(silent_s=-1.0, up_s=9.0).tone == "plain"

@@ -2,13 +2,13 @@
 
 import asyncio
 
-from shoal.node.daemon import retention_watch
+from shoal.node.daemon import neighbour_watch
 from shoal.node.settings.presets import Preset, apply_preset
 from testing.mesh import found_mesh, running, until
 
 
 def test_a_neighbour_with_other_settings_is_named(tmp_path, monkeypatch):
-    monkeypatch.setattr(retention_watch, "ASK_S", 0.2)
+    monkeypatch.setattr(neighbour_watch, "ASK_S", 0.2)
     homes = found_mesh(tmp_path, nodes=3)
     apply_preset(Preset(mesh={}, settings={}), homes[2], {"retention.keep_every": 7})
 

@@ -1,4 +1,4 @@
-"""Says when a neighbour keeps other checkpoints than this node.
+"""Asks neighbours for their names, and says when one keeps other checkpoints than this node.
 
 Each counts on the others for their pieces of old ones, which then have fewer copies than it thinks.
 """
@@ -20,7 +20,7 @@ log = structlog.get_logger()
 ASK_S = 60.0
 
 
-async def watch_retention(state: NodeState) -> None:
+async def watch_neighbours(state: NodeState) -> None:
     """Keep a warning about the first such neighbour in the status, until cancelled."""
     own, links = retention_of(state.settings).common, state.links
     while True:
@@ -28,7 +28,8 @@ async def watch_retention(state: NodeState) -> None:
         found = []
         for peer in sorted(links.connected):
             with suppress(UnreachableError):
-                theirs = (await ask_status(links.channel(peer), peer.hex())).retention
+                reply = await ask_status(links.channel(peer), peer.hex())
+                state.names[peer], theirs = clean(reply.node), reply.retention
                 # Older versions do not say it.
                 if theirs and theirs != own:
                     found.append(

@@ -1,6 +1,6 @@
 // A conversation with the model, over the same API that programs use.
 
-import { byId, html, say } from "./dom.js";
+import { byId, html, keyed, say } from "./dom.js";
 
 const talk = byId("talk");
 const question = byId("question");
@@ -8,9 +8,11 @@ const question = byId("question");
 let models = [];
 // Ends the answers that are being written.
 let writing = null;
-let key = sessionStorage.getItem("key") ?? "";
+let key = "";
+// What the page around does with a checkpoint that has answered, and with a refusal.
+let around = {};
 
-async function call(path, body, signal) {
+export async function call(path, body, signal) {
   const headers = { "content-type": "application/json" };
   if (key) headers.authorization = `Bearer ${key}`;
   const method = body ? "POST" : "GET";
@@ -21,38 +23,48 @@ async function call(path, body, signal) {
 }
 
 function complain(error) {
-  const locked = error.code === "invalid_api_key";
-  byId("unlock").hidden = !locked;
-  byId("ask").hidden = locked;
-  if (locked) byId("key").focus();
-  say(byId("problem"), locked && !key ? "" : error.message);
+  say(byId("problem"), error.message);
+  around.refused?.(error);
 }
 
-async function look() {
+const listed = async () => (await call("v1/models")).json();
+
+// Returns the model that is served, or nothing if the server refuses.
+export async function openChat(given = {}) {
+  ({ key = "", ...around } = given);
   try {
-    models = (await (await call("v1/models")).json()).data;
+    const list = await listed();
+    models = list.data;
+    offer(list);
   } catch (error) {
-    complain(error);
-    return;
+    return complain(error);
   }
   complain({ message: "" });
-  const [first] = models;
-  document.title = `Shoal: ${first.name}`;
-  say(byId("name"), first.name);
-  tellHeight(first.shoal);
-  byId("models").hidden = models.length === 1;
-  byId("models").replaceChildren(...models.map(choice));
+  drawChoices();
   begin();
-  question.focus();
+  return models[0];
 }
 
-const tellHeight = ({ height }) => say(byId("height"), `checkpoint ${height}`);
+function offer({ on_request: names = [] }) {
+  const more = names.filter((name) => !models.some((model) => model.id === name));
+  byId("more").hidden = !more.length;
+  keyed(byId("more"), ["", ...more], (name) => name, (name) => new Option(name || "Compare with …", name), () => {});
+}
 
-function choice(model) {
-  const label = html("label");
-  model.box = Object.assign(html("input"), { type: "checkbox", checked: true });
-  label.append(model.box, model.id);
-  return label;
+function drawChoices() {
+  byId("models").hidden = models.length === 1;
+  keyed(byId("models"), models, (model) => model.id, (model) => {
+    const label = html("label");
+    label.append(Object.assign(html("input"), { type: "checkbox", checked: true }), model.id);
+    return label;
+  }, (label, model) => {
+    model.box = label.firstElementChild;
+  });
+}
+
+function nameOf(model, { height }) {
+  if (models.length === 1) return "Model";
+  return height && !model.id.endsWith(`-${height}`) ? `${model.id}, checkpoint ${height}` : model.id;
 }
 
 function begin() {
@@ -104,13 +116,13 @@ async function answer(model, text, place, signal) {
   try {
     for await (const event of events(await request(model, messages, signal))) {
       const [{ delta, finish_reason: finish }] = event.choices;
-      shown ??= bubble(place, "model", models.length === 1 ? "Model" : model.id, "");
+      shown ??= bubble(place, "model", nameOf(model, event.shoal), "");
       const atEnd = talk.scrollHeight - talk.scrollTop - talk.clientHeight < 40;
       shown.append(delta.content);
       content += delta.content;
       if (finish === "length") shown.append(say(html("small"), "cut off here"));
       if (atEnd) talk.scrollTop = talk.scrollHeight;
-      if (model === models[0]) tellHeight(event.shoal);
+      if (model === models[0]) around.answered?.(event.shoal);
     }
   } catch (error) {
     if (error.name !== "AbortError") complain(error);
@@ -168,11 +180,12 @@ byId("new").addEventListener("click", () => {
   question.focus();
 });
 
-byId("unlock").addEventListener("submit", (event) => {
-  event.preventDefault();
-  key = byId("key").value.trim();
-  sessionStorage.setItem("key", key);
-  look();
-});
+// Checkpoints come and go.
+byId("more").addEventListener("focus", () => listed().then(offer, complain));
 
-look();
+byId("more").addEventListener("change", ({ target }) => {
+  models.push({ id: target.value, of_talks: models[0].of_talks, messages: [] });
+  target.selectedOptions[0].remove();
+  target.value = "";
+  drawChoices();
+});

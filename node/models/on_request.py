@@ -1,0 +1,62 @@
+"""Models that are opened when a request names them: other checkpoints, and the untuned base."""
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+from shoal.node.common.errors import UserError
+from shoal.node.common.memory import gib, memory_facts
+from shoal.node.models.checkpoint_watcher import UNTUNED, CheckpointWatcher
+from shoal.serving.desk import Served
+from shoal.serving.errors import RequestError
+from shoal.training.errors import TrainingError
+
+# The newest, an older one and the base.
+OPEN_MAX = 3
+# For each byte in the files: 16 bits become 32, once for torch and once for llama.cpp.
+MEMORY_FACTOR = 4
+
+
+class OnRequest:
+    """Opens one at a time, and keeps those that were asked last (serving.desk.More)."""
+
+    def __init__(self, watcher: CheckpointWatcher, current: Callable[[], Served]) -> None:
+        self._watcher, self._current = watcher, current
+        self._open: dict[Path, Served] = {}
+        self._turn = asyncio.Lock()
+
+    def names(self) -> list[str]:
+        """What may be asked for now."""
+        return [*self._watcher.others()]
+
+    async def open(self, name: str) -> Served | None:
+        """None if there is no such model; raises RequestError."""
+        async with self._turn:
+            others, current = self._watcher.others(), self._current()
+            if (place := others.get(name)) is None:
+                return None
+            is_current = name != UNTUNED and place.name == str(current.origin.height)
+            if is_current and not current.origin.averaged:
+                return current
+            served = self._open.pop(place, None)
+            if served is None:
+                self.close(but=OPEN_MAX - 1)
+                try:
+                    _require_room({place, others.get(UNTUNED, place)})
+                    served = await asyncio.to_thread(self._watcher.open_other, place)
+                except (UserError, TrainingError, OSError) as error:
+                    raise RequestError(f"{name}: {error}", status=503, parameter="model") from None
+            self._open[place] = served
+            return served
+
+    def close(self, but: int = 0) -> None:
+        """Give up all but so many, those first that were asked longest ago."""
+        while len(self._open) > but:
+            self._open.pop(next(iter(self._open))).retire()
+
+
+def _require_room(directories: set[Path]) -> None:
+    files = (file for each in directories for file in each.glob("*.safetensors"))
+    needed = MEMORY_FACTOR * sum(file.stat().st_size for file in files)
+    if needed > (free := memory_facts().available):
+        raise UserError(f"it may need {gib(needed)} of memory, and {gib(free)} are free")
