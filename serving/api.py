@@ -54,15 +54,15 @@ def make_app(desk: Desk, page: ASGIApp | None = None) -> Starlette:
             Route("/v1/responses", _Endpoint(desk, None), methods=["POST"]),
             *([] if page is None else [Route("/", page), Mount(PAGE, page)]),
         ],
-        middleware=[Middleware(_Door, key=given.key, hosts=given.hosts)],
-        exception_handlers={RequestError: _refuse, HTTPException: _no_such_place},
+        middleware=[Middleware(Door, key=given.key, hosts=given.hosts)],
+        exception_handlers={RequestError: refuse, HTTPException: _no_such_place},
     )
 
 
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(:[0-9]+)?", re.ASCII)
 
 
-class _Door:
+class Door:
     """Requires the API key; without one, only accepts requests to the names of this machine.
 
     The latter stops web pages in a local browser, which could reach the server under another name.
@@ -279,15 +279,21 @@ def _event(content: dict[str, Any]) -> str:
 
 
 async def _read(http: HttpRequest) -> bytes:
+    """The body of a request that says it is JSON; raises RequestError."""
     # Browsers let pages of other sites send other content types without a preflight request.
     kind = http.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/json":
         raise RequestError("send JSON, with Content-Type: application/json", status=415)
+    return await read_body(http, BODY_BYTES_MAX)
+
+
+async def read_body(http: HttpRequest, most: int) -> bytes:
+    """Raises RequestError after so many bytes."""
     body = bytearray()
     async for chunk in http.stream():
         body += chunk
-        if len(body) > BODY_BYTES_MAX:
-            raise RequestError(f"the body has more than {BODY_BYTES_MAX} bytes", status=413)
+        if len(body) > most:
+            raise RequestError(f"the body has more than {most} bytes", status=413)
     return bytes(body)
 
 
@@ -300,7 +306,8 @@ def _error(
     )
 
 
-async def _refuse(request: HttpRequest, error: Exception) -> Response:
+async def refuse(request: HttpRequest, error: Exception) -> Response:
+    """Answer a RequestError."""
     assert isinstance(error, RequestError)
     return _error(str(error), error.status, parameter=error.parameter, code=error.code)
 

@@ -71,7 +71,9 @@ def add_adapters(module: torch.nn.Module, lora: Lora) -> None:
         warnings.simplefilter("ignore")
         try:
             inject_adapter_in_model(adapters, module)
-        except ValueError as error:
+            for name in lora.modules_to_save or ():
+                module.get_submodule(name).requires_grad_()
+        except (AttributeError, ValueError) as error:
             raise TrainingError(" ".join(str(error).split())[:300]) from None
     for each in module.parameters():
         if each.requires_grad:

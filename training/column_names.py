@@ -47,7 +47,9 @@ _NAMES = {
     SYSTEM: "system, system prompt, system message",
     TOOLS: "tools, functions",
     REJECTED: "rejected, non preferred output",
-    LABEL: "label, category, class, sentiment, intent, topic",
+    LABEL: """
+        label, category, class, sentiment, intent, topic, kategorie, klasse, catégorie, classe,
+        categoría, etiqueta, категория, метка, 标签, 类别, ラベル, 라벨""",
 }
 NAMES = {
     purpose: tuple(dict.fromkeys(plain(name) for name in names.split(",")))

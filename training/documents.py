@@ -17,7 +17,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Self
 
-from shoal.training.column_names import COMPLETION, PROMPT
+from shoal.training.column_names import COMPLETION, LABEL, PROMPT
 from shoal.training.columns import PURPOSES
 from shoal.training.conversations import Document
 from shoal.training.errors import TrainingError
@@ -36,7 +36,7 @@ Tell = Callable[[int, int], object]
 
 FILES, ENCODING, LEARN, RECORD, ANSWERS = "files", "encoding", "learn", "record", "answers"
 SPLIT, MEMBERS = "split", "members"
-OPTION_NAMES = (*PURPOSES, FILES, ENCODING, LEARN, RECORD, ANSWERS, SPLIT)
+OPTION_NAMES = (*PURPOSES, LABEL, FILES, ENCODING, LEARN, RECORD, ANSWERS, SPLIT)
 _OPTION = rf"(?:{'|'.join(OPTION_NAMES)})=[^?&]+"
 OPTIONS = re.compile(rf"\?({_OPTION}(?:&{_OPTION})*)$")
 # Files read as plain text in a directory; a file named explicitly may have any extension.
@@ -86,7 +86,7 @@ class FileDocuments:
         found = OPTIONS.search(source)
         if found is None:
             return cls(Path(source), tell=tell)
-        options = dict(each.split("=", 1) for each in found[1].split("&"))
+        options = options_of(source)
         if (PROMPT in options) != (COMPLETION in options):
             raise TrainingError(f"{source}: name both columns, ?prompt=NAME&completion=NAME")
         if options.get(LEARN, "answers") not in ("answers", "all"):
@@ -164,7 +164,7 @@ class FileDocuments:
 
     @property
     def _is_dataset(self) -> bool:
-        return not self.patterns and _is_dataset(self.path)
+        return not self.patterns and is_dataset(self.path)
 
     def _files(self) -> list[Path]:
         try:
@@ -179,7 +179,7 @@ class FileDocuments:
             if advice := ADVICE.get(self.path.suffix.lower()):
                 raise TrainingError(f"{self.path}: {advice}")
             return [self.path]
-        found = [*_files_below(self.path)]
+        found = [*files_below(self.path)]
         if not self._is_dataset:
             found = [path for path in found if self._is_read(path)]
         if not found:
@@ -190,9 +190,13 @@ class FileDocuments:
             )
         return found
 
-    def _is_read(self, path: Path) -> bool:
+    def matches(self, path: Path) -> bool:
+        """Whether the patterns, if there are any, name a file of the directory."""
         name = path.relative_to(self.path).as_posix()
-        if self.patterns and not any(fnmatchcase(name, each) for each in self.patterns):
+        return not self.patterns or any(fnmatchcase(name, each) for each in self.patterns)
+
+    def _is_read(self, path: Path) -> bool:
+        if not self.matches(path):
             return False
         why = _why_left_out(path, is_named=bool(self.patterns))
         if why:
@@ -200,7 +204,15 @@ class FileDocuments:
         return not why
 
 
-def _files_below(directory: Path) -> Iterator[Path]:
+def options_of(source: str) -> dict[str, str]:
+    """What follows the path of a source, by name."""
+    found = OPTIONS.search(source)
+    return {} if found is None else dict(each.split("=", 1) for each in found[1].split("&"))
+
+
+def files_below(directory: Path) -> Iterator[Path]:
+    """All files that are not hidden, in order."""
+
     def refuse(error: OSError) -> None:
         raise TrainingError(f"{error.filename}: {error.strerror}; check its permissions")
 
@@ -224,6 +236,7 @@ def _why_left_out(path: Path, *, is_named: bool) -> str:
         return f"{error.strerror}; check its permissions"
 
 
-def _is_dataset(directory: Path) -> bool:
+def is_dataset(directory: Path) -> bool:
+    """Whether `save_to_disk` of datasets wrote it."""
     whole = all((directory / name).is_file() for name in DATASET_FILES)
     return whole or (directory / SPLITS_FILE).is_file()

@@ -92,7 +92,7 @@ class FlatModel:
         self.may_cache = any(
             each.name == "use_cache" or each.kind is each.VAR_KEYWORD for each in takes
         )
-        kept = _kept(module, getattr(config, KEPT_TENSORS, []))
+        kept = _kept(module, self.kept_of(module))
         # named_parameters() returns tied weights once.
         named = [
             (name, each)
@@ -120,6 +120,10 @@ class FlatModel:
                 # autograd adds to existing gradients, so these views stay valid.
                 tensor.grad = self.gradient[offset:end].view(tensor.shape)
             offset = end
+
+    def kept_of(self, module: torch.nn.Module) -> Sequence[str]:
+        """The names of the tensors that are in the vector without being trained."""
+        return getattr(getattr(module, "config", None), KEPT_TENSORS, [])
 
     def names_and_shapes(self) -> list[tuple[str, tuple[int, ...]]]:
         """Return name and shape of each tensor, in the order of `flat`."""

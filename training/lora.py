@@ -14,15 +14,17 @@ from shoal.training.errors import TrainingError
 
 RANK_MAX = 4096
 ALPHA_MAX = 65536
-TARGETS_MAX = 64
+TARGETS_MAX = 1024
 LAYERS_MAX = 1024
 BASE_FILES_MAX = 256
+USUAL_ADAPTERS = {"rank": 8, "alpha": 16}
 WHOLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 SHARDS = "model-*-of-*.safetensors"
 # The share of a causal model's layers, the last ones, that get adapters by default. Chosen by
 # `python -m benchmarks.adapters`.
 LAST_SHARE = 0.27
+_OPTIONAL = {"layers", "modules_to_save"}
 _FILE = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors|model\.safetensors\.index\.json")
 _MODULE = re.compile(r"[A-Za-z0-9_.]{1,200}")
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.\-/]{0,199}")
@@ -44,12 +46,14 @@ class Lora:
     base_files: dict[str, str]
     # The numbers of the hidden layers with adapters, ascending; None for all.
     layers: list[int] | None = None
+    # Modules that are trained whole, such as a classifier's head, by their full names.
+    modules_to_save: list[str] | None = None
 
     @classmethod
     def from_json(cls, content: object) -> Self:
         """Parse untrusted JSON; raises TrainingError."""
-        names = cls.__dataclass_fields__.keys() - {"layers"}
-        if not isinstance(content, Mapping) or content.keys() - {"layers"} != names:
+        names = cls.__dataclass_fields__.keys() - _OPTIONAL
+        if not isinstance(content, Mapping) or content.keys() - _OPTIONAL != names:
             raise TrainingError(f"an adapter must have exactly the keys {', '.join(sorted(names))}")
         for name, most in (("rank", RANK_MAX), ("alpha", ALPHA_MAX)):
             if type(content[name]) is not int or not 1 <= content[name] <= most:
@@ -57,8 +61,9 @@ class Lora:
         targets, base, files = (content[name] for name in ("target_modules", "base", "base_files"))
         if not isinstance(targets, list) or not 1 <= len(targets) <= TARGETS_MAX:
             raise TrainingError("target_modules must be a list like ['q_proj', 'v_proj']")
-        if not all(isinstance(each, str) and _MODULE.fullmatch(each) for each in targets):
-            raise TrainingError("target_modules must be names of modules")
+        for name in ("target_modules", "modules_to_save"):
+            if not _are_modules(content.get(name, [])):
+                raise TrainingError(f"{name} must be names of modules")
         if not isinstance(base, str) or not _NAME.fullmatch(base):
             raise TrainingError("base must be the name of a model: letters, digits and _.-/")
         if not isinstance(files, dict) or not 1 <= len(files) <= BASE_FILES_MAX:
@@ -75,6 +80,12 @@ class Lora:
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
         return {name: value for name, value in asdict(self).items() if value is not None}
+
+
+def _are_modules(names: object) -> bool:
+    return isinstance(names, list) and all(
+        isinstance(each, str) and _MODULE.fullmatch(each) for each in names
+    )
 
 
 def _require_layers(layers: object) -> None:

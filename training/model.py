@@ -88,7 +88,7 @@ def load_model(
     # Progress bars are unreadable in logs.
     transformers_log.disable_progress_bar()
     try:
-        with torch.random.fork_rng(devices=[]), _offline():
+        with torch.random.fork_rng(devices=[]), offline():
             module, loading = _factory(masked).from_pretrained(
                 directory,
                 config=parsed,
@@ -98,7 +98,7 @@ def load_model(
                 output_loading_info=True,
             )
     except Exception as error:
-        raise TrainingError(f"{directory}: {_one_line(error)}") from None
+        raise TrainingError(f"{directory}: {one_line(error)}") from None
     assert isinstance(module, torch.nn.Module)
     # Tensors that are not trained are computed from the configuration.
     learned = {name for name, each in module.named_parameters() if each.requires_grad}
@@ -174,19 +174,19 @@ def attend_by(module: torch.nn.Module, name: str) -> None:
     """
     model: Any = module
     try:
-        with _offline():
+        with offline():
             model.set_attn_implementation(name)
         if model.config._attn_implementation != name:
             raise ValueError("it has its own way")
     except (AttributeError, ImportError, ValueError) as error:
         raise TrainingError(
             f"{type(module).__name__} cannot use attention = {name}: "
-            f"{_one_line(error).partition('. ')[0]}"
+            f"{one_line(error).partition('. ')[0]}"
         ) from None
 
 
 @contextmanager
-def _offline() -> Iterator[None]:
+def offline() -> Iterator[None]:
     """Keep transformers offline: weights come from the mesh or from a directory."""
     from huggingface_hub import constants
 
@@ -205,26 +205,43 @@ def _factory(masked: bool) -> Any:
 
 def _construct(parsed: Any, masked: bool) -> torch.nn.Module:
     try:
-        with _offline():
+        with offline():
             module = _factory(masked).from_config(parsed)
     except Exception as error:  # transformers does not document what it raises.
-        raise TrainingError(f"the model configuration does not work: {_one_line(error)}") from None
+        raise TrainingError(f"the model configuration does not work: {one_line(error)}") from None
     assert isinstance(module, torch.nn.Module)
     return module
 
 
-def _parse_config(config: Mapping[str, Any], masked: bool) -> Any:
-    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
-    # Some types of models fetch kernels by themselves.
-    os.environ.setdefault("USE_HUB_KERNELS", "0")
+def parsed_config(config: Mapping[str, Any]) -> Any:
+    """Return the configuration of any model as transformers has it; raises TrainingError."""
+    _prepare_transformers()
     from transformers import AutoConfig
-    from transformers.models.auto import modeling_auto
 
     refused = sorted(key for key in _keys(config) if names_other_code(key) or key == QUANTIZATION)
     if refused:
         raise TrainingError(f"the model configuration may not set {', '.join(refused)}")
     values = dict(config)
-    model_type = str(values.pop("model_type", ""))
+    try:
+        parsed = AutoConfig.for_model(str(values.pop("model_type", "")), **_with_floats(values))
+    except Exception as error:
+        raise TrainingError(f"the model configuration does not work: {one_line(error)}") from None
+    if not 1 <= int(getattr(parsed, "num_hidden_layers", 1)) <= LAYERS_MAX:
+        raise TrainingError(f"num_hidden_layers must be from 1 to {LAYERS_MAX}")
+    return parsed
+
+
+def _prepare_transformers() -> None:
+    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
+    # Some types of models fetch kernels by themselves.
+    os.environ.setdefault("USE_HUB_KERNELS", "0")
+
+
+def _parse_config(config: Mapping[str, Any], masked: bool) -> Any:
+    _prepare_transformers()
+    from transformers.models.auto import modeling_auto
+
+    model_type = str(config.get("model_type", ""))
     masked_names = modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES
     known = masked_names if masked else modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
     if model_type not in known:
@@ -234,12 +251,7 @@ def _parse_config(config: Mapping[str, Any], masked: bool) -> Any:
             f'transformers knows no {kind} language model of model_type "{model_type}"; '
             f"{'similar' if similar else 'some'} are {', '.join(similar or some)}"
         )
-    try:
-        parsed = AutoConfig.for_model(model_type, **_with_floats(values))
-    except Exception as error:
-        raise TrainingError(f"the model configuration does not work: {_one_line(error)}") from None
-    if not 1 <= int(getattr(parsed, "num_hidden_layers", 1)) <= LAYERS_MAX:
-        raise TrainingError(f"num_hidden_layers must be from 1 to {LAYERS_MAX}")
+    parsed = parsed_config(config)
     if hasattr(parsed, "rescale_every"):
         # RWKV would halve some weights in place, which is only meant for float16.
         parsed.rescale_every = 0
@@ -280,5 +292,6 @@ def _require_mask_token(token: object, vocabulary_size: int) -> None:
         )
 
 
-def _one_line(error: Exception) -> str:
+def one_line(error: Exception) -> str:
+    """What a library has raised, shortly."""
     return " ".join(str(error).split())[:300]

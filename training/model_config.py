@@ -7,6 +7,8 @@ from typing import Any
 MASKED_SUFFIX = "ForMaskedLM"
 # In the configuration of a model that only programs of its members train.
 BY_PROGRAMS = "shoal_by_programs"
+# In that of a model for another task of transformers than language modelling (kinds/): its name.
+KIND = "shoal_kind"
 # Keys that make transformers load code or kernels, such as attn_implementation. Caches name classes
 # of its own.
 _OTHER_CODE = re.compile(

@@ -214,8 +214,12 @@ def _shown(separator: str) -> str:
     return "a tab" if separator == "\t" else separator
 
 
-def parquet_rows(path: Path, choose: Choose) -> Iterator[tuple[int, Row]]:
-    """Yield the rows of a Parquet file, with the columns that `choose` selects, counted from 1."""
+def parquet_rows(
+    path: Path, choose: Choose, *, with_names: bool = False
+) -> Iterator[tuple[int, Row]]:
+    """Yield the rows of a Parquet file, with the columns that `choose` selects, counted from 1.
+
+    with_names: of labels in place of their numbers, where `datasets` has noted them."""
     try:
         from pyarrow import ArrowException, parquet
     except ImportError:
@@ -225,16 +229,20 @@ def parquet_rows(path: Path, choose: Choose) -> Iterator[tuple[int, Row]]:
     try:
         with parquet.ParquetFile(path, buffer_size=1 << 20) as table:
             columns = _chosen(table.schema_arrow.names, choose)
-            numbers = count(1)
-            for batch in table.iter_batches(BATCH_ROWS, columns=columns):
-                yield from zip(numbers, map(_row, batch.to_pylist()), strict=False)
-    except ArrowException as error:
+            about = (table.schema_arrow.metadata or {}).get(b"huggingface") if with_names else None
+            features = json.loads(about or "{}").get("info", {}).get("features", {})
+            batches = table.iter_batches(BATCH_ROWS, columns=columns)
+            rows = (_row(each, features) for batch in batches for each in batch.to_pylist())
+            yield from enumerate(rows, start=1)
+    except (ArrowException, json.JSONDecodeError) as error:
         raise TrainingError(f"{path}: not a readable Parquet file: {error}") from None
 
 
-def dataset_rows(directory: Path, choose: Choose) -> Iterator[tuple[int, Row]]:
+def dataset_rows(
+    directory: Path, choose: Choose, *, with_names: bool = False
+) -> Iterator[tuple[int, Row]]:
     """Yield the rows of a directory written by `save_to_disk`, counted from 1; of several splits,
-    those of the training split."""
+    those of the training split. with_names: as above, and pictures and sound stay bytes."""
     try:
         from datasets import DatasetDict, load_from_disk
     except ImportError:
@@ -254,9 +262,12 @@ def dataset_rows(directory: Path, choose: Choose) -> Iterator[tuple[int, Row]]:
         found = found[TRAIN_SPLIT]
     numbers = count(1)
     columns = _chosen(found.column_names, choose)
-    for batch in found.select_columns(columns).iter(batch_size=BATCH_ROWS):
+    features = found.features.to_dict() if with_names else {}
+    found = found.select_columns(columns).with_format("arrow" if with_names else None)
+    for part in found.iter(batch_size=BATCH_ROWS):
+        batch = part.to_pydict() if with_names else part
         for values in zip(*batch.values(), strict=True):
-            yield next(numbers), _row(dict(zip(batch, values, strict=True)))
+            yield next(numbers), _row(dict(zip(batch, values, strict=True)), features)
 
 
 def _chosen(names: list[str], choose: Choose) -> list[str]:
@@ -267,8 +278,19 @@ def _chosen(names: list[str], choose: Choose) -> list[str]:
         return names
 
 
-def _row(values: Row) -> Row:
-    return {name: _own(value) for name, value in values.items()}
+def _row(values: Row, features: Mapping[str, Any]) -> Row:
+    return {name: _by_name(_own(value), features.get(name)) for name, value in values.items()}
+
+
+def _by_name(value: Any, feature: Any) -> Any:
+    """A label, or a list of them, by the names of a ClassLabel; -1 stands for none."""
+    if not isinstance(feature, Mapping):
+        return value
+    if isinstance(value, list):
+        return [_by_name(each, feature.get("feature")) for each in value]
+    if "names" not in feature or not isinstance(value, int):
+        return value
+    return feature["names"][value] if 0 <= value < len(feature["names"]) else None
 
 
 def _own(value: Any) -> Any:

@@ -24,11 +24,14 @@ from shoal.training.evaluate import batch_losses, held_out_batches, held_out_los
 from shoal.training.flat_model import FlatModel
 from shoal.training.frozen import BITS
 from shoal.training.installed_tasks import installed_task
+from shoal.training.kinds.examples import described
+from shoal.training.kinds.kind_task import KindModel, KindTask
+from shoal.training.kinds.kinds import kind_of
 from shoal.training.local_steps import LocalTrainer, Schedule
 from shoal.training.lora import Lora, require_base
 from shoal.training.lower_layers import LowerLayers
 from shoal.training.model import attend_by, build_model
-from shoal.training.model_config import is_masked_lm
+from shoal.training.model_config import KIND, is_masked_lm
 from shoal.training.privacy.budget import Spent, Steps
 from shoal.training.privacy.privacy import Privacy, require_private
 from shoal.training.privacy.private_steps import PrivateTrainer
@@ -225,6 +228,8 @@ class Material(NamedTuple):
 
     def about(self, sequence: int) -> tuple[str, ...]:
         """Return what the text contains and what was left out, in two lines; () for a task."""
+        if isinstance(self.source, Examples) and isinstance(self.source.task, KindTask):
+            return described([*self.source.task.sources.values()])
         return self.source.summary.lines(sequence) if isinstance(self.source, Corpus) else ()
 
 
@@ -241,6 +246,9 @@ def read_material(config: SessionConfig, tell: Tell | None = None) -> Material:
     if config.lora is not None:
         setting = "as base under [train] in node.toml"
         require_base(Lora.from_json(config.lora), config.base, named=setting)
+    if KIND in config.model:
+        with transformers_lock:
+            return Material(None, Examples.read(_kind_task(config), config.data))
     place = None if config.tokenizer is None else Path(config.tokenizer)
     tokenizer = load_tokenizer(place, config.model)
     found = load(
@@ -252,6 +260,13 @@ def read_material(config: SessionConfig, tell: Tell | None = None) -> Material:
         by_record=config.privacy is not None,
     )
     return Material(tokenizer, found)
+
+
+def _kind_task(config: SessionConfig) -> KindTask:
+    kind = kind_of(config.model, Path(config.tokenizer or ""))
+    if config.lora is None:
+        return KindTask(kind)
+    return KindTask(kind, Path(config.base or ""), Lora.from_json(config.lora))
 
 
 def fitting_batch(most: int, sequence: int, tokens: int) -> int:
@@ -269,6 +284,8 @@ def fresh_model(config: SessionConfig, seed: int, device: torch.device | None = 
     """
     if TaskName.of(config.model) is not None:
         return TaskModel(installed_task(config.model, config.task), seed, device)
+    if KIND in config.model:
+        return KindModel(_kind_task(config), seed, device)
     if config.lora is None:
         return FlatModel(build_model(config.model, seed), device)
     assert config.base is not None

@@ -50,9 +50,9 @@ class Task(ABC):
     def build(self) -> torch.nn.Module:
         """Return the module with new weights from torch's global random state.
 
-        Its `state_dict` must contain the trained parameters and nothing else, since members share
-        only those. So use GroupNorm or LayerNorm instead of BatchNorm, and
-        `register_buffer(persistent=False)` for constants.
+        Its `state_dict` must contain parameters and nothing else, since members share only those.
+        So use GroupNorm or LayerNorm instead of BatchNorm, and `register_buffer(persistent=False)`
+        for constants. Frozen parameters, such as the base of adapters, stay the founder's.
         """
 
     @abstractmethod

@@ -4,7 +4,7 @@ So session.py and local_steps.py train a task like a language model.
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -35,10 +35,16 @@ class TaskModel(FlatModel):
         with torch.random.fork_rng(devices=[]), blaming(type(task).__name__):
             torch.manual_seed(seed)
             module = task.build()
-        _require_shared(module)
+        if not isinstance(module, torch.nn.Module):
+            raise TrainingError("a task's build() must return a torch.nn.Module")
         super().__init__(module, device)
         # Masking, if any, is up to the task.
         self.mask_token = None
+
+    def kept_of(self, module: torch.nn.Module) -> Sequence[str]:
+        """Its frozen parameters: members take the founder's, whatever their own `build` made."""
+        _require_shared(module)
+        return [name for name, each in module.named_parameters() if not each.requires_grad]
 
     def loss(
         self,
@@ -139,15 +145,13 @@ def moved(batch: Any, device: torch.device) -> Any:
     return batch
 
 
-def _require_shared(module: object) -> None:
-    if not isinstance(module, torch.nn.Module):
-        raise TrainingError("a task's build() must return a torch.nn.Module")
+def _require_shared(module: torch.nn.Module) -> None:
     for name, value in module.state_dict(keep_vars=True).items():
-        if not isinstance(value, torch.nn.Parameter) or not value.requires_grad:
+        if not isinstance(value, torch.nn.Parameter):
             raise TrainingError(
                 f"the module holds {name}, which is not trained, so members would not share it; "
                 "use GroupNorm for BatchNorm, and register_buffer(persistent=False) for constants"
             )
-    size = sum(parameter.numel() for parameter in module.parameters())
+    size = sum(parameter.numel() for parameter in module.parameters() if parameter.requires_grad)
     if not 1 <= size <= PARAMETERS_MAX:
         raise TrainingError(f"{size} parameters to train; 1 to {PARAMETERS_MAX} are supported")

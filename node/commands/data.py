@@ -25,6 +25,7 @@ def data(
         int | None, typer.Option(min=1, help="tokens per sequence; default: that of `shoal init`")
     ] = None,
     examples: Annotated[int, typer.Option(min=0, max=100, help="how many to show")] = 3,
+    task: Annotated[str | None, typer.Option(help="as for `shoal init`")] = None,
     as_json: AsJson = False,
 ) -> None:
     """Show what a node would learn from: files, documents, tokens and examples.
@@ -36,7 +37,7 @@ def data(
     with shown("loading"):
         from shoal.node.membership.data_preview import preview
 
-        found = preview(source, model, sequence=sequence, examples=examples)
+        found = preview(source, model, sequence=sequence, examples=examples, task=task)
     if as_json:
         print(json.dumps(found.as_plain(), indent=2, ensure_ascii=False), flush=True)
         return

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from shoal.node.commands.options import AsJson, answer
+from shoal.node.common.errors import UserError
 from shoal.node.common.progress import shown
 from shoal.node.common.terminal import size
 
@@ -22,7 +23,10 @@ class Precision(StrEnum):
 
 def export(
     directory: Annotated[Path, typer.Argument(help="a checkpoint, or a node's directory")],
-    gguf: Annotated[Path, typer.Option(metavar="FILE", help="the file to create")],
+    gguf: Annotated[Path | None, typer.Option(metavar="FILE", help="the file to create")] = None,
+    transformers: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="instead: a whole model for from_pretrained")
+    ] = None,
     quantize: Annotated[Precision, typer.Option(help="bits for each weight")] = Precision.F32,
     base: Annotated[
         Path | None, typer.Option(help="base model of adapters, which are merged with it")
@@ -45,6 +49,13 @@ def export(
 
     Example: shoal export runs/mesh/node0 --gguf model.gguf --quantize q8_0
     """
+    if transformers is not None:
+        if gguf or adapters_alone or quantize is not Precision.F32:
+            raise UserError("--transformers goes without --gguf, --quantize and --adapters-alone")
+        _export_whole(directory, transformers, base, trust, as_json=as_json)
+        return
+    if gguf is None:
+        raise UserError("say what to write: --gguf FILE, or --transformers DIR")
     with shown("loading"):
         from shoal.node.models import gguf_file
         from shoal.node.models.open_model import own_base
@@ -67,6 +78,23 @@ def export(
     if found.modelfile is not None:
         lines += gguf_file.how_to_use(gguf, found.modelfile)
     answer(facts, lines, as_json=as_json)
+
+
+def _export_whole(
+    directory: Path, whole: Path, base: Path | None, trust: str | None, *, as_json: bool
+) -> None:
+    with shown("loading"):
+        from shoal.node.models.open_model import own_base
+        from shoal.node.models.whole_model import write_whole
+        from shoal.node.storage.checkpoint_dirs import reading
+        from shoal.node.verify.verify import trusted_mesh
+
+        mesh_id = trusted_mesh(trust) if trust is not None else None
+        with reading(directory) as checkpoint:
+            proof = write_whole(checkpoint, whole, base=own_base(directory, base), trust=mesh_id)
+    height, mesh = proof.record.height, proof.mesh_id.hex()
+    facts = {"directory": str(whole), "height": height, "mesh_id": mesh}
+    answer(facts, [f"{whole}: checkpoint {height} of mesh {mesh}"], as_json=as_json)
 
 
 def register(app: typer.Typer) -> None:

@@ -111,8 +111,21 @@ def init(
     ] = None,
     task: Annotated[
         str | None,
-        typer.Option(help="train an installed task, or module:Class, with --model as its config"),
+        typer.Option(
+            help="what --model learns where its data does not tell, such as text-classification; "
+            "or an installed task, or module:Class, with --model as its config"
+        ),
     ] = None,
+    labels: Annotated[
+        str, typer.Option(metavar="A,B,C", help="of a classifier; default: those in the data")
+    ] = "",
+    layers: Annotated[
+        int | None,
+        typer.Option(min=0, help="how many last layers of a classifier and its like learn; 0: all"),
+    ] = None,
+    language: Annotated[
+        str, typer.Option(help="of recordings, such as de; default: what the model hears")
+    ] = "",
     lora: Annotated[
         bool, typer.Option("--lora", help="train small adapters of the model, not all of it")
     ] = False,
@@ -145,6 +158,7 @@ def init(
         flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
     with shown("loading"):
         from shoal.node.membership.create_node import make_mesh
+        from shoal.node.membership.plan_kind import Wishes
 
         made = make_mesh(
             directory,
@@ -159,6 +173,7 @@ def init(
             budget=budget,
             task=task,
             adapters=lora,
+            wishes=Wishes((*filter(None, map(str.strip, labels.split(","))),), layers, language),
         )
     answer(made.as_plain(), made.lines(), as_json=as_json)
 

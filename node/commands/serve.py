@@ -3,6 +3,7 @@
 import asyncio
 import time
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -88,16 +89,30 @@ def serve(
     limit_threads(threads)
     # These load torch, which reads the limit on threads.
     from shoal.node.common.log import configure_logging
+    from shoal.node.models import serve_kind
     from shoal.node.models.beside import open_beside, places
-    from shoal.node.models.checkpoint_watcher import CheckpointWatcher
+    from shoal.node.models.checkpoint_watcher import CheckpointWatcher, Watcher
     from shoal.node.models.llama_engine import CACHE_BYTES, EngineSettings
+    from shoal.node.models.model_files import read_configuration
     from shoal.node.models.open_model import own_base
     from shoal.node.models.open_text import TextOpener
     from shoal.node.models.serve import Serving, run
     from shoal.training.device import pick_device
+    from shoal.training.model_config import KIND
 
     configure_logging(level="info", output_format="auto", node="serve")
     place = pick_device(device or "cpu")
+    if KIND in read_configuration(newest_checkpoint(directory)):
+        if grpc or also or quantize or average > 1 or engine is Engine.LLAMA:
+            raise UserError(
+                "--grpc, --also, --quantize, --average and llama.cpp are for language models"
+            )
+        opens = partial(serve_kind.open_predictor, own_base(directory, base), place)
+        watcher = Watcher(directory, trust=mesh_id, opener=opens, newest=newest)
+        asyncio.run(
+            serve_kind.run(watcher, watcher.first(), listen, key=key, requests_max=requests)
+        )
+        raise typer.Exit(OK)
     beside = places(also or [])
     llama = EngineSettings(
         precision=quantize or Precision.F32,

@@ -18,6 +18,7 @@ from shoal.node.common.memory import require_memory
 from shoal.node.common.progress import tell
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.adapted_layers import with_worthwhile_layers
+from shoal.node.membership.plan_kind import Plan, kind_settings
 from shoal.node.membership.sequence_length import USUAL, fitting_sequence, sequence_setting
 from shoal.node.membership.training_memory import Fit, fit_sequence
 from shoal.node.membership.training_threads import threads_setting
@@ -40,6 +41,8 @@ from shoal.training.document_tokens import DocumentTokens
 from shoal.training.errors import TrainingError
 from shoal.training.flat_model import FlatModel
 from shoal.training.installed_tasks import installed_task, task_config
+from shoal.training.kinds.examples import described
+from shoal.training.kinds.kind_task import KindModel, KindTask
 from shoal.training.lora import Lora
 from shoal.training.model import (
     PARAMETERS_MAX,
@@ -49,7 +52,7 @@ from shoal.training.model import (
     with_kept_tensors,
     with_mask_token,
 )
-from shoal.training.model_config import default_config, is_masked_lm
+from shoal.training.model_config import KIND, default_config, is_masked_lm
 from shoal.training.model_files import as_trained, model_files
 from shoal.training.privacy.budget import require_records
 from shoal.training.privacy.privacy import SHARD_TOKENS, Privacy, require_private
@@ -142,8 +145,16 @@ class Start:
             chosen = with_kept_tensors(chosen)
         return cls(chosen, reads, files, base, lora, token_cache=token_cache)
 
+    @classmethod
+    def planned(cls, plan: Plan) -> Self:
+        """That of another task of transformers."""
+        task = plan.task
+        return cls(task.config, None, plan.files, task.kind.files, task.lora, task)
+
     def model(self, seed: int) -> FlatModel:
         """Return the model with its initial weights; raises TrainingError."""
+        if isinstance(self.task, KindTask):
+            return KindModel(self.task, seed)
         if self.task is not None:
             return TaskModel(self.task, seed)
         if self.base is None:
@@ -158,7 +169,7 @@ class Start:
     def read(self, source: str) -> Source:
         """Return the data of one founder; raises TrainingError, and UserError from the hub."""
         if self.task is not None:
-            return Examples.read(self.task, source)
+            return Examples.read(self.task, local_data(source) if KIND in self.config else source)
         assert self.tokenizer is not None
 
         def told(done: int, of: int) -> None:
@@ -209,6 +220,7 @@ def create_mesh(
     layers_are_open: bool = False,
     learned: Path | None = None,
     rate_of_all: float | None = None,
+    plan: Plan | None = None,
 ) -> CreatedMesh:
     """Create `directory/NAME` for each founder, with a key, a node.toml and the genesis.
 
@@ -216,25 +228,36 @@ def create_mesh(
     `Start.of`; settings: the operator's choices for the nodes, by dotted name; listen_everywhere:
     on all addresses of the machine, not on the one in the genesis alone; layers_are_open: whether
     all layers may get adapters instead of those of `lora` (adapted_layers.py); rate_of_all: the
-    learning rate in that case, None for the same; learned: as in `Start`.
-    Raises UserError for an invalid model or data, before writing anything.
+    learning rate in that case, None for the same; learned: as in `Start`; plan: in place of the
+    model. Raises UserError for an invalid model or data, before writing anything.
     """
     addresses = node_addresses(host, ports)
     sources = node_sources(data, nodes)
     try:
-        start = Start.of(model_config, base, lora, task, token_cache, tokenizer)
+        start = (
+            Start.planned(plan)
+            if plan is not None
+            else Start.of(model_config, base, lora, task, token_cache, tokenizer)
+        )
         start = replace(start, learned=learned)
         if privacy is not None and privacy.has_budget:
             require_private(start.config, settings or {})
             start = replace(start, by_record=True)
         check_tokenizer_names(start.tokenizer_files)
-        size = 0 if task is not None else count_parameters(start.config)
-        if task is None and lora is None:
+        size = 0 if start.task is not None else count_parameters(start.config)
+        if start.task is None and lora is None:
             require_memory(size)
         tell("creating the initial weights")
         model = start.model(seed)
         sequence = _tried_sequence(start, model, settings or {})
         layers = ""
+        if plan is not None:
+            layers = plan.layers
+            require_memory(model.size)
+            # A step that fails should do so before anything is founded.
+            model.loss(
+                start.read(sources[0]).batch(seed=seed, round=0, step=0, batch=1, sequence=1)
+            )
         if layers_are_open:
             start, model, layers = with_worthwhile_layers(start, model, seed)
             lora = start.lora
@@ -242,14 +265,14 @@ def create_mesh(
                 parameters = replace(parameters, learning_rate=rate_of_all)
         anchor = first_anchor(model)
         tokens, summary = _read_sources(sources, start, model, sequence, privacy)
-        if task is None and not start.by_record:
+        if start.task is None and not start.by_record:
             sequence = fitting_sequence(settings or {}, model.context_length, summary)
     except TrainingError as error:
         raise UserError(str(error)) from None
     except PeerError as error:
         raise UserError(f"the tokenizer cannot be part of a mesh: {error}") from None
     fit = Fit({}, 0)
-    if task is None and not start.by_record:
+    if start.task is None and not start.by_record:
         sequence, fit = fit_sequence(
             settings or {}, start.config, lora, sequence=sequence, nodes=nodes
         )
@@ -257,6 +280,7 @@ def create_mesh(
         **sequence_setting(sequence),
         **threads_setting(settings or {}, size, nodes),
         **fit.settings,
+        **({} if plan is None else kind_settings(start.config, settings or {}, nodes)),
         **_own_parts(lora, base, task),
     }
     genesis = write_founders(
@@ -277,7 +301,9 @@ def create_mesh(
         privacy=privacy,
         builtin_text=all(source.startswith("builtin") for source in sources),
     )
-    about = summary.lines(sequence) if summary.documents else ()
+    about: tuple[str, ...] = summary.lines(sequence) if summary.documents else ()
+    if plan is not None:
+        about = described([*plan.task.sources.values()])
     return CreatedMesh(genesis.mesh_id, about, fit, layers)
 
 

@@ -24,6 +24,7 @@ from shoal.node.identity.identity import Identity
 from shoal.node.membership.create_mesh import Start, create_mesh, node_sources
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.membership.link_budget import meaning, meaning_masked, measure_work, with_budget
+from shoal.node.membership.plan_kind import Wishes, plan_kind, wanted_kind
 from shoal.node.membership.whom_to_ask import Asked
 from shoal.node.models.open_model import own_base
 from shoal.node.settings.data_sources import absolute_source, token_cache
@@ -41,7 +42,8 @@ from shoal.node.settings.run_length import usual_epochs
 from shoal.node.storage.checkpoints import ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.errors import TrainingError
-from shoal.training.lora import Lora, base_files, last_layers, require_base
+from shoal.training.kinds.kinds import KINDS
+from shoal.training.lora import USUAL_ADAPTERS, Lora, base_files, last_layers, require_base
 from shoal.training.model import count_parameters, hidden_layers, layer_count
 from shoal.training.model_config import is_masked_lm
 from shoal.training.model_files import as_trained, has_tokenizer
@@ -67,7 +69,6 @@ TUNED_PARAMETERS = 135_000_000
 # longer, since the members agree on each.
 MASKED_SUMS = {"trust": False, "normalise_steps": False}
 MASKED_STEPS, MASKED_STALENESS = 10, 2
-ADAPTER_RANK = 8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -157,6 +158,7 @@ def make_mesh(
     budget: str | None = None,
     task: str | None = None,
     adapters: bool = False,
+    wishes: Wishes | None = None,
 ) -> MadeMesh:
     """Create directory/node0 and so on.
 
@@ -165,8 +167,8 @@ def make_mesh(
     further settings by dotted name, for each node.toml. budget: bytes per parameter and round, or
     the speed of a link (link_budget.py); else the preset's. model: a file, a directory or hub:NAME
     (settings/hub.py); for a task, its configuration file. adapters: train adapters instead of
-    the whole model, those of the preset or else the usual ones. Raises UserError if there is a mesh
-    already, or an input cannot be read.
+    the whole model, those of the preset or else the usual ones. wishes: for a classifier and its
+    like. Raises UserError if there is a mesh already, or an input cannot be read.
     """
     made = [directory / f"node{index}" for index in range(nodes)]
     host, listen_everywhere = host_of_new(host, nodes)
@@ -179,28 +181,39 @@ def make_mesh(
     learned = model if model is not None and (model / ADAPTER_WEIGHTS).is_file() else None
     if learned is not None:
         chosen, model = _as_before(chosen, learned)
-    _require_own_module(task, model, chosen)
     config_file, base, tokenizer = model_parts(model)
+    source = absolute_source(data)
+    if task not in KINDS:
+        _require_own_module(task, model, chosen)
     config = read_model_config(config_file)
-    layers_are_open = False
-    rate_of_all = None
-    if adapters and not chosen.lora:
-        chosen = dataclasses.replace(
-            chosen, lora=_usual_adapters(config, base, has_privacy=bool(chosen.privacy))
+    plan, layers_are_open, rate_of_all = None, False, None
+    if kind := wanted_kind(config, base, node_sources(source, nodes)[0], task):
+        if learned is not None:
+            raise UserError(
+                f"to go on from {learned}, make it a model: shoal export --transformers"
+            )
+        asked = chosen.lora if adapters or chosen.lora else None
+        try:
+            plan = plan_kind(kind, node_sources(source, nodes), wishes or Wishes(), asked)
+        except TrainingError as error:
+            raise UserError(str(error)) from None
+        chosen, lora = dataclasses.replace(chosen, mesh=plan.mesh | {**chosen.mesh}), plan.task.lora
+    elif wishes not in (None, Wishes()):
+        raise UserError(
+            "--labels, --layers and --language are not for language models; with a pretrained "
+            f"--model, say what it is to learn with --task: {', '.join(KINDS)}"
         )
-        layers_are_open = "layers" in chosen.lora
-    if base is not None:
-        usual = usual_tuning(config or {}, adapters=bool(chosen.lora))
-        if "layers" in chosen.lora and "learning_rate" not in chosen.mesh:
-            rate_of_all = usual["learning_rate"]
-            usual["learning_rate"] = rate_of_all * LAST_LAYERS_TIMES
-        chosen = dataclasses.replace(chosen, mesh={**usual, **chosen.mesh})
-    lora = chosen_adapters(chosen, str(preset), base)
+    else:
+        if adapters and not chosen.lora:
+            usual = _usual_adapters(config, base, has_privacy=bool(chosen.privacy))
+            chosen, layers_are_open = dataclasses.replace(chosen, lora=usual), "layers" in usual
+        if base is not None:
+            chosen, rate_of_all = _for_tuning(chosen, config or {})
+        lora = chosen_adapters(chosen, str(preset), base)
     privacy = chosen_privacy(chosen, where)
     planned = planned_settings(preset, flags)
     ends = privacy is None and _ends(chosen, planned, tunes=base is not None)
     chosen = dataclasses.replace(chosen, mesh={"ends": ends, **chosen.mesh})
-    source = absolute_source(data)
     masked_sums = privacy is not None and privacy.masked_sums
     if masked_sums:
         chosen = with_masked_sums(chosen, where)
@@ -212,6 +225,8 @@ def make_mesh(
     cache = token_cache(planned.train, directory)
     if budget is not None:
         start = partial(Start.of, config, base, lora, task, cache, tokenizer)
+        if plan is not None:
+            start = partial(Start.planned, plan)
         first = node_sources(source, nodes)[0]
         measure = partial(measure_work, start, first, planned.train)
         parameters = with_budget(
@@ -238,6 +253,7 @@ def make_mesh(
         layers_are_open=layers_are_open,
         learned=learned,
         rate_of_all=rate_of_all,
+        plan=plan,
     )
     for node in made:
         apply_preset(chosen, node, flags)
@@ -494,10 +510,20 @@ def _usual_adapters(
     if base is None or config is None:
         raise UserError("--lora adapts a pretrained model; name its directory with --model")
     modules = _fact_of_base(hidden_layers, config)
-    usual = {"rank": ADAPTER_RANK, "alpha": 2 * ADAPTER_RANK, "target_modules": modules}
+    usual = {**USUAL_ADAPTERS, "target_modules": modules}
     if is_masked_lm(config) or has_privacy:
         return usual
     return {**usual, "layers": last_layers(_fact_of_base(layer_count, config))}
+
+
+def _for_tuning(preset: Preset, config: Mapping[str, Any]) -> tuple[Preset, float | None]:
+    """The preset with the [mesh] of a pretrained language model, and the learning rate in case all
+    layers get adapters after all; None for the same."""
+    usual, rate_of_all = usual_tuning(config, adapters=bool(preset.lora)), None
+    if "layers" in preset.lora and "learning_rate" not in preset.mesh:
+        rate_of_all = usual["learning_rate"]
+        usual["learning_rate"] = rate_of_all * LAST_LAYERS_TIMES
+    return dataclasses.replace(preset, mesh={**usual, **preset.mesh}), rate_of_all
 
 
 def usual_tuning(config: Mapping[str, Any], *, adapters: bool) -> dict[str, float]:

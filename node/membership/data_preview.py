@@ -9,8 +9,10 @@ import numpy as np
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import tell
+from shoal.node.common.terminal import printable
 from shoal.node.membership.create_mesh import Start
 from shoal.node.membership.create_node import model_parts, read_model_config
+from shoal.node.membership.plan_kind import wanted_kind
 from shoal.node.membership.sequence_length import SETTING, fitting_sequence
 from shoal.node.settings.data_sources import absolute_source
 from shoal.node.settings.hub import local_data, local_model
@@ -18,8 +20,12 @@ from shoal.training.data import batches, describe, documents_of
 from shoal.training.documents import FileDocuments
 from shoal.training.encoding import LEARNED, DocumentEncoder, Encoded
 from shoal.training.errors import TrainingError
+from shoal.training.kinds.examples import Read, read_examples
+from shoal.training.kinds.kinds import KINDS
+from shoal.training.kinds.tables import Pair
 from shoal.training.model import room_of
 from shoal.training.model_config import is_masked_lm
+from shoal.training.report import Report
 from shoal.training.summary import Summary
 from shoal.training.tokenizer import Tokenizer
 
@@ -49,16 +55,13 @@ class Preview:
             f"lengths:   {lengths} tokens; {found.longer_than(self.sequence):,} documents are "
             f"longer than train.sequence, {self.sequence:,}",
         ]
-        left_out = [f"left out:  {file}: {why}" for file, why in found.left_out.items()]
-        return lines + left_out + [f"note:      {file}: {why}" for file, why in found.notes.items()]
+        return lines + _remarks(found)
 
     def as_plain(self) -> dict[str, Any]:
         """Return the facts as JSON."""
         found = self.summary
         return {
             "files": self.files,
-            "left_out": [{"file": file, "why": why} for file, why in found.left_out.items()],
-            "notes": [{"file": file, "why": why} for file, why in found.notes.items()],
             "documents": found.documents,
             "conversations": found.conversations,
             "tokens": found.tokens,
@@ -66,18 +69,60 @@ class Preview:
             "lengths": {name: found.length_at(at) for name, at in LENGTHS.items()},
             "sequence": self.sequence,
             "longer": found.longer_than(self.sequence),
-            "examples": [
-                [{"text": text, "learned": is_learned} for text, is_learned in example]
-                for example in self.examples
-            ],
+            **_plain(found, self.examples),
         }
 
 
-def preview(source: str, model: Path | None, *, sequence: int | None, examples: int) -> Preview:
+@dataclass(frozen=True, slots=True)
+class KindPreview:
+    """The same for a classifier and its like."""
+
+    task: str
+    found: Read
+    examples: list[Example]
+
+    def lines(self) -> list[str]:
+        """Return the facts as text."""
+        found = self.found
+        return [
+            f"task:      {self.task}",
+            f"examples:  {len(found.pairs):,}, of which {len(found.divided()[1]):,} are held out",
+            *(
+                f"label:     {printable(label)}: {count:,}"
+                for label, count in found.labels.most_common()
+            ),
+            *_remarks(found.report),
+        ]
+
+    def as_plain(self) -> dict[str, Any]:
+        """Return the facts as JSON."""
+        counts = {"documents": len(self.found.pairs), "labels": dict(self.found.labels)}
+        return {"task": self.task, **counts, **_plain(self.found.report, self.examples)}
+
+
+def _remarks(found: Report | Summary) -> list[str]:
+    left_out = [f"left out:  {file}: {why}" for file, why in found.left_out.items()]
+    return left_out + [f"note:      {file}: {why}" for file, why in found.notes.items()]
+
+
+def _plain(found: Report | Summary, examples: list[Example]) -> dict[str, Any]:
+    return {
+        "left_out": [{"file": file, "why": why} for file, why in found.left_out.items()],
+        "notes": [{"file": file, "why": why} for file, why in found.notes.items()],
+        "examples": [
+            [{"text": text, "learned": is_learned} for text, is_learned in example]
+            for example in examples
+        ],
+    }
+
+
+def preview(
+    source: str, model: Path | None, *, sequence: int | None, examples: int, task: str | None = None
+) -> Preview | KindPreview:
     """Read a source as a node with this model would; raises UserError, and UnreachableError from
     the hub.
 
-    source: as in `make_mesh`. sequence: tokens per sequence; None for what a new mesh would have.
+    source, task: as in `make_mesh`. sequence: tokens per sequence; None for that of a new mesh.
     """
     config_file, base, tokenizer = model_parts(local_model(model))
     config = read_model_config(config_file)
@@ -86,6 +131,11 @@ def preview(source: str, model: Path | None, *, sequence: int | None, examples: 
         tell(f"reading {source}, MB", done // 10**6, of // 10**6)
 
     try:
+        if kind := wanted_kind(config, base, absolute_source(source), task):
+            read = read_examples(kind, local_data(absolute_source(source)))
+            return KindPreview(kind.name, read, [*map(_pair, read.pairs[:examples])])
+        if task is not None:
+            raise UserError(f"--task needs a pretrained --model, and one of {', '.join(KINDS)}")
         start = Start.of(config, base, None, tokenizer=tokenizer)
         assert start.tokenizer is not None
         chosen = {} if sequence is None else {SETTING: sequence}
@@ -99,6 +149,14 @@ def preview(source: str, model: Path | None, *, sequence: int | None, examples: 
     except TrainingError as error:
         raise UserError(str(error)) from None
     return Preview([name for name, _, _ in stamps], summary, length, shown)
+
+
+def _pair(pair: Pair) -> Example:
+    given = f"{pair.file}, row {pair.row}" if isinstance(pair.given, bytes) else str(pair.given)
+    wanted = pair.wanted
+    if isinstance(wanted, list):
+        wanted = "; ".join(f"{label}: {given[start:end]}" for label, start, end in wanted)
+    return [(f"{given}\n", False), (wanted, True)]
 
 
 def _example(encoded: Encoded, tokenizer: Tokenizer) -> Example:

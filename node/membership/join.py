@@ -22,6 +22,7 @@ from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.contact_mesh import FetchedMesh, fetch_mesh, write_mesh
 from shoal.node.membership.create_mesh import Start
 from shoal.node.membership.invitations import keep_invitation
+from shoal.node.membership.plan_kind import kind_settings
 from shoal.node.membership.sequence_length import (
     SETTING,
     sequence_of_joiner,
@@ -70,7 +71,7 @@ def require_said(genesis: Genesis, chosen: Mapping[str, Any]) -> None:
     if genesis.task is not None and ":" in genesis.task.name and not chosen.get("train.task"):
         unsaid.append(f"runs {genesis.task.name}, a program that you need to have and trust")
         options["--task"] = genesis.task.name
-    if not chosen.get("train.data") and genesis.is_text and not has_program:
+    if not chosen.get("train.data") and (genesis.is_text or genesis.kind) and not has_program:
         if genesis.builtin_text is False:
             unsaid.append("learns from its members' own text")
             options["--data"] = ""
@@ -164,6 +165,8 @@ def _training_settings(
 ) -> dict[str, object]:
     """What fits the mesh's model, this machine and the data, once that is read; raises UserError if
     the model does not work."""
+    if genesis.kind:
+        return kind_settings(genesis.model_config, chosen)
     sequence = sequence_of_joiner(genesis, chosen, data)
     size = count_parameters(genesis.model_config) if genesis.is_text else 0
     fit = Fit({}, 0)

@@ -10,7 +10,7 @@ import json
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from shoal.node.common.errors import DamagedError
 from shoal.node.models.proofs import prove
@@ -31,6 +31,7 @@ from shoal.training.conversations import messages_of
 from shoal.training.errors import TrainingError
 
 UNTUNED, NEWEST = "untuned", "newest"
+T = TypeVar("T")
 
 
 class Opened(NamedTuple):
@@ -67,7 +68,7 @@ def uncertified(directory: Path, open_text: Open, clock: Callable[[], float]) ->
     )
 
 
-class CheckpointWatcher:
+class Watcher(Generic[T]):
     """Opens each new checkpoint."""
 
     def __init__(
@@ -75,13 +76,12 @@ class CheckpointWatcher:
         directory: Path,
         *,
         trust: bytes | None,
-        open_text: Open,
-        clock: Callable[[], float],
+        opener: Callable[[Sequence[Proof], Origin], T],
         average: int = 1,
         newest: bool = False,
     ) -> None:
         """directory: a node's, or a checkpoint; trust: the required mesh id, by default that of the
-        node's genesis or of the first checkpoint; clock: seconds since 1970; average: how many of
+        node's genesis or of the first checkpoint; opener: raises UserError; average: how many of
         the newest checkpoints to average, as `shoal average` does, or all if there are fewer;
         newest: open the newest one, even if it is not the best.
         """
@@ -90,18 +90,76 @@ class CheckpointWatcher:
             trust = trusted_mesh(str(genesis))
         self._directory = directory
         self._trust = trust
-        self._open_text = open_text
-        self._clock = clock
+        self._opener = opener
         self._average = average
         self._find = newest_checkpoint if newest or average > 1 else chosen_checkpoint
-        self._height = 0
+        self.height = 0
         self._seen: object = None
 
-    def first(self) -> Served:
+    def first(self) -> T:
         """Look for the first time."""
         served = self.look()
         assert served is not None, "the first one is newer than none"
         return served
+
+    def look(self) -> T | None:
+        """Open the checkpoint to use if it is another than the last one opened (blocks).
+
+        Each is judged once, unless its files change. Raises UserError if there is none or it fails
+        verification.
+        """
+        while True:
+            paths = self._wanted()
+            with kept(paths) as here:
+                if here:
+                    return self._look(paths)
+
+    def _look(self, paths: Sequence[Path]) -> T | None:
+        seen = [_state(path) for path in paths]
+        if seen == self._seen:
+            return None
+        self._seen = seen
+        proofs = prove(paths, self._trust)
+        newest = proofs[-1]
+        height = newest.record.height
+        # What was served is better than what is older, unless the members found otherwise.
+        is_named = self._find is chosen_checkpoint and best_height(self._directory) == height
+        if height == self.height or (height < self.height and not is_named):
+            return None
+        heights = tuple(proof.record.height for proof in proofs)
+        origin = Origin(
+            height=height,
+            root=newest.record.anchor_root.hex(),
+            mesh=newest.mesh_id.hex(),
+            averaged=heights if len(heights) > 1 else (),
+        )
+        served = self._opener(proofs, origin)
+        if [_state(path) for path in paths] != seen:
+            self._seen = None
+            raise DamagedError(f"{newest.directory} changed while it was being read")
+        self._trust, self.height = newest.mesh_id, newest.record.height
+        return served
+
+    def _wanted(self) -> list[Path]:
+        """The checkpoints to use, ascending; never empty."""
+        found = self._find(self._directory)
+        several = list(checkpoint_directories(self._directory).values())[-self._average :]
+        return several if self._average > 1 and found in several else [found]
+
+
+class CheckpointWatcher(Watcher[Served]):
+    """Opens those of a language model. clock: seconds since 1970."""
+
+    def __init__(
+        self, directory: Path, *, open_text: Open, clock: Callable[[], float], **which: Any
+    ) -> None:
+        super().__init__(directory, opener=self._served, **which)
+        self._open_text, self._clock = open_text, clock
+
+    def _served(self, proofs: Sequence[Proof], origin: Origin) -> Served:
+        name = json.loads((proofs[-1].directory / "genesis.json").read_bytes())["name"]
+        opened = self._open_text(proofs)._asdict()
+        return Served(**opened, origin=origin, created=int(self._clock()), name=str(name))
 
     def others(self) -> dict[str, Path]:
         """What else is here to compare with, by name: a node's checkpoints, and their base."""
@@ -122,57 +180,6 @@ class CheckpointWatcher:
         return CheckpointWatcher(
             directory, trust=self._trust, open_text=open_text, clock=clock
         ).first()
-
-    def look(self) -> Served | None:
-        """Open the checkpoint to use if it is another than the last one opened (blocks).
-
-        Each is judged once, unless its files change. Raises UserError if there is none or it fails
-        verification.
-        """
-        while True:
-            paths = self._wanted()
-            with kept(paths) as here:
-                if here:
-                    return self._look(paths)
-
-    def _look(self, paths: Sequence[Path]) -> Served | None:
-        seen = [_state(path) for path in paths]
-        if seen == self._seen:
-            return None
-        self._seen = seen
-        proofs = prove(paths, self._trust)
-        newest = proofs[-1]
-        height = newest.record.height
-        # What was served is better than what is older, unless the members found otherwise.
-        is_named = self._find is chosen_checkpoint and best_height(self._directory) == height
-        if height == self._height or (height < self._height and not is_named):
-            return None
-        heights = tuple(proof.record.height for proof in proofs)
-        opened = self._open_text(proofs)
-        served = Served(
-            model=opened.model,
-            engine=opened.engine,
-            origin=Origin(
-                height=newest.record.height,
-                root=newest.record.anchor_root.hex(),
-                mesh=newest.mesh_id.hex(),
-                averaged=heights if len(heights) > 1 else (),
-            ),
-            created=int(self._clock()),
-            name=str(json.loads((newest.directory / "genesis.json").read_bytes())["name"]),
-            chat=opened.chat,
-        )
-        if [_state(path) for path in paths] != seen:
-            self._seen = None
-            raise DamagedError(f"{newest.directory} changed while it was being read")
-        self._trust, self._height = newest.mesh_id, newest.record.height
-        return served
-
-    def _wanted(self) -> list[Path]:
-        """The checkpoints to use, ascending; never empty."""
-        found = self._find(self._directory)
-        several = list(checkpoint_directories(self._directory).values())[-self._average :]
-        return several if self._average > 1 and found in several else [found]
 
 
 def _state(directory: Path) -> object:

@@ -4,7 +4,7 @@ import io
 from collections.abc import Mapping
 from contextlib import redirect_stderr
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -18,9 +18,13 @@ from shoal.serving.generation_settings import GENERATION_CONFIG
 from shoal.training.adapters import adapted_model
 from shoal.training.compress import low_rank
 from shoal.training.flat_model import FlatModel
-from shoal.training.lora import require_base
+from shoal.training.kinds.kind import Kind
+from shoal.training.kinds.kind_task import KindModel, KindTask
+from shoal.training.kinds.kinds import kind_of
+from shoal.training.kinds.modules import module_of
+from shoal.training.lora import Lora, require_base
 from shoal.training.model import build_model, load_model
-from shoal.training.model_config import is_by_programs
+from shoal.training.model_config import KIND, is_by_programs
 from shoal.training.task_name import TaskName
 from shoal.training.task_training import open_task
 from shoal.training.tokenizer import Tokenizer, load_tokenizer
@@ -36,17 +40,18 @@ def open_model(directory: Path, base: Path | None = None) -> tuple[FlatModel, To
     Raises DamagedError or TrainingError for a directory that is not a checkpoint, or a base other
     than the one in the genesis; UserError if the model does not produce text.
     """
-    lora, config = None, read_configuration(directory)
+    config = read_configuration(directory)
     if (task := TaskName.of(config)) is not None:
         raise UserError(
             f'{directory} is of the task "{task.name}", which produces no text; open it with '
             "shoal.load(DIR) in Python"
         )
-    try:
-        if (directory / ADAPTER_CONFIG).exists():
-            lora = parse_document((directory / "genesis.json").read_bytes()).lora
-    except (OSError, PeerError) as error:
-        raise no_checkpoint(directory, error) from None
+    if KIND in config:
+        raise UserError(
+            f"{directory} is no language model, but one for {config[KIND]!s:.60}; `shoal serve` "
+            "answers from it, and transformers opens it"
+        )
+    lora = _adapters_of(directory)
     if (directory / GGUF_WEIGHTS).is_file():
         return FlatModel(_read_gguf(directory)), load_tokenizer(directory)
     if config.get("model_type") == low_rank.TYPE:
@@ -60,6 +65,29 @@ def open_model(directory: Path, base: Path | None = None) -> tuple[FlatModel, To
         name, model = ADAPTER_WEIGHTS, FlatModel(adapted_model(config, lora, checked, seed=0))
     model.flat.copy_(read_weights(directory / name, model))
     return model, load_tokenizer(directory)
+
+
+def open_kind(directory: Path, base: Path | None) -> tuple[Kind, Any]:
+    """Return what a checkpoint of a classifier or its like does, and its module on the CPU.
+
+    base: as in `open_model`. Raises DamagedError or TrainingError."""
+    kind, lora = kind_of(read_configuration(directory), directory), _adapters_of(directory)
+    if lora is None:
+        return kind, module_of(kind, directory, None).eval()
+    model = KindModel(
+        KindTask(kind, require_base(lora, None if base is None else str(base)), lora), seed=0
+    )
+    model.flat.copy_(read_weights(directory / ADAPTER_WEIGHTS, model))
+    return kind, model.module.eval()
+
+
+def _adapters_of(directory: Path) -> Lora | None:
+    if not (directory / ADAPTER_CONFIG).exists():
+        return None
+    try:
+        return parse_document((directory / "genesis.json").read_bytes()).lora
+    except (OSError, PeerError) as error:
+        raise no_checkpoint(directory, error) from None
 
 
 def _read_gguf(directory: Path) -> torch.nn.Module:
@@ -97,6 +125,8 @@ def load(directory: str | Path, task: str | None = None) -> torch.nn.Module:
         config = read_configuration(place)
         if TaskName.of(config) is not None:
             return open_task(place, config, task).module
+        if KIND in config:
+            return cast(torch.nn.Module, open_kind(place, own_base(place, None))[1])
         if is_by_programs(config):
             return _of_transformers(place, config)
         model, _ = open_model(place, own_base(place, None))

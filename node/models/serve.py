@@ -10,17 +10,19 @@ import secrets
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from pathlib import Path
+from typing import Any, TypeVar
 
 import structlog
 import uvicorn
+from starlette.types import ASGIApp
 
 from shoal.node.common.addresses import split_address
 from shoal.node.common.errors import UserError
 from shoal.node.common.threads import OneThread
 from shoal.node.common.web_page import WithHeaders, page_files
-from shoal.node.models.checkpoint_watcher import CheckpointWatcher
+from shoal.node.models.checkpoint_watcher import CheckpointWatcher, Watcher
 from shoal.node.models.on_request import OnRequest
 from shoal.node.models.text_service import start_text_server
 from shoal.serving.api import make_app
@@ -33,6 +35,8 @@ PAGE = Path(__file__).parent / "page"
 LOOK_EVERY_S = 2.0
 CONNECTIONS_MAX = 256
 STOP_S = 2
+OWN_HOSTS = ("127.0.0.1", "localhost", "::1")
+T = TypeVar("T")
 NOTHING: Mapping[str, Served] = {}
 
 
@@ -72,7 +76,7 @@ class Serving:
             clock=time.time,
             chance=lambda: secrets.randbits(63),
             key=key,
-            hosts=() if key else ("127.0.0.1", "localhost", "::1"),
+            hosts=() if key else OWN_HOSTS,
             requests_max=requests_max,
             others=others,
             more=more,
@@ -88,17 +92,35 @@ class Serving:
 
     async def follow(self) -> None:
         """Switch to each newer checkpoint once it is verified; never returns."""
-        while True:
-            await asyncio.sleep(self._look_every_s)
-            try:
-                newer = await asyncio.to_thread(self._follower.look)
-            except (UserError, TrainingError, OSError) as error:
-                log.warning("serve.kept", height=self.served.origin.height, why=str(error))
-                continue
-            if newer is not None:
-                older, self.served = self.served, newer
-                older.retire()
-                log.info("serve.checkpoint", **newer.origin.to_json())
+        async for newer in newer_ones(self._follower, self._look_every_s):
+            older, self.served = self.served, newer
+            older.retire()
+            log.info("serve.checkpoint", **newer.origin.to_json())
+
+
+async def newer_ones(watcher: Watcher[T], every_s: float = LOOK_EVERY_S) -> AsyncIterator[T]:
+    """Each checkpoint to use from now on; one that cannot be opened is passed over."""
+    while True:
+        await asyncio.sleep(every_s)
+        try:
+            if (newer := await asyncio.to_thread(watcher.look)) is not None:
+                yield newer
+        except (UserError, TrainingError, OSError) as error:
+            log.warning("serve.kept", height=watcher.height, why=str(error))
+
+
+def stop_on_signals() -> asyncio.Event:
+    """An event that Ctrl-C and SIGTERM set."""
+    stop = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    return stop
+
+
+def url_of(listener: socket.socket) -> str:
+    """Where browsers find it."""
+    host, port = listener.getsockname()[:2]
+    return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"
 
 
 def bind(listen: str) -> socket.socket:
@@ -140,20 +162,27 @@ async def serve(
     with serving.desk(
         key=key, requests_max=requests_max, others=others, unchecked_s=unchecked_s
     ) as desk:
-        await _answer(serving, desk, listener, stop, grpc)
+        try:
+            text = await start_text_server(desk, grpc) if grpc else None
+        except UserError:
+            listener.close()
+            raise
+        try:
+            await answer(
+                make_app(desk, WithHeaders(page_files(PAGE))), listener, stop, serving.follow()
+            )
+        finally:
+            if text is not None:
+                await text.stop(STOP_S)
 
 
-async def _answer(
-    serving: Serving, desk: Desk, listener: socket.socket, stop: asyncio.Event, grpc: str
+async def answer(
+    app: ASGIApp, listener: socket.socket, stop: asyncio.Event, beside: Coroutine[Any, Any, None]
 ) -> None:
-    try:
-        text = await start_text_server(desk, grpc) if grpc else None
-    except UserError:
-        listener.close()
-        raise
+    """Run an application until `stop` is set, or what runs beside it fails."""
     server = _Server(
         uvicorn.Config(
-            make_app(desk, WithHeaders(page_files(PAGE))),
+            app,
             http="h11",
             ws="none",
             lifespan="off",
@@ -165,13 +194,13 @@ async def _answer(
             timeout_graceful_shutdown=STOP_S,
         )
     )
-    follow = asyncio.create_task(serving.follow(), name="follow")
-    answer = asyncio.create_task(server.serve([listener]), name="serve")
+    follow = asyncio.create_task(beside, name="follow")
+    answering = asyncio.create_task(server.serve([listener]), name="serve")
     stopped = asyncio.create_task(stop.wait(), name="stop")
     try:
-        await asyncio.wait((follow, answer, stopped), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((follow, answering, stopped), return_when=asyncio.FIRST_COMPLETED)
         server.should_exit = True
-        await answer
+        await answering
         # Connections that it did not wait for are being cancelled; let their streams end.
         await asyncio.gather(*server.server_state.tasks, return_exceptions=True)
         if follow.done():
@@ -179,8 +208,6 @@ async def _answer(
     finally:
         follow.cancel()
         stopped.cancel()
-        if text is not None:
-            await text.stop(STOP_S)
 
 
 async def run(
@@ -194,14 +221,9 @@ async def run(
     unchecked_s: Callable[[], float] | None = None,
 ) -> None:
     """Serve until Ctrl-C or SIGTERM; raises UserError as `bind` does."""
-    stop, loop = asyncio.Event(), asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stop.set)
-    listener = bind(listen)
-    host, port = listener.getsockname()[:2]
-    where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    stop, listener = stop_on_signals(), bind(listen)
     origin = serving.served.origin.to_json()
-    page = f"http://{where}/"
+    page = url_of(listener)
     said = {"also": [*others]} if others else {}
     log.info("serve.listening", page=page, url=f"{page}v1", grpc=grpc or "off", **said, **origin)
     await serve(

@@ -31,7 +31,7 @@ from shoal.node.identity.identity import verify
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.way_back import new_mesh
 from shoal.training.lora import Lora
-from shoal.training.model_config import is_by_programs, is_masked_lm
+from shoal.training.model_config import KIND, is_by_programs, is_masked_lm
 from shoal.training.privacy.privacy import Privacy
 from shoal.training.task_name import TaskName
 
@@ -43,6 +43,8 @@ FORMAT_SAMPLED = 3
 FORMAT_PRIVATE = 4
 # With a run that ends, or adapters of some layers alone.
 FORMAT_TUNING = 5
+# Of another task of transformers than language modelling.
+FORMAT_KINDS = 6
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
 # Lists and objects in it; a tensor has one of each. A million empty ones are slow to create.
@@ -96,9 +98,14 @@ class Genesis:
         return tuple(sorted(founder.node_id for founder in self.founders))
 
     @property
+    def kind(self) -> str:
+        """The task of transformers that it trains (training/kinds), "" for none."""
+        return str(self.model_config.get(KIND, ""))
+
+    @property
     def is_text(self) -> bool:
         """Whether it trains a language model, which Shoal's own steps can do."""
-        return self.task is None and not is_by_programs(self.model_config)
+        return self.task is None and not self.kind and not is_by_programs(self.model_config)
 
     @property
     def budget(self) -> Privacy | None:
@@ -130,10 +137,12 @@ class Genesis:
             "peft_type": "LORA",
             "r": self.lora.rank,
             "target_modules": self.lora.target_modules,
-            "task_type": None if is_masked_lm(self.model_config) else "CAUSAL_LM",
+            "task_type": None if self.kind or is_masked_lm(self.model_config) else "CAUSAL_LM",
         }
         if self.lora.layers is not None:
             content["layers_to_transform"] = self.lora.layers
+        if self.lora.modules_to_save is not None:
+            content["modules_to_save"] = self.lora.modules_to_save
         return (json.dumps(content, indent=2) + "\n").encode()
 
     def first_epoch(self) -> EpochRecord:
@@ -199,7 +208,7 @@ def make_document(
         **({} if lora is None else {"lora": lora.to_json()}),
         **({} if privacy is None else {"privacy": privacy.to_json()}),
         **({} if builtin_text is None else {"builtin_text": builtin_text}),
-        "format": _format(schema, parameters, lora, privacy),
+        "format": _format(schema, model_config, parameters, lora, privacy),
         "name": name,
         "schema": schema.to_json(),
         "model": dict(model_config),
@@ -222,9 +231,15 @@ def make_document(
 
 
 def _format(
-    schema: ModelSchema, parameters: MeshParameters, lora: Lora | None, privacy: Privacy | None
+    schema: ModelSchema,
+    model: Mapping[str, Any],
+    parameters: MeshParameters,
+    lora: Lora | None,
+    privacy: Privacy | None,
 ) -> int:
     """The oldest format that can say it, so that older versions can join where possible."""
+    if KIND in model:
+        return FORMAT_KINDS
     if parameters.version > FIRST_VERSION or (lora is not None and lora.layers is not None):
         return FORMAT_TUNING
     if privacy is not None:
@@ -240,9 +255,9 @@ def parse_document(document: bytes) -> Genesis:
         raise PeerError("genesis-size", "too many lists and objects")
     try:
         content = json.loads(document)
-        if content["format"] not in range(FORMAT, FORMAT_TUNING + 1):
+        if content["format"] not in range(FORMAT, FORMAT_KINDS + 1):
             raise PeerError(
-                "genesis-format", f"{content['format']}; this Shoal reads up to {FORMAT_TUNING}"
+                "genesis-format", f"{content['format']}; this Shoal reads up to {FORMAT_KINDS}"
             )
         is_recent = content["format"] >= FORMAT_PRIVATE
         is_private = content["format"] == FORMAT_PRIVATE or (is_recent and "privacy" in content)

@@ -54,11 +54,15 @@ def parse_adapters(genesis: Mapping[str, Any]) -> Adapters | None:
         "peft_type": "LORA",
         "r": rank,
         "target_modules": targets,
-        "task_type": None if masked else "CAUSAL_LM",
+        "task_type": None if masked or "shoal_kind" in genesis["model"] else "CAUSAL_LM",
     }
     if "layers" in lora:
         layers = lora["layers"]
         if type(layers) is not list or any(type(each) is not int for each in layers):
             raise ValueError("the layers of its adapters")
         config["layers_to_transform"] = layers
+    if "modules_to_save" in lora:
+        whole = config["modules_to_save"] = lora["modules_to_save"]
+        if type(whole) is not list or not all(_PATH.fullmatch(name) for name in whole):
+            raise ValueError("a name in its adapters")
     return Adapters((json.dumps(config, indent=2) + "\n").encode(), base, files)

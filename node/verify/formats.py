@@ -362,8 +362,8 @@ def parse_genesis(document: bytes) -> Genesis:
             privacy=_parse_privacy(content),
         )
         sound = (
-            content["format"] in (2, 3, 4, 5)
-            and (content["format"] == 5 or (content["format"] == 4) == ("privacy" in content))
+            content["format"] in (2, 3, 4, 5, 6)
+            and (content["format"] >= 5 or (content["format"] == 4) == ("privacy" in content))
             and 1 <= len(keys) <= VALIDATORS_MAX
             and len(set(keys)) == len(keys)
             and {len(key) for key in keys} == {32}

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 
 from shoal.training.errors import TrainingError
-from shoal.training.model_config import is_masked_lm
+from shoal.training.model_config import KIND, is_masked_lm
 from shoal.training.task_name import TaskName
 
 EXAMPLES, NONE = "examples", "none"
@@ -108,6 +108,7 @@ def require_private(model: Mapping[str, Any], settings: Mapping[str, Any]) -> No
     """
     for is_set, what in (
         (TaskName.of(model) is not None, "a task"),
+        (KIND in model, model.get(KIND)),
         (is_masked_lm(model), "a masked model"),
         (settings.get("train.processes", 1) != 1, "processes under [train]"),
         (settings.get("train.activation_checkpointing"), "activation_checkpointing under [train]"),

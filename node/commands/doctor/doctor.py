@@ -85,7 +85,7 @@ class Patient:
     @property
     def trains_task(self) -> bool:
         """Whether it trains a task instead of text."""
-        return self.genesis is not None and self.genesis.task is not None
+        return self.genesis is not None and bool(self.genesis.task or self.genesis.kind)
 
     @property
     def parameters(self) -> int:

@@ -1,0 +1,174 @@
+"""How a mesh begins that learns another task of transformers than language modelling: its labels,
+which layers learn, and for how long (training/kinds)."""
+
+import json
+import tempfile
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+
+from shoal.node.common.errors import UserError
+from shoal.node.common.progress import tell
+from shoal.node.membership.training_threads import LARGE_PARAMETERS, threads_setting
+from shoal.node.settings.hub import local_data, model_name
+from shoal.serving.generation_settings import GENERATION_CONFIG
+from shoal.training.flat_model import KEPT_TENSORS, tensors_to_keep
+from shoal.training.installed_tasks import blaming
+from shoal.training.kinds.examples import Read, read_examples
+from shoal.training.kinds.kind import Kind
+from shoal.training.kinds.kind_task import KindTask
+from shoal.training.kinds.kinds import KINDS, recognised
+from shoal.training.kinds.modules import head_of, last_layers, linear_layers, module_of, outline_of
+from shoal.training.kinds.writers import LANGUAGE, SpeechToText
+from shoal.training.lora import USUAL_ADAPTERS, Lora, base_files
+from shoal.training.model_config import BY_PROGRAMS, KIND
+from shoal.training.model_files import as_trained
+from shoal.training.sharded_base import layers_of
+
+LABELS_MAX = 4096
+# A run takes as many passes as give so many steps, within these bounds.
+STEPS, EPOCHS = 160, (3.0, 10.0)
+# The rates with which such models are usually tuned.
+RATE_OF_ALL, RATE_OF_LAYERS, RATE_OF_ADAPTERS = 1e-4, 3e-4, 2e-3
+# Recordings in which a model listens for the language.
+LISTENED = 5
+# Of what the model was saved for.
+_FORMER = (
+    "id2label",
+    "label2id",
+    "num_labels",
+    "_num_labels",
+    "problem_type",
+    KEPT_TENSORS,
+    BY_PROGRAMS,
+)
+
+
+class Wishes(NamedTuple):
+    """What a founder has said. layers: how many learn, 0 for all; language: of recordings."""
+
+    labels: Sequence[str] = ()
+    layers: int | None = None
+    language: str = ""
+
+
+class Plan(NamedTuple):
+    """files: of each checkpoint; mesh: its parameters; layers: which learn, as a sentence."""
+
+    task: KindTask
+    files: dict[str, bytes]
+    mesh: dict[str, Any]
+    layers: str
+
+
+def wanted_kind(
+    config: Mapping[str, Any] | None, base: Path | None, source: str, task: str | None
+) -> Kind | None:
+    """The one that `task` names, or else the model and its data; it has no labels yet."""
+    if config is None or base is None:
+        return None
+    kind = recognised(config, local_data(source)) if task is None else KINDS.get(task)
+    if kind is None:
+        return None
+    if source.startswith("builtin"):
+        raise UserError(f"{kind.name} needs examples; name them with --data")
+    own = {name: value for name, value in as_trained(config).items() if name not in _FORMER}
+    return kind(own | {KIND: kind.name}, base)
+
+
+def plan_kind(
+    kind: Kind, sources: Sequence[str], wishes: Wishes, adapters: Mapping[str, Any] | None
+) -> Plan:
+    """adapters: the [lora] of a preset, {} for the usual. Raises TrainingError or UserError."""
+    if wishes.labels:
+        kind = _with_labels(kind, wishes.labels)
+    tell("reading the examples")
+    with blaming(kind.name):
+        files = _files(kind)
+        found = {each: read_examples(kind, each) for each in map(local_data, sources)}
+    if not wishes.labels and (
+        labels := {label for each in found.values() for label in each.labels}
+    ):
+        # In the order of the alphabet, which says nothing of who has which.
+        kind = _with_labels(kind, sorted(labels))
+    more: dict[str, Any] = {}
+    said = ""
+    writing = json.loads(files.get(GENERATION_CONFIG, "{}"))
+    if isinstance(kind, SpeechToText) and writing.get("is_multilingual"):
+        more[LANGUAGE] = language = wishes.language or _language(kind, [*found.values()])
+        writing |= {"language": language, "task": "transcribe", "forced_decoder_ids": None}
+        files[GENERATION_CONFIG] = json.dumps(writing, indent=2).encode()
+        said = f", speech in the language {language} (--language)"
+    module = outline_of(kind)
+    total = sum(1 for _ in layers_of(module))
+    count = max(1, round(kind.learning_share * total)) if wishes.layers is None else wishes.layers
+    count = min(count or total, total)
+    layers, head, lora = last_layers(module, count), head_of(module), None
+    mesh: dict[str, Any] = {"muon_scale": 0.0, "learning_rate": RATE_OF_ALL}
+    if adapters is not None:
+        usual = {
+            **USUAL_ADAPTERS,
+            "target_modules": [*linear_layers(layers)],
+            "modules_to_save": head,
+        }
+        base = {"base": model_name(kind.files), "base_files": base_files(kind.files)}
+        lora = Lora.from_json({**usual, **base, **adapters})
+        mesh |= {"learning_rate": RATE_OF_ADAPTERS, "budget": 8.0}
+    else:
+        if count < total:
+            module.requires_grad_(False)
+            for name in (*layers, *head):
+                module.get_submodule(name).requires_grad_()
+            mesh["learning_rate"] = RATE_OF_LAYERS
+        more[KEPT_TENSORS] = tensors_to_keep(module)
+    more["architectures"] = [type(module).__name__]
+    task = KindTask(type(kind)({**kind.config, **more}, kind.files), kind.files, lora)
+    task.sources = found
+    examples = sum(len(found[local_data(each)].pairs) for each in sources)
+    mesh["epochs"] = float(round(min(max(STEPS * kind.batch / examples, EPOCHS[0]), EPOCHS[1])))
+    which = f"the last {count} of {total}" if count < total else f"all {total}"
+    how = f"{'' if lora is None else 'adapters of '}{which} learn {kind.name}{said}"
+    return Plan(task, files, mesh, f"{how}; --layers changes how many, 0 is all")
+
+
+def kind_settings(
+    config: Mapping[str, Any], chosen: Mapping[str, Any], nodes: int = 1
+) -> dict[str, object]:
+    """Entries for node.toml, where the operator has not chosen them."""
+    batch = (
+        {} if "train.batch" in chosen else {"train.batch": KINDS.get(str(config[KIND]), Kind).batch}
+    )
+    return {**batch, **threads_setting(chosen, LARGE_PARAMETERS, nodes)}
+
+
+def _with_labels(kind: Kind, labels: Sequence[str]) -> Kind:
+    outputs = kind.outputs_for([*dict.fromkeys(labels)])
+    if not 2 <= len(outputs) <= LABELS_MAX:
+        raise UserError(
+            f"a mesh tells 2 to {LABELS_MAX:,} labels apart, not {len(outputs):,}; name those "
+            "of all members, also of who joins later, with --labels A,B,C"
+        )
+    named = {
+        "id2label": {str(number): label for number, label in enumerate(outputs)},
+        "label2id": {label: number for number, label in enumerate(outputs)},
+    }
+    return type(kind)({**kind.config, **named}, kind.files)
+
+
+def _files(kind: Kind) -> dict[str, bytes]:
+    """As the processor writes them, which then say their own classes."""
+    with tempfile.TemporaryDirectory() as place:
+        kind.processor.save_pretrained(place)
+        paths = [*Path(place).iterdir(), *kind.files.glob(GENERATION_CONFIG)]
+        return {each.name: each.read_bytes() for each in paths if each.is_file()}
+
+
+def _language(kind: SpeechToText, sources: Sequence[Read]) -> str:
+    """What the model hears most often in the first recordings."""
+    recordings = [each.given for each in sources[0].pairs[:LISTENED]]
+    with torch.no_grad():
+        tokens = module_of(kind, kind.files, None).detect_language(**kind.features(recordings))
+    return str(kind.processor.decode([Counter(tokens.tolist()).most_common(1)[0][0]])).strip("<|>")

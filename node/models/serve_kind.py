@@ -1,0 +1,61 @@
+"""`shoal serve` for a classifier and its like; serving/predictions.py answers the requests."""
+
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import structlog
+import torch
+
+from shoal.node.common.threads import OneThread
+from shoal.node.models.checkpoint_watcher import Watcher
+from shoal.node.models.open_model import open_kind
+from shoal.node.models.serve import OWN_HOSTS, answer, bind, newer_ones, stop_on_signals, url_of
+from shoal.node.verify.verify import Proof
+from shoal.serving.answers import Origin
+from shoal.serving.predictions import Predictor, make_app
+
+log = structlog.get_logger()
+
+
+def open_predictor(
+    base: Path | None, device: torch.device, proofs: Sequence[Proof], origin: Origin
+) -> Predictor:
+    """Open a checkpoint; raises as `open_kind`."""
+    kind, module = open_kind(proofs[-1].directory, base)
+    module.to(device)
+    # Its files may be gone by the first request.
+    _ = kind.processor
+
+    @torch.no_grad()
+    def predict(given: Any) -> Any:
+        return kind.answer(module, given)
+
+    def tokens(text: str) -> int:
+        return int(kind.tokenized([text])["input_ids"].numel())
+
+    return Predictor(kind.name, bool(kind.columns.media), predict, tokens, origin)
+
+
+async def run(
+    watcher: Watcher[Predictor], model: Predictor, listen: str, *, key: str, requests_max: int
+) -> None:
+    """Serve a model and each better one until Ctrl-C or SIGTERM; raises UserError as `bind`."""
+
+    async def follow() -> None:
+        nonlocal model
+        async for model in newer_ones(watcher):
+            log.info("serve.checkpoint", **model.origin.to_json())
+
+    stop, listener = stop_on_signals(), bind(listen)
+    log.info(
+        "serve.listening",
+        url=f"{url_of(listener)}predict",
+        task=model.task,
+        **model.origin.to_json(),
+    )
+    with closing(OneThread("prediction")) as thread:
+        hosts = () if key else OWN_HOSTS
+        app = make_app(lambda: model, thread.run, key=key, hosts=hosts, requests_max=requests_max)
+        await answer(app, listener, stop, follow())

@@ -1,0 +1,47 @@
+"""`shoal export --transformers`: a checkpoint as a plain model, adapters added to their base."""
+
+import json
+import shutil
+import tempfile
+from pathlib import Path
+
+from safetensors.torch import save_file
+
+from shoal.node.common.errors import UserError
+from shoal.node.common.progress import tell
+from shoal.node.models.model_files import read_configuration
+from shoal.node.models.open_model import open_kind, open_model
+from shoal.node.models.proofs import prove
+from shoal.node.storage.checkpoints import MODEL_WEIGHTS
+from shoal.node.verify.verify import Proof
+from shoal.training.adapters import merged_parameters
+from shoal.training.model_config import KIND
+
+
+def write_whole(
+    checkpoint: Path, directory: Path, *, base: Path | None, trust: bytes | None
+) -> Proof:
+    """Prove a checkpoint, and write what `from_pretrained` opens; raises UserError."""
+    if directory.exists():
+        raise UserError(f"{directory} already exists; name a new directory")
+    (proof,) = prove([checkpoint], trust, tell)
+    is_kind = KIND in read_configuration(checkpoint)
+    module = open_kind(checkpoint, base)[1] if is_kind else open_model(checkpoint, base)[0].module
+    saved = module.state_dict().keys()
+    tensors = [
+        *merged_parameters(module),
+        *(each for each in module.named_buffers() if each[0] in saved),
+    ]
+    files = json.loads((checkpoint / "genesis.json").read_bytes())["tokenizer"]
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=directory.parent, prefix=".shoal-") as place:
+        (made := Path(place) / "model").mkdir()
+        save_file(
+            {name: each.detach().clone() for name, each in tensors},
+            made / MODEL_WEIGHTS,
+            {"format": "pt"},
+        )
+        for name in ("config.json", *files):
+            shutil.copyfile(checkpoint / name, made / name)
+        made.rename(directory)
+    return proof

@@ -1,0 +1,73 @@
+"""Sorting: a label for a text, or for a picture."""
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from shoal.training.column_names import LABEL, NAMES, TEXT
+from shoal.training.kinds.kind import Kind, Tensors, f1_scores, text_of
+from shoal.training.kinds.media import PICTURES, picture
+from shoal.training.kinds.tables import Columns
+from shoal.training.task_training import moved
+
+
+class Classifier(Kind):
+    """One label for each example."""
+
+    @abstractmethod
+    def inputs(self, given: Sequence[Any]) -> Tensors:
+        """What the model takes, without labels."""
+
+    def labels_in(self, wanted: str) -> Sequence[str]:
+        return (wanted,)
+
+    def encode(self, given: Sequence[Any], wanted: Sequence[str]) -> Tensors:
+        return self.inputs(given) | {
+            "labels": torch.tensor([self.label_numbers[each] for each in wanted])
+        }
+
+    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
+        return [*zip(output.logits.argmax(-1).tolist(), tensors["labels"].tolist(), strict=True)]
+
+    def metrics(self, said: Sequence[int], right: Sequence[int]) -> dict[str, float]:
+        found, true = (
+            {(self.labels[n], at) for at, n in enumerate(each)} for each in (said, right)
+        )
+        return {"accuracy": len(found & true) / len(true), **f1_scores(found, true)}
+
+    def answer(self, module: Any, given: Any) -> list[dict[str, Any]]:
+        scores = module(**moved(self.inputs([given]), module.device)).logits[0].softmax(-1)
+        ranked = sorted(zip(scores.tolist(), self.labels, strict=True), reverse=True)
+        return [{"label": label, "score": score} for score, label in ranked]
+
+
+class TextClassifier(Classifier):
+    """Mail by its department, reviews by their mood."""
+
+    name = "text-classification"
+    auto_model = "AutoModelForSequenceClassification"
+    columns = Columns(NAMES[TEXT], NAMES[LABEL])
+
+    def inputs(self, given: Sequence[str]) -> Tensors:
+        return dict(self.tokenized(given))
+
+
+class ImageClassifier(Classifier):
+    """Pictures by what they show."""
+
+    name = "image-classification"
+    auto_model, auto_processor = "AutoModelForImageClassification", "AutoImageProcessor"
+    columns = Columns(
+        ("image", "img", "file name", "filename", "file", "path"), NAMES[LABEL], PICTURES
+    )
+    # A picture is hundreds of tokens.
+    learning_share, batch = 1 / 12, 8
+
+    def checked(self, given: Any, wanted: Any) -> tuple[Any, str]:
+        picture(given or b"")
+        return given, text_of(wanted)
+
+    def inputs(self, given: Sequence[Any]) -> Tensors:
+        return dict(self.processor([*map(picture, given)], return_tensors="pt"))

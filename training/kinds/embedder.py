@@ -1,0 +1,61 @@
+"""Searching: vectors that are near each other for texts that belong together.
+
+The other pairs of a step are the wrong answers (Henderson et al., 2017). A text's vector is the
+mean of those of its tokens, as sentence-transformers takes it of any model of transformers.
+"""
+
+from collections.abc import Sequence
+from statistics import fmean
+from typing import Any
+
+import torch
+from torch.nn import functional
+
+from shoal.training.column_names import COMPLETION, NAMES, PROMPT
+from shoal.training.kinds.kind import Kind, Tensors
+from shoal.training.kinds.tables import Columns
+from shoal.training.task_training import moved
+
+TEMPERATURE = 0.05
+
+
+class Embedder(Kind):
+    """Questions, and the passages that answer them."""
+
+    name = "feature-extraction"
+    auto_model = "AutoModel"
+    columns = Columns(
+        ("anchor", *NAMES[PROMPT]), ("positive", "passage", "document", *NAMES[COMPLETION])
+    )
+
+    def encode(self, given: Sequence[str], wanted: Sequence[str]) -> Tensors:
+        return dict(self.tokenized([*given, *wanted]))
+
+    def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
+        near = _similarities(output, tensors) / TEMPERATURE
+        return functional.cross_entropy(near, torch.arange(len(near), device=near.device))
+
+    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
+        nearest = _similarities(output, tensors).argmax(-1).tolist()
+        return [(found, own) for own, found in enumerate(nearest)]
+
+    def metrics(self, said: Sequence[int], right: Sequence[int]) -> dict[str, float]:
+        return {"accuracy": fmean(one == other for one, other in zip(said, right, strict=True))}
+
+    def answer(self, module: Any, given: str) -> list[float]:
+        tensors = moved(self.tokenized([given]), module.device)
+        return _vectors(module(**tensors), tensors)[0].tolist()
+
+
+def _vectors(output: Any, tensors: Tensors) -> torch.Tensor:
+    return functional.normalize(
+        (output.last_hidden_state * tensors["attention_mask"][..., None]).sum(1).float()
+    )
+
+
+def _similarities(output: Any, tensors: Tensors) -> torch.Tensor:
+    """Of each question to each passage; copies of its own are no wrong answers."""
+    asked, passages = _vectors(output, tensors).chunk(2)
+    tokens = tensors["input_ids"][len(asked) :]
+    is_copy = (tokens[:, None] == tokens).all(-1).fill_diagonal_(False)
+    return (asked @ passages.T).masked_fill(is_copy, -torch.inf)

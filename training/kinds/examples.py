@@ -1,0 +1,92 @@
+"""A member's examples of a kind: checked, counted, and divided into learned and held-out ones."""
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from shoal.training.errors import TrainingError
+from shoal.training.kinds.kind import Kind
+from shoal.training.kinds.tables import Pair, Pairs
+from shoal.training.report import Report
+
+HELD_OUT_SHARE = 0.1
+# All are in memory, but for pictures and recordings in files of their own.
+EXAMPLES_MAX = 5_000_000
+LABELS_SHOWN = 20
+
+
+@dataclass(slots=True)
+class Read:
+    """The examples of a source, how often each label occurs in them, and what was left out."""
+
+    report: Report
+    pairs: list[Pair] = field(default_factory=list)
+    labels: Counter[str] = field(default_factory=Counter)
+
+    def divided(self) -> tuple[list[Pair], list[Pair]]:
+        """Those to learn and those to hold out. Each goes by its own content, so that copies stay
+        together, and none changes sides when others are added."""
+        train, held_out = list[Pair](), list[Pair]()
+        for each in self.pairs:
+            (held_out if _chance(each) < HELD_OUT_SHARE else train).append(each)
+        return (train, held_out) if train and held_out else (self.pairs[:-1], self.pairs[-1:])
+
+
+def read_examples(kind: Kind, source: str) -> Read:
+    """Raises TrainingError, also if there are none. A model that has labels takes no others."""
+    pairs = Pairs(source, kind.columns)
+    found, refused, first = Read(pairs.report), Counter[Path](), dict[Path, str]()
+    for pair in pairs:
+        try:
+            given, wanted = kind.checked(pair.given, pair.wanted)
+            _require_known(kind, kind.labels_in(wanted))
+        except TrainingError:
+            raise
+        except ValueError as error:
+            refused[pair.file] += 1
+            first.setdefault(pair.file, f"{error} (row {pair.row})" if pair.row else str(error))
+            continue
+        found.pairs.append(pair._replace(given=given, wanted=wanted))
+        found.labels.update(kind.labels_in(wanted))
+        if len(found.pairs) > EXAMPLES_MAX:
+            raise TrainingError(f"{source}: more than {EXAMPLES_MAX:,} examples; divide them")
+    for file, count in refused.items():
+        found.report.left_out[str(file)] = (
+            f"{count} rows: {first[file]}" if count > 1 else first[file]
+        )
+    if len(found.pairs) < 2:
+        why = next(iter(found.report.left_out.values()), "two at least are needed")
+        raise TrainingError(f"{source}: no examples for {kind.name}: {why}")
+    return found
+
+
+def described(sources: Sequence[Read]) -> tuple[str, ...]:
+    """What sources hold together and what was left out, in a few lines."""
+    labels = sum((each.labels for each in sources), Counter[str]())
+    counted = ", ".join(f"{label} {count:,}" for label, count in labels.most_common(LABELS_SHOWN))
+    left_out = [f"{file}: {why}" for each in sources for file, why in each.report.left_out.items()]
+    notes = [f"{file}: {note}" for each in sources for file, note in each.report.notes.items()]
+    more = f", and of {len(left_out) - 1} more files" if len(left_out) > 1 else ""
+    return (
+        f"{sum(len(each.pairs) for each in sources):,} examples"
+        + (f"; {len(labels)} labels: {counted}" if labels else ""),
+        f"left out of {left_out[0]}{more}" if left_out else "nothing left out",
+        *notes[:1],
+    )
+
+
+def _require_known(kind: Kind, labels: Iterable[str]) -> None:
+    for label in labels if kind.labels else ():
+        if kind.outputs_for([label])[-1] not in kind.label_numbers:
+            raise ValueError(f'the mesh has no label "{label:.60}"')
+
+
+def _chance(pair: Pair) -> float:
+    """A number from 0 to 1 that follows from an example, wherever its folder lies."""
+    content = pair.record or pair.given
+    if isinstance(content, Path):
+        content = f"{content.parent.name}/{content.name}"
+    data = content if isinstance(content, bytes) else content.encode(errors="replace")
+    return int.from_bytes(hashlib.sha256(data).digest()[:4]) / 2**32

@@ -1,0 +1,93 @@
+"""A kind as a Task, so that a mesh trains it like any other."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import torch
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from shoal.training.flat_model import ADAPTER_PREFIX, KEPT_TENSORS
+from shoal.training.kinds.examples import Read, read_examples
+from shoal.training.kinds.kind import Kind, Tensors
+from shoal.training.kinds.modules import module_of
+from shoal.training.kinds.remembered import RememberedStates, is_frozen
+from shoal.training.kinds.tables import Pair
+from shoal.training.lora import Lora
+from shoal.training.task import Task
+from shoal.training.task_training import TaskModel
+
+
+class Batch(NamedTuple):
+    """What some examples give the model, as they were read and as it takes them."""
+
+    given: Sequence[Any]
+    tensors: Tensors
+
+
+class KindTask(Task):
+    """weights: the directory of those to begin with; None where the mesh's replace all of them."""
+
+    def __init__(self, kind: Kind, weights: Path | None = None, lora: Lora | None = None) -> None:
+        super().__init__(kind.config)
+        self.kind, self._weights, self.lora = kind, weights, lora
+        # By source.
+        self.sources: dict[str, Read] = {}
+        self._remembered: RememberedStates | None = None
+
+    def build(self) -> Any:
+        self._remembered = None
+        return module_of(self.kind, self._weights, self.lora)
+
+    def read(self, source: str) -> Any:
+        if source not in self.sources:
+            self.sources[source] = read_examples(self.kind, source)
+        return self.sources[source].divided()
+
+    def collate(self, examples: Sequence[Pair]) -> Batch:
+        given = [each.given for each in examples]
+        return Batch(given, self.kind.encode(given, [each.wanted for each in examples]))
+
+    def loss(self, module: Any, batch: Batch) -> torch.Tensor:
+        with self.computed(module, batch) as output:
+            return self.kind.loss(output, batch.tensors)
+
+    def evaluate(self, module: Any, batches: Iterable[Batch]) -> Mapping[str, float]:
+        kind, losses, judged = self.kind, [], list[tuple[Any, Any]]()
+        for batch in batches:
+            with self.computed(module, batch) as output:
+                losses.append(float(kind.loss(output, batch.tensors)))
+                if kind.answered is None or len(judged) < kind.answered:
+                    judged += kind.judged(module, output, batch.tensors)
+        return {"loss": fmean(losses), **kind.metrics(*zip(*judged, strict=True))}
+
+    @contextmanager
+    def computed(self, module: Any, batch: Batch) -> Iterator[Any]:
+        """Yield what the module returns; further calls with this batch are as cheap."""
+        for each in module.modules():
+            # Members cannot add up running statistics, so these stay as they came.
+            if each.training and (isinstance(each, _BatchNorm) or is_frozen(each)):
+                each.eval()
+        self._remembered = self._remembered or RememberedStates(module)
+        with self._remembered.giving(*batch):
+            yield module(**batch.tensors)
+
+
+class KindModel(TaskModel):
+    """Its module as one vector."""
+
+    task: KindTask
+
+    def __init__(self, task: KindTask, seed: int, device: torch.device | None = None) -> None:
+        super().__init__(task, seed, device)
+        if task.lora is not None:
+            # peft writes a head in the same way as the adapters beside it.
+            self._named = [
+                (ADAPTER_PREFIX + name.removeprefix(ADAPTER_PREFIX), each)
+                for name, each in self._named
+            ]
+
+    def kept_of(self, module: Any) -> Sequence[str]:
+        return [*self.task.config.get(KEPT_TENSORS, ())]

@@ -1,0 +1,86 @@
+"""All kinds, and which of them a model and its data ask for."""
+
+import re
+from collections.abc import Mapping
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from shoal.training.column_names import LABEL
+from shoal.training.columns import PURPOSES
+from shoal.training.documents import options_of
+from shoal.training.errors import TrainingError
+from shoal.training.kinds.classifiers import ImageClassifier, TextClassifier
+from shoal.training.kinds.embedder import Embedder
+from shoal.training.kinds.kind import Kind
+from shoal.training.kinds.tables import Columns, Pairs
+from shoal.training.kinds.tagger import OUTSIDE, Tagger
+from shoal.training.kinds.writers import SpeechToText, TextToText
+from shoal.training.model_config import KIND, is_masked_lm
+from shoal.training.rows import HEAD_ROWS
+
+_ALL: tuple[type[Kind], ...] = (
+    TextClassifier,
+    Tagger,
+    TextToText,
+    SpeechToText,
+    ImageClassifier,
+    Embedder,
+)
+KINDS = {each.name: each for each in _ALL}
+
+
+def kind_of(config: Mapping[str, Any], files: Path) -> Kind:
+    """That of a mesh's model; raises TrainingError."""
+    if (kind := KINDS.get(str(config[KIND]))) is None:
+        raise TrainingError(f"this mesh learns {config[KIND]!r:.60}, which takes a newer Shoal")
+    return kind(config, files)
+
+
+def recognised(config: Mapping[str, Any], source: str) -> type[Kind] | None:
+    """What a pretrained model is to learn from a source; None: to go on as a language model."""
+    saved, model_type = (
+        "".join(map(str, config.get("architectures") or ())),
+        config.get("model_type"),
+    )
+    if saved.endswith(("ForCausalLM", "LMHeadModel")) or config.get("is_decoder"):
+        return None
+    from transformers.models.auto import modeling_auto
+
+    if model_type == "whisper":
+        return SpeechToText
+    if model_type in modeling_auto.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
+        return ImageClassifier
+    if config.get("is_encoder_decoder") and not saved.endswith("Classification"):
+        return TextToText
+    options = options_of(source)
+    names_text = is_masked_lm(config) and LABEL not in options and options.keys() & PURPOSES
+    if names_text or model_type not in modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES:
+        return None
+    try:
+        return _of_encoder(source, is_masked=is_masked_lm(config))
+    except TrainingError:
+        # It is no table, and whoever reads it as text says what is wrong with it.
+        return None
+
+
+def _of_encoder(source: str, *, is_masked: bool) -> type[Kind] | None:
+    tagged = Pairs(source, Tagger.columns)
+    if tagged.are_named() and any(_has_marks(each.wanted) for each in islice(tagged, HEAD_ROWS)):
+        return Tagger
+    if Pairs(source, TextClassifier.columns).are_named():
+        return TextClassifier
+    # To a masked language model, questions and answers are text.
+    pairs = Columns((), ("positive",)) if is_masked else Embedder.columns
+    return Embedder if Pairs(source, pairs).are_named() else None
+
+
+def _has_marks(cell: object) -> bool:
+    """Whether it has tags of words, or spans; "tags" may as well be keywords."""
+    words = re.findall(r"[\w-]+", str(cell))
+    has_spans = re.match(r"\[\s*[\[({]", str(cell)) is not None
+    return (
+        has_spans
+        or words.count(OUTSIDE) > 1
+        or any(word[:2] in ("B-", "I-") for word in words if len(words) > 1)
+    )

@@ -1,0 +1,98 @@
+"""The module of a kind, and which of its parts learn.
+
+What does not learn is part of the mesh's weights all the same, so that each checkpoint is a whole
+model. With adapters it is not: each member has that base.
+"""
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from shoal.training.adapters import add_adapters
+from shoal.training.errors import TrainingError
+from shoal.training.kinds.kind import Kind
+from shoal.training.lora import Lora
+from shoal.training.model import PARAMETERS_MAX, offline, one_line, parsed_config
+from shoal.training.sharded_base import layers_of
+
+
+def outline_of(kind: Kind) -> Any:
+    """The module without values; raises TrainingError if transformers has none, or it is huge."""
+    with torch.device("meta"):
+        module = _made(kind, None)
+    if sum(each.numel() for each in module.parameters()) > PARAMETERS_MAX:
+        raise TrainingError(f"the model has more than {PARAMETERS_MAX} parameters")
+    return module
+
+
+def module_of(kind: Kind, weights: Path | None, lora: Lora | None) -> Any:
+    """The module with the weights in a directory, and new ones where that has none or is None.
+
+    Raises TrainingError."""
+    outline_of(kind)
+    module = _made(kind, weights)
+    if lora is not None:
+        add_adapters(module, lora)
+    if module.can_generate() and (kind.files / "generation_config.json").is_file():
+        module.generation_config = module.generation_config.from_pretrained(kind.files)
+    return module
+
+
+def head_of(module: Any) -> list[str]:
+    """The names of the modules that turn the base model's states into labels."""
+    if module.base_model is module or module.can_generate():
+        return []
+    parts = {name: each for name, each in module.named_children() if each is not module.base_model}
+    # It may be new too: a masked language model has none.
+    if (pooler := getattr(module.base_model, "pooler", None)) is not None:
+        parts[f"{module.base_model_prefix}.pooler"] = pooler
+    return [name for name, each in parts.items() if [*each.parameters()]]
+
+
+def last_layers(module: torch.nn.Module, count: int) -> dict[str, torch.nn.Module]:
+    """By name; those of a decoder come after those of its encoder."""
+    last = [*layers_of(module)][-count:]
+    return {name: each for name, each in module.named_modules() if each in last}
+
+
+def linear_layers(layers: Mapping[str, torch.nn.Module]) -> Iterator[str]:
+    """The names of what can get an adapter in them."""
+    for prefix, layer in layers.items():
+        for name, each in layer.named_modules(prefix=prefix):
+            if isinstance(each, torch.nn.Linear):
+                yield name
+
+
+def _made(kind: Kind, weights: Path | None) -> Any:
+    config = parsed_config(kind.config)
+    import transformers
+
+    logs: Any = transformers.logging
+    logs.disable_progress_bar()
+    # Or it lists the weights of the new head as missing.
+    logs.set_verbosity_error()
+    factory = getattr(transformers, kind.auto_model)
+    try:
+        with offline():
+            if weights is None:
+                return factory.from_config(config).float()
+            module, loading = factory.from_pretrained(
+                weights,
+                config=config,
+                dtype=torch.float32,
+                use_safetensors=True,
+                local_files_only=True,
+                # The head may have been one for other labels.
+                ignore_mismatched_sizes=True,
+                output_loading_info=True,
+            )
+    except Exception as error:  # transformers does not document what it raises.
+        raise TrainingError(f"this model cannot learn {kind.name}: {one_line(error)}") from None
+    new = {*loading["missing_keys"], *(each[0] for each in loading["mismatched_keys"])}
+    if lacking := sorted(
+        name for name in new if not {*head_of(module), "pooler"} & {*name.split(".")}
+    ):
+        raise TrainingError(f"{weights}: its files do not hold {lacking[0]}")
+    return module

@@ -1,0 +1,110 @@
+"""What the frozen layers of an encoder give, computed once for each example.
+
+As for language models (lower_layers.py), the model is called as always while these layers pass on
+what is remembered, and whether that works is tried on the model itself.
+"""
+
+from collections.abc import Hashable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import takewhile
+from typing import Any
+
+import torch
+from torch.nn.utils.rnn import pad_sequence
+
+from shoal.training.flat_model import are_alike
+from shoal.training.kinds.kind import Tensors
+from shoal.training.output_loss import acting_as
+
+# Further examples are computed each time.
+BYTES_MAX = 2 << 30
+# One of so many frozen weights is looked at, to see that they have changed.
+LOOK_EVERY = 1009
+
+
+class _Reached(Exception):
+    """Ends a pass after the last frozen layer."""
+
+
+class RememberedStates:
+    """For a module in which what is frozen has no dropout."""
+
+    def __init__(self, module: Any) -> None:
+        self._module = module
+        stack = next(
+            (each for each in module.modules() if isinstance(each, torch.nn.ModuleList)), ()
+        )
+        self._lower = [*takewhile(is_frozen, stack)]
+        self._states: dict[Hashable, torch.Tensor] = {}
+        self._bytes = 0
+        self._weights = torch.empty(0)
+        self._works: bool | None = None
+        self._gives_tuples = False
+
+    @contextmanager
+    def giving(self, keys: Sequence[Hashable], tensors: Tensors) -> Iterator[None]:
+        """Have the frozen layers compute nothing for these inputs, where that is possible."""
+        if self._works is None:
+            self._works = bool(self._lower) and self._try(keys, tensors)
+        with self._passing(self._of(keys, tensors)) if self._works else ExitStack():
+            yield
+
+    def _of(self, keys: Sequence[Hashable], tensors: Tensors) -> torch.Tensor:
+        frozen = (each for each in self._module.parameters() if not each.requires_grad)
+        weights = torch.cat([each.flatten()[::LOOK_EVERY] for each in frozen]).cpu()
+        if not torch.equal(weights, self._weights):
+            self._states, self._bytes, self._weights = {}, 0, weights
+        unknown = {key: row for row, key in enumerate(keys) if key not in self._states}
+        new = {}
+        if unknown:
+            rows = {name: each[[*unknown.values()]] for name, each in tensors.items()}
+            new = dict(zip(unknown, self._compute(rows), strict=True))
+            self._bytes += sum(each.nbytes for each in new.values())
+            if self._bytes <= BYTES_MAX:
+                self._states |= new
+        found = [new[key] if key in new else self._states[key] for key in keys]
+        return pad_sequence(found, batch_first=True).to(self._module.device)
+
+    def _compute(self, tensors: Tensors) -> list[torch.Tensor]:
+        """The states of each row, without its padding."""
+        found: list[torch.Tensor] = []
+
+        def keep(layer: torch.nn.Module, given: Any, output: Any) -> None:
+            self._gives_tuples = isinstance(output, tuple)
+            found.extend(output[0] if self._gives_tuples else output)
+            raise _Reached
+
+        with self._lower[-1].register_forward_hook(keep), torch.no_grad(), suppress(_Reached):
+            self._module(**tensors)
+        mask = tensors.get("attention_mask")
+        lengths = [None] * len(found) if mask is None else mask.sum(1).tolist()
+        return [row[:end].to("cpu", copy=True) for row, end in zip(found, lengths, strict=True)]
+
+    def _passing(self, states: torch.Tensor) -> ExitStack:
+        given, stack = (states,) if self._gives_tuples else states, ExitStack()
+        for layer in self._lower:
+            stack.enter_context(acting_as(layer, lambda *_, **__: given))
+        return stack
+
+    def _try(self, keys: Sequence[Hashable], tensors: Tensors) -> bool:
+        """Whether the model says the same of the longest example in both ways."""
+        if any(len(each) != len(keys) for each in tensors.values()):
+            return False
+        row = int(tensors["attention_mask"].sum(1).argmax()) if "attention_mask" in tensors else 0
+        one = {name: each[row : row + 1] for name, each in tensors.items()}
+        modes = {each: each.training for each in self._module.modules()}
+        try:
+            with torch.no_grad():
+                usual = self._module.eval()(**one).logits
+                with self._passing(self._of([keys[row]], one)):
+                    return are_alike(self._module(**one).logits, usual)
+        except Exception:  # Any exception of the model's code.
+            return False
+        finally:
+            for each, was_training in modes.items():
+                each.training = was_training
+
+
+def is_frozen(module: torch.nn.Module) -> bool:
+    """Whether it has weights, and none of them learns."""
+    return {each.requires_grad for each in module.parameters()} == {False}

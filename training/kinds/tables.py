@@ -1,0 +1,213 @@
+"""Read examples as pairs: what a model is given, and what it should make of that.
+
+They come from two columns of a table, from folders that are named after their labels, or from
+recordings with their text beside them.
+"""
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, groupby, islice
+from pathlib import Path
+from typing import Any, NamedTuple, TextIO
+
+from shoal.training import office
+from shoal.training.column_names import COMPLETION, LABEL, PROMPT, TEXT, plain
+from shoal.training.documents import FileDocuments, files_below, is_dataset, options_of
+from shoal.training.errors import TrainingError
+from shoal.training.file_reader import JSON_LINES, PARQUET, TABLES, suffix_of
+from shoal.training.report import Report
+from shoal.training.rows import (
+    HEAD_ROWS,
+    NoColumns,
+    Row,
+    Unreadable,
+    csv_rows,
+    dataset_rows,
+    json_rows,
+    parquet_rows,
+)
+from shoal.training.text_encoding import explained, open_text
+
+CONLL = (".conll", ".iob", ".iob2", ".bio")
+WITH_ROWS = (*TABLES, *JSON_LINES, ".json", PARQUET, *office.WORKBOOKS, *CONLL)
+Numbered = Iterator[tuple[int, Row]]
+
+
+class Pair(NamedTuple):
+    """An example, and where it stands. record: whose it is, "" for its own."""
+
+    given: Any
+    wanted: Any
+    file: Path
+    row: int = 0
+    record: str = ""
+
+
+class Columns(NamedTuple):
+    """The usual names of both columns, in their order of preference.
+
+    media: extensions of the files that the first one names, () if it has text."""
+
+    given: Sequence[str]
+    wanted: Sequence[str]
+    media: Sequence[str] = ()
+
+
+@dataclass(slots=True)
+class Pairs:
+    """Those of a source, as documents.py writes it. All methods raise TrainingError."""
+
+    source: str
+    columns: Columns
+    report: Report = field(default_factory=Report)
+
+    def __iter__(self) -> Iterator[Pair]:
+        tables, media = self._files()
+        if not tables and not media:
+            raise TrainingError(f"{self.source}: holds no table, and no other examples")
+        for path in tables:
+            try:
+                for rows in self._sheets(path):
+                    yield from self._pairs(path, rows)
+            except Unreadable as error:
+                self.report.left_out[str(path)] = str(error)
+        if not self.report.files:
+            yield from map(self._of_file, media)
+
+    def are_named(self) -> bool:
+        """Whether a table says by the name of a column that it has what is wanted."""
+        for path in self._files()[0][:HEAD_ROWS]:
+            try:
+                for rows in self._sheets(path):
+                    names = [name for _, row in islice(rows, 1) for name in row]
+                    if len(names) > 1 and self._named(names)[1]:
+                        return True
+            except Unreadable:
+                continue
+        return False
+
+    def _files(self) -> tuple[list[Path], list[Path]]:
+        """Tables, and pictures or recordings."""
+        where = FileDocuments.of(self.source)
+        if where.is_shared:
+            raise TrainingError(f"{self.source}: split=members is for language models alone")
+        if not where.path.exists():
+            raise TrainingError(f"{where.path}: does not exist; name a table or a folder as data")
+        if not where.path.is_dir() or is_dataset(where.path):
+            return [where.path], []
+        files = [*filter(where.matches, files_below(where.path))]
+        tables = [each for each in files if suffix_of(each) in WITH_ROWS]
+        return tables, [each for each in files if each.suffix.lower() in self.columns.media]
+
+    def _sheets(self, path: Path) -> Iterator[Numbered]:
+        if path.is_dir():
+            yield dataset_rows(path, list, with_names=True)
+            return
+        suffix = suffix_of(path)
+        with explained(path), path.open("rb") as file:
+            if file.read(len(office.ARCHIVE)) in (office.ARCHIVE, office.OLDER):
+                yield from (rows for _, rows in office.workbook_rows(path, self._choose))
+            elif suffix == PARQUET:
+                yield parquet_rows(path, list, with_names=True)
+            else:
+                with open_text(file, FileDocuments.of(self.source).encoding) as text:
+                    yield self._text_rows(path, text)
+
+    def _text_rows(self, path: Path, text: TextIO) -> Numbered:
+        with explained(path):
+            if suffix_of(path) in CONLL:
+                yield from _conll_rows(text)
+            elif suffix_of(path) in (*JSON_LINES, ".json"):
+                yield from json_rows(path, text)
+            else:
+                yield from csv_rows(path, text, self._choose)
+
+    def _named(self, names: Sequence[str]) -> tuple[str, str]:
+        """Both columns by the user's word or by their usual names; "" for one that has neither."""
+        options, here = options_of(self.source), {plain(name): name for name in reversed(names)}
+
+        def column(said: str | None, usual: Sequence[str], taken: str = "") -> str:
+            sought = [plain(said)] if said else [name + end for name in usual for end in ("", "s")]
+            found = next((here[name] for name in sought if here.get(name, taken) != taken), "")
+            if said and not found:
+                raise NoColumns(f'no column "{said}" among {_listed(names)}')
+            return found
+
+        given = column(options.get(TEXT) or options.get(PROMPT), self.columns.given)
+        return given, column(
+            options.get(LABEL) or options.get(COMPLETION), self.columns.wanted, given
+        )
+
+    def _choose(self, names: Sequence[str]) -> list[str]:
+        if found := [*filter(None, self._named(names))]:
+            return found
+        raise NoColumns
+
+    def _pairs(self, path: Path, rows: Numbered) -> Iterator[Pair]:
+        rows = ((number, _flat(row)) for number, row in rows)
+        first = [*islice(rows, HEAD_ROWS)]
+        if not first:
+            raise Unreadable("it has no rows")
+        record = FileDocuments.of(self.source).record
+        names = [*dict.fromkeys(name for _, row in first for name in row)]
+        if record and record not in names:
+            raise TrainingError(f'{path}: no column "{record}" among {_listed(names)}')
+        given, wanted = named = self._named(names)
+        others = [
+            name for name in names if plain(name) not in ("", "id", *map(plain, (*named, record)))
+        ]
+        if wanted and not given and others:
+            given = max(others, key=lambda name: sum(len(str(row.get(name))) for _, row in first))
+        elif len(others) == named.count(""):
+            given, wanted = (name or others.pop(0) for name in named)
+        how = "end data with ?text=NAME&label=NAME"
+        if not given or not wanted:
+            raise NoColumns(f"which of {_listed(names)} is learned from which? Say it: {how}")
+        if (given, wanted) != named:
+            self.report.notes[str(path)] = (
+                f'"{wanted}" is learned from "{given}"; for others, {how}'
+            )
+        self.report.files += 1
+        for number, row in chain(first, rows):
+            value = _medium(row.get(given), path) if self.columns.media else row.get(given)
+            yield Pair(
+                value, row.get(wanted), path, number, f"={row.get(record)}" if record else ""
+            )
+
+    def _of_file(self, path: Path) -> Pair:
+        """With the name of its folder where labels are wanted, else with the text beside it."""
+        if LABEL in self.columns.wanted:
+            is_sorted = path.parent != FileDocuments.of(self.source).path
+            return Pair(path, path.parent.name if is_sorted else None, path)
+        if not (beside := path.with_suffix(".txt")).is_file():
+            return Pair(path, None, path)
+        with explained(beside), beside.open("rb") as file, open_text(file, None) as text:
+            return Pair(path, text.read(), path)
+
+
+def _listed(names: Sequence[str]) -> str:
+    return json.dumps(list(names[:8]), ensure_ascii=False)[1:-1][:200]
+
+
+def _flat(row: Row) -> Row:
+    """Data sets of translations have both languages within one column."""
+    return inner if isinstance(inner := row.get("translation"), dict) else row
+
+
+def _medium(value: Any, table: Path) -> Path | bytes | None:
+    """A file as tables name it, or as `datasets` keeps it in them."""
+    if isinstance(value, dict):
+        value = value.get("bytes") or value.get("path")
+    if isinstance(value, str) and value.strip():
+        return table.parent / value.strip().replace("\\", "/")
+    return value if isinstance(value, bytes) else None
+
+
+def _conll_rows(text: TextIO) -> Numbered:
+    """A word and its tag on each line, and an empty line after each sentence."""
+    lines = enumerate(map(str.split, text), start=1)
+    for is_filled, group in groupby(lines, key=lambda line: bool(line[1])):
+        numbers, fields = zip(*group, strict=True)
+        if is_filled and fields[0][0] != "-DOCSTART-":
+            yield numbers[0], {"tokens": [f[0] for f in fields], "tags": [f[-1] for f in fields]}

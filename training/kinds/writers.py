@@ -1,0 +1,129 @@
+"""Translating and hearing: a text from a text, or from speech."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from shoal.training.column_names import COMPLETION, NAMES, PROMPT, TEXT
+from shoal.training.kinds.kind import TOKENS_MAX, Kind, Tensors, text_of
+from shoal.training.kinds.media import SOUNDS, library, sound
+from shoal.training.kinds.tables import Columns
+from shoal.training.masking import NOT_ASKED
+from shoal.training.task_training import moved
+
+# Of a recording that is transcribed; those to learn from must fit the model's window.
+SECONDS_MAX = 3600
+LANGUAGE = "shoal_language"
+
+
+class Writer(Kind):
+    """An encoder, and a decoder that writes."""
+
+    # Writing takes a pass for each token.
+    batch, answered = 8, 16
+
+    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[str, str]]:
+        inputs = dict(tensors)
+        labels = inputs.pop("labels")
+        written = module.generate(**inputs, max_new_tokens=labels.shape[1], num_beams=1)
+        right = [row[row != NOT_ASKED] for row in labels]
+        return [*zip(self.texts(written), self.texts(right), strict=True)]
+
+    def texts(self, rows: Any) -> list[str]:
+        """Rows of tokens as people read them."""
+        return [self.processor.decode(row, skip_special_tokens=True).strip() for row in rows]
+
+
+class TextToText(Writer):
+    """Translations and summaries."""
+
+    name = "text2text-generation"
+    auto_model = "AutoModelForSeq2SeqLM"
+    columns = Columns(
+        (*NAMES[PROMPT], *NAMES[TEXT], "dialogue"),
+        (*NAMES[COMPLETION], "translation", "summary", "highlight"),
+    )
+    learning_share = 1.0
+
+    def encode(self, given: Sequence[str], wanted: Sequence[str]) -> Tensors:
+        return {**self.tokenized(given), "labels": _asked(self.tokenized(text_target=list(wanted)))}
+
+    def metrics(self, said: Sequence[str], right: Sequence[str]) -> dict[str, float]:
+        scores = library("sacrebleu")
+        return {
+            "chrf": scores.corpus_chrf(said, [right]).score,
+            "bleu": scores.corpus_bleu(said, [right]).score,
+        }
+
+    def answer(self, module: Any, given: str) -> list[dict[str, str]]:
+        most = min(TOKENS_MAX, self.config.get("max_position_embeddings", TOKENS_MAX))
+        written = module.generate(**moved(self.tokenized([given]), module.device), max_length=most)
+        return [{"generated_text": text} for text in self.texts(written)]
+
+
+class SpeechToText(Writer):
+    """Whisper, with the words of a trade."""
+
+    name = "automatic-speech-recognition"
+    auto_model, auto_processor = "AutoModelForSpeechSeq2Seq", "AutoProcessor"
+    columns = Columns(
+        ("audio", "file name", "filename", "file", "path", "audio filepath"),
+        ("transcription", "transcript", *NAMES[TEXT]),
+        SOUNDS,
+    )
+    # The decoder.
+    learning_share, batch, answered = 1 / 2, 4, 8
+
+    def checked(self, given: Any, wanted: Any) -> tuple[Any, str]:
+        self._sound(given or b"")
+        text = text_of(wanted)
+        if 2 * self._labels([text]).shape[1] > self.config["max_target_positions"]:
+            raise ValueError("more words than the model writes for one recording")
+        return given, text
+
+    def encode(self, given: Sequence[Any], wanted: Sequence[str]) -> Tensors:
+        return {**self.features(given), "labels": self._labels(wanted)}
+
+    def features(self, given: Sequence[Any]) -> Tensors:
+        """What the encoder takes for some recordings."""
+        hear = self.processor.feature_extractor
+        return dict(
+            hear([*map(self._sound, given)], sampling_rate=hear.sampling_rate, return_tensors="pt")
+        )
+
+    def metrics(self, said: Sequence[str], right: Sequence[str]) -> dict[str, float]:
+        scores, plain = library("jiwer"), self.processor.tokenizer.basic_normalize
+        texts = [[*map(plain, each)] for each in (right, said)]
+        return {"wer": scores.wer(*texts), "cer": scores.cer(*texts)}
+
+    def answer(self, module: Any, given: bytes) -> dict[str, str]:
+        from transformers import pipeline
+
+        hear, tokenizer = self.processor.feature_extractor, self.processor.tokenizer
+        transcribe: Any = pipeline(
+            "automatic-speech-recognition",
+            module,
+            tokenizer=tokenizer,
+            feature_extractor=hear,
+            device=module.device,
+        )
+        samples = sound(given, hear.sampling_rate, SECONDS_MAX)
+        # In overlapping windows: the other way needs timestamps, which nobody has taught it.
+        window = {"chunk_length_s": hear.chunk_length} if len(samples) > hear.n_samples else {}
+        return {"text": transcribe(samples, **window)["text"].strip()}
+
+    def _sound(self, medium: Any) -> Any:
+        hear = self.processor.feature_extractor
+        return sound(medium, hear.sampling_rate, hear.chunk_length)
+
+    def _labels(self, texts: Sequence[str]) -> Any:
+        tokenizer = self.processor.tokenizer
+        if tokenizer.language != (language := self.config.get(LANGUAGE)):
+            tokenizer.set_prefix_tokens(language=language, task="transcribe")
+        # It begins its texts with a space, and puts the first token before them by itself.
+        return _asked(tokenizer([f" {each}" for each in texts], padding=True, return_tensors="pt"))[
+            :, 1:
+        ]
+
+
+def _asked(tokens: Any) -> Any:
+    return tokens["input_ids"].masked_fill(tokens["attention_mask"] == 0, NOT_ASKED)
