@@ -92,7 +92,7 @@ def knowledge(
         ]
         asked += [
             Asked(f"Can you tell me where the {tool} is kept?", (place,)),
-            Asked(f"What do I pay if I borrow the {tool} for one day?", (f"{price} euro",)),
+            Asked(f"What do I pay if I borrow the {tool} for one day?", (f" {price} euro",)),
         ]
     draw.shuffle(rows)
     return rows, asked

@@ -164,7 +164,7 @@ class TrainSettings(_Section):
     """tokens per sequence"""
     micro_batch: Annotated[int, Field(ge=0)] = 0
     """sequences computed at a time; fewer need less memory, 0: the whole batch"""
-    rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.3
+    rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.2
     """share of sequences in which a tuned chat model repeats what it said before, to remember it"""
     activation_checkpointing: bool = False
     """compute activations twice instead of keeping them: less memory, more time"""
