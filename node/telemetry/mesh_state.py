@@ -59,7 +59,9 @@ def mesh_state(reply: StatusReply, names: Mapping[str, str] | None = None) -> Me
         checkpoint = f"checkpoint {newest.height} is the model as it was, nothing is learned yet"
     if training.state == "training":
         # Where a run ends, when the next checkpoint comes says more than when the last one did.
-        of_model = best if learning and best else _joined(checkpoint, best)
+        if learning and best:
+            checkpoint = ""
+        of_model = _joined(checkpoint, best if reply.best_height < newest.height else "")
         sentence = f"learning: {_joined(loss, learning, of_model)}"
     else:
         own = f"this node: {training.state or 'does not train'}"

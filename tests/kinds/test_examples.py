@@ -32,7 +32,7 @@ def read(kind, source, **config):
     [
         ("a.csv", "utf-8-sig", "text,label\r\nGrüße aus Köln,mail\r\nPay the bill,7\r\n,\r\n"),
         (
-            "a.csv",
+            "a.csv?encoding=cp1252",
             "cp1252",
             "Export;;\nNr;Kategorie;Betreff\n1;mail ;Grüße aus Köln\n2;7;Pay the bill",
         ),

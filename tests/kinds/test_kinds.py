@@ -2,7 +2,7 @@
 
 import json
 import subprocess
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 
 import httpx
 import openai
@@ -168,7 +168,9 @@ def test_adapters_open_in_peft_and_answer_as_their_users_expect(tmp_path, name, 
         len,
         Origin(height=1, root="", mesh=""),
     )
-    with TestClient(make_app(lambda: model, run, key="", hosts=(), requests_max=1)) as client:
+    with closing(
+        TestClient(make_app(lambda: model, run, key="", hosts=(), requests_max=1))
+    ) as client:
         body = member.input if takes_files else json.dumps({"inputs": member.input})
         answer = client.post("/predict", content=body).raise_for_status().json()
         for wrong in (b"", b"{", b"[1]", b'{"inputs": [7]}', b"\xff\xd8 no picture"):

@@ -128,7 +128,7 @@ export function drawLoss(now = mesh) {
   }), (tick) => ({ x: EDGE.left - 8, y: y(tick), class: "left" }));
   const [unit, sign] = UNITS[axis].find(([size]) => last - first >= 2 * size) ?? UNITS[axis].at(-1);
   const marks = ticks(Math.max(0, first), last, wide / 80, unit).filter(Number.isInteger);
-  tickMarks(down, marks, (tick) => `${exact(tick / unit)}${sign}`, (tick) => ({
+  tickMarks(down, marks, (tick) => (tick ? `${exact(tick / unit)}${sign}` : "0"), (tick) => ({
     x1: x(tick), x2: x(tick), y1: bottom, y2: bottom + 4,
   }), (tick) => ({ x: x(tick), y: HEIGHT - 8, class: "below" }));
   keyed(lines, shown, (one) => one.id, () => svg("path"), (path, one) => {

@@ -41,12 +41,15 @@ function show({ mesh, entries, has_model: hasModel }) {
   }
   news.length = Math.min(news.length, NEWS_MAX);
   drawNews();
-  byId("chat").hidden = !hasModel;
-  byId("history").classList.toggle("half", hasModel);
+  if (hasModel && mesh.height !== 0) {
+    byId("chat").hidden = false;
+    byId("history").classList.add("half");
+  }
   // The history and the model are on the disk, also when no node runs.
   document.body.classList.toggle("unheard", Boolean(mesh.trouble) && !latest);
   if (mesh.trouble) {
-    line("bad", "no node answers", mesh.trouble);
+    // Nodes may end with their run.
+    if (!latest?.done) line("bad", "no node answers", mesh.trouble);
     drawLoss(latest ?? { members: [] });
     return;
   }
@@ -71,15 +74,16 @@ function drawGlance(mesh) {
   const alive = mesh.members.filter((member) => member.state === "alive").length;
   const measured = mesh.checkpoints.find((each) => each.loss);
   const age = mesh.committed_s < 0 ? "" : `${duration(mesh.committed_s)} ago`;
+  const rate = sum(mesh.members, "tokens_per_second");
+  const speed = rate && `${count(rate)} a second`;
   const said = (...parts) => parts.filter(Boolean).join("; ");
   const tiles = [
     mesh.length
-      ? ["Learned", `${Math.min(100, Math.floor((100 * mesh.tokens) / mesh.length))} %`, `of ${count(mesh.length)} tokens`]
-      : ["Learned", count(mesh.tokens), "tokens"],
+      ? ["Learned", `${Math.min(100, Math.floor((100 * mesh.tokens) / mesh.length))} %`, said(`of ${count(mesh.length)} tokens`, speed)]
+      : ["Learned", count(mesh.tokens), said("tokens", speed)],
     ["Held-out loss", loss(mesh.loss), said(measured && `checkpoint ${measured.height}`, mesh.loss_before && `${loss(mesh.loss_before)} before`)],
     ["Checkpoint", mesh.height || "–", said(age, mesh.best && `the best is ${mesh.best}`)],
     ["Members alive", `${alive} of ${mesh.members.length}`, "as the others see them", alive < mesh.members.length && mesh.state.tone],
-    ["Tokens a second", count(sum(mesh.members, "tokens_per_second")), "of all that answer"],
   ];
   if (mesh.privacy) {
     const { epsilon, limit, rounds_left: left } = mesh.privacy;
@@ -124,6 +128,7 @@ function inOrder(members) {
 function drawMembers(mesh) {
   const names = namesOf(mesh);
   const work = sum(mesh.members, "tokens") || 1;
+  const most = Math.max(1, ...mesh.members.map((member) => member.tokens));
   const note = (member) => {
     if (!member.answers) return "cannot be queried from here";
     const through = member.through.map((id) => names.get(id) ?? id.slice(0, 8)).join(", ");
@@ -132,7 +137,7 @@ function drawMembers(mesh) {
   rows(byId("members"), inOrder(mesh.members), (member) => member.id, (member) => [
     { text: member.name, kind: "name" },
     { text: member.words, kind: `state ${member.shown}` },
-    { text: `${((100 * member.tokens) / work).toFixed(1)} %`, kind: "share", share: member.tokens / work },
+    { text: `${((100 * member.tokens) / work).toFixed(1)} %`, kind: "share", share: member.tokens / most },
     { text: member.up_s ? duration(member.up_s) : "–", kind: "n" },
     { text: count(member.tokens_per_second), kind: "n" },
     { text: loss(member.loss), kind: "n" },
