@@ -12,7 +12,7 @@ ARG VARIANT=cpu
 ARG TORCH_INDEX=
 # Libraries for adapters, budgets of privacy, all kinds of data, and llama.cpp: the names under
 # [project.optional-dependencies]. On GPUs bitsandbytes may be of use too.
-ARG EXTRAS="datasets lora office parquet privacy serve"
+ARG EXTRAS="datasets lora office parquet privacy serve tasks"
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 WORKDIR /build
 RUN python3 -m venv /opt/shoal

@@ -74,6 +74,7 @@ nav:
       - Join a friend's mesh: join.md
       - Your own text and conversations: data.md
       - Your own models: models.md
+      - Sort, find, translate, hear, see: tasks.md
       - Your own training program: your-program.md
       - Privacy for each record: privacy.md
       - Which architectures go through whole: architectures.md

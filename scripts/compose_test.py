@@ -37,7 +37,8 @@ FIFTH = "fifth"
 QUORUM = 3
 # What adapters, privacy, people's files and llama.cpp need: EXTRAS in the Dockerfile.
 LIBRARIES = (
-    "datasets, dp_accounting, gguf, mammoth, peft, pyarrow, pypdfium2, python_calamine, xllamacpp"
+    "PIL, av, datasets, dp_accounting, gguf, mammoth, peft, pyarrow, pypdfium2, python_calamine, "
+    "xllamacpp"
 )
 IMAGE = "shoal-compose-test/node"
 PROJECT = "shoal-compose-test"

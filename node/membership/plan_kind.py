@@ -14,6 +14,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.progress import tell
 from shoal.node.membership.training_threads import LARGE_PARAMETERS, threads_setting
 from shoal.node.settings.hub import local_data, model_name
+from shoal.node.settings.run_length import WARMUP_SHARE
 from shoal.serving.generation_settings import GENERATION_CONFIG
 from shoal.training.flat_model import KEPT_TENSORS, tensors_to_keep
 from shoal.training.installed_tasks import blaming
@@ -108,6 +109,8 @@ def plan_kind(
     count = min(count or total, total)
     layers, head, lora = last_layers(module, count), head_of(module), None
     mesh: dict[str, Any] = {"muon_scale": 0.0, "learning_rate": RATE_OF_ALL}
+    # Of a run without an end; the default counts tokens, not examples.
+    mesh["warmup_tokens"] = int(WARMUP_SHARE * STEPS * kind.batch)
     if adapters is not None:
         usual = {
             **USUAL_ADAPTERS,

@@ -57,6 +57,7 @@ UNTYPED = {
     "runs this page",
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "
     "and tests/training/test_own_program.py have some",
+    "docs/tasks.md": "needs a pretrained encoder; tests/kinds types these commands",
     "docs/follow.md": "tests/integration/test_hospitals.py types these commands",
 }
 PROGRAMS = re.compile(r"^\s*(\$ |shoal |make |docker |pip |python )", re.MULTILINE)

@@ -124,7 +124,7 @@ def test_a_strange_name_is_refused(content: object) -> None:
     ("module", "message"),
     [
         ("torch.nn.BatchNorm1d(1)", "holds running_mean, which is not trained.*GroupNorm"),
-        ("torch.nn.Linear(1, 1).requires_grad_(False)", "holds weight, which is not trained"),
+        ("torch.nn.Linear(1, 1).requires_grad_(False)", "0 parameters to train"),
         ("torch.nn.ReLU()", "0 parameters to train"),
         ("3", r"build\(\) must return a torch.nn.Module"),
         ("1 / 0", 'the task "Line": ZeroDivisionError: division by zero'),
@@ -136,6 +136,17 @@ def test_a_module_that_members_would_not_share_is_refused(
     task = installed_task(task_config(write_line(place, module=module), {}), "line:Line")
     with pytest.raises(TrainingError, match=message):
         TaskModel(task, seed=0)
+
+
+def test_frozen_parameters_and_the_base_of_adapters_are_the_founders(place):
+    base = "torch.nn.Sequential(torch.nn.Linear(4, 4))"
+    adapters = "peft.LoraConfig(r=1, target_modules=['0'])"
+    module = f"(peft := __import__('peft')).get_peft_model({base}, {adapters})"
+    task = installed_task(task_config(write_line(place, module=module), {}), "line:Line")
+    founder, member = (TaskModel(task, seed) for seed in (0, 1))
+    assert (len(member.gradient), member.size) == (8, 28)
+    member.flat.copy_(founder.flat)
+    assert torch.equal(member.module(torch.ones(4)), founder.module(torch.ones(4)))
 
 
 def test_the_seed_decides_the_weights_and_nobody_elses_chance(place: Path) -> None:

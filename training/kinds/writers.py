@@ -109,7 +109,8 @@ class SpeechToText(Writer):
         samples = sound(given, hear.sampling_rate, SECONDS_MAX)
         # In overlapping windows: the other way needs timestamps, which nobody has taught it.
         window = {"chunk_length_s": hear.chunk_length} if len(samples) > hear.n_samples else {}
-        return {"text": transcribe(samples, **window)["text"].strip()}
+        writing = {"num_beams": 1, "max_new_tokens": self.config["max_target_positions"] // 2}
+        return {"text": transcribe(samples, generate_kwargs=writing, **window)["text"].strip()}
 
     def _sound(self, medium: Any) -> Any:
         hear = self.processor.feature_extractor
