@@ -46,6 +46,7 @@ COPY consensus consensus
 COPY training training
 COPY serving serving
 COPY node node
+COPY configs configs
 RUN /opt/shoal/bin/pip wheel --no-deps --wheel-dir /wheel .
 
 FROM ${BASE}

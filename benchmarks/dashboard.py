@@ -53,7 +53,7 @@ def main() -> None:
         ExitStack() as stack,
     ):
 
-        def start(log: Path, *words: object) -> int:
+        def start(log: Path, *words: str | Path) -> int:
             file = stack.enter_context(log.open("w"))
             process = stack.enter_context(
                 subprocess.Popen(command(*words), stdout=file, stderr=file)

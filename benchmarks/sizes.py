@@ -41,9 +41,9 @@ from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.free_ports import free_ports
 from shoal.node.identity.identity import Identity, verify
 from shoal.node.membership.create_mesh import first_anchor
-from shoal.node.membership.create_node import ADAPTER_RANK
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.training.flat_model import FlatModel
+from shoal.training.lora import USUAL_ADAPTERS
 from shoal.training.model import build_model
 
 BATCH, SEQUENCE = 1, 64
@@ -289,7 +289,7 @@ for step in range(6):
 
 def adapters(model: Path, place: Path) -> dict[str, Any]:
     """The memory of a node that trains adapters, and of a plain loop."""
-    program = PLAIN_ADAPTERS.format(rank=ADAPTER_RANK, batch=BATCH, sequence=SEQUENCE)
+    program = PLAIN_ADAPTERS.format(rank=USUAL_ADAPTERS["rank"], batch=BATCH, sequence=SEQUENCE)
     with subprocess.Popen([sys.executable, "-c", program, model]) as process:
         memory = Memory(process.pid, poll_s=LOADING_POLL_S)
         if process.wait():

@@ -20,6 +20,7 @@ NOT_FOR_USERS = ("dev", "docs", "fuzz")
 # exported; and all kinds of files, privacy and trackers.
 TESTS = (
     "tests/integration/test_serving.py",
+    "tests/kinds/test_kinds.py::test_adapters_open_in_peft_and_answer_as_their_users_expect",
     "tests/node/test_adapters.py::test_a_mesh_is_founded_on_a_models_directory",
     "tests/node/models/test_open_files.py::test_adapters_are_added_to_their_base",
     "tests/node/telemetry/test_trackers.py",

@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import samples
+import samples  # type: ignore[import-not-found]
 import transformers
 
 from shoal.node.common.free_ports import free_ports

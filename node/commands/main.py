@@ -214,7 +214,7 @@ def run(
     from shoal.node.common.refusal import kept_in
 
     home = directory or (config or Path()).parent
-    with kept_in(home if home.is_dir() else home.parent):
+    with kept_in(home.parent if home.is_file() else home):
         loaded = load_settings(config or directory, overrides)
         from shoal.node.daemon.trainer_process import training_child
 

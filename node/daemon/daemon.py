@@ -337,7 +337,8 @@ async def _serve(
 
 async def _say_the_end(node: Node, settings: Settings) -> None:
     reply = await run_end.until_done(node.status, endless=ENDLESS)
-    print("\n".join(run_end.last_words(reply, settings.node.directory)), flush=True)
+    words = run_end.last_words(reply, settings.node.directory, is_text=node.state.genesis.is_text)
+    print("\n".join(words), flush=True)
 
 
 def _raise_first(work: "asyncio.Task[None]") -> None:

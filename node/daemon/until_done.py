@@ -7,6 +7,8 @@ from pathlib import Path
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 from shoal.node.daemon.status import StatusReply
+from shoal.node.storage.checkpoint_dirs import BEST
+from shoal.node.telemetry.learning_state import metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
 
 LOOK_S = 1.0
@@ -44,8 +46,8 @@ def is_settled(reply: StatusReply, height: int) -> bool:
     return measured and not behind and reply.training.state != "training"
 
 
-def last_words(reply: StatusReply, directory: Path) -> Iterator[str]:
-    """What a person wants to know at the end."""
+def last_words(reply: StatusReply, directory: Path, *, is_text: bool = True) -> Iterator[str]:
+    """What a person wants to know at the end. is_text: whether it is a language model."""
     yield mesh_state(reply).sentence
     for each in reply.examples:
         yield printable(f"  {each.question}")
@@ -54,5 +56,9 @@ def last_words(reply: StatusReply, directory: Path) -> Iterator[str]:
         yield printable(f"    wanted: {each.wanted}")
     if reply.training.by_program:
         yield f"the model is in {directory / 'checkpoints'}"
+        return
+    if not is_text:
+        yield printable(metrics_state(reply))
+        yield f"the model is in {directory / BEST}"
         return
     yield f"talk to it: shoal chat {directory}; for programs: shoal serve {directory}"

@@ -30,7 +30,7 @@ def learning_state(reply: StatusReply) -> str:
     if run.done:
         return "done: all text has been learned"
     if training.state != "training":
-        return f"{run.tokens / run.length:.0%} of the run are learned"
+        return f"{run.tokens / run.length:.0%} of the run is learned"
     parts = [f"round {training.round + 1} of about {max(run.rounds, training.round + 1)}"]
     if run.checkpoint_seconds:
         parts.append(f"next checkpoint in about {about(run.checkpoint_seconds)}")

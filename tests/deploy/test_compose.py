@@ -109,3 +109,9 @@ def test_grafana_finds_prometheus_and_the_dashboard() -> None:
     mounts = dict(each.split(":")[:2] for each in services["grafana"]["volumes"])
     assert mounts[f"./{provisioning}"] == "/etc/grafana/provisioning"
     assert mounts["./deploy/grafana/shoal.json"] == f"{provider['options']['path']}/shoal.json"
+
+
+def test_the_image_has_all_that_the_package_links_to():
+    for name in (each.name for each in (ROOT / "src/shoal").iterdir() if each.is_symlink()):
+        assert f"COPY {name} {name}\n" in (ROOT / "Dockerfile").read_text()
+        assert f"!{name}\n" in (ROOT / ".dockerignore").read_text()

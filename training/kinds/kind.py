@@ -10,8 +10,8 @@ from typing import Any, ClassVar
 
 import torch
 
+from shoal.training.conversations import as_seen
 from shoal.training.kinds.tables import Columns
-from shoal.training.office import as_seen
 
 # Longer texts are cut: the memory of attention grows with the square.
 TOKENS_MAX = 512

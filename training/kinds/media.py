@@ -74,4 +74,4 @@ def _opened(medium: Medium) -> BinaryIO:
     try:
         return io.BytesIO(medium) if isinstance(medium, bytes) else medium.open("rb")
     except OSError as error:
-        raise ValueError(f"{medium}: {error.strerror}") from None
+        raise ValueError(f"{error.filename}: {error.strerror}") from None
