@@ -8,6 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 from shoal.gossip.relay.due import is_due
 from shoal.node.common.terminal import duration
+from shoal.node.settings.run_length import CHECKPOINT_S
 from shoal.node.telemetry.learning_state import best_state, is_untrained, learning_state, loss_state
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply, as_plain
 from shoal.node.telemetry.voters import voters
@@ -96,7 +97,9 @@ def why_late(reply: StatusReply) -> str:
     committed = consensus.commit_seconds >= 0
     silent_s = consensus.commit_seconds if committed else reply.uptime_seconds
     is_done = (training.state == "finished" or reply.run.done) and not pending
-    if is_done or not is_late(silent_s, consensus.commit_interval_seconds):
+    # In a run that ends the clock asks for one, however quickly the last ones came.
+    is_early = reply.run.length and silent_s <= CHECKPOINT_S + LATE_S
+    if is_done or is_early or not is_late(silent_s, consensus.commit_interval_seconds):
         return ""
     if not consensus.view_active:
         return f"the validators are changing their leader (view {consensus.view})"

@@ -91,3 +91,9 @@ def test_the_trend_is_of_the_last_ten_minutes_and_not_of_noise(an_hour, told):
     trend.now, trend.earlier, trend.seconds = losses.trend()
     assert mesh_state(reply).sentence.startswith(f"learning: loss {told} 10 minutes; round 18")
     assert "loss" not in mesh_state(without_private_facts(reply)).sentence
+
+
+def test_a_slow_run_is_not_red_before_its_next_checkpoint_is_due():
+    reply = in_a_run()
+    for reply.consensus.commit_seconds, tone in ((150, "good"), (400, "bad")):
+        assert mesh_state(reply).tone == tone
