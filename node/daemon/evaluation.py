@@ -4,6 +4,7 @@ Training pauses meanwhile, so this happens only occasionally.
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
@@ -106,7 +107,8 @@ class Evaluation:
         now = asyncio.get_running_loop().time()
         self._rest_until = now + EVALUATION_REST * found.seconds
         measured = found.measured
-        self._facts.evaluations[height] = measured["loss"]
+        # In a status 0 stands for none, and an easy task may be learned that well.
+        self._facts.evaluations[height] = measured["loss"] or math.ulp(0)
         values = {f"held_out_{name}": round(value, 4) for name, value in measured.items()}
         log.info("checkpoint.evaluated", height=height, **values)
         held_out = loss_or_none(measured["loss"])

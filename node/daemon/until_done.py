@@ -42,7 +42,7 @@ def is_settled(reply: StatusReply, height: int) -> bool:
     behind = any(p.state == "connected" and p.committed_height < height for p in reply.peers)
     trains = reply.training.state in ("training", "finished")
     # A program has left by now.
-    measured = reply.checkpoints[-1].held_out_loss > 0 or not trains or reply.training.by_program
+    measured = reply.checkpoints[-1].held_out_loss != 0 or not trains or reply.training.by_program
     return measured and not behind and reply.training.state != "training"
 
 
