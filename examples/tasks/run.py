@@ -91,7 +91,6 @@ def compared(nodes: Sequence[Path], metric: str, *, with_alone: bool) -> dict[st
 
     best = model_file(chosen_checkpoint(nodes[0]))
     found = {
-        "held_out": [len(each.held_out) for each in sources],
         "before": measured(anchor.to_weights()),
         "together": measured(read_weights(best, session.model)),
     }

@@ -22,7 +22,14 @@ from shoal.training.kinds.examples import Read, read_examples
 from shoal.training.kinds.kind import Kind
 from shoal.training.kinds.kind_task import KindTask
 from shoal.training.kinds.kinds import KINDS, recognised
-from shoal.training.kinds.modules import head_of, last_layers, linear_layers, module_of, outline_of
+from shoal.training.kinds.modules import (
+    UNTIED,
+    head_of,
+    is_tied,
+    last_layers,
+    linear_layers,
+    module_of,
+)
 from shoal.training.kinds.writers import LANGUAGE, SpeechToText
 from shoal.training.lora import USUAL_ADAPTERS, Lora, base_files
 from shoal.training.model_config import BY_PROGRAMS, KIND
@@ -95,15 +102,15 @@ def plan_kind(
     ):
         # In the order of the alphabet, which says nothing of who has which.
         kind = _with_labels(kind, sorted(labels))
-    more: dict[str, Any] = {}
+    module = module_of(kind, kind.files, None)
+    more: dict[str, Any] = {UNTIED: not is_tied(module)} if module.can_generate() else {}
     said = ""
     writing = json.loads(files.get(GENERATION_CONFIG, "{}"))
     if isinstance(kind, SpeechToText) and writing.get("is_multilingual"):
-        more[LANGUAGE] = language = wishes.language or _language(kind, [*found.values()])
+        more[LANGUAGE] = language = wishes.language or _language(kind, module, [*found.values()])
         writing |= {"language": language, "task": "transcribe", "forced_decoder_ids": None}
         files[GENERATION_CONFIG] = json.dumps(writing, indent=2).encode()
         said = f", speech in the language {language} (--language)"
-    module = outline_of(kind)
     total = sum(1 for _ in layers_of(module))
     count = max(1, round(kind.learning_share * total)) if wishes.layers is None else wishes.layers
     count = min(count or total, total)
@@ -127,6 +134,7 @@ def plan_kind(
                 module.get_submodule(name).requires_grad_()
             mesh["learning_rate"] = RATE_OF_LAYERS
         more[KEPT_TENSORS] = tensors_to_keep(module)
+    mesh["learning_rate"] *= kind.rate_share
     more["architectures"] = [type(module).__name__]
     task = KindTask(type(kind)({**kind.config, **more}, kind.files), kind.files, lora)
     task.sources = found
@@ -169,9 +177,9 @@ def _files(kind: Kind) -> dict[str, bytes]:
         return {each.name: each.read_bytes() for each in paths if each.is_file()}
 
 
-def _language(kind: SpeechToText, sources: Sequence[Read]) -> str:
+def _language(kind: SpeechToText, module: Any, sources: Sequence[Read]) -> str:
     """What the model hears most often in the first recordings."""
     recordings = [each.given for each in sources[0].pairs[:LISTENED]]
     with torch.no_grad():
-        tokens = module_of(kind, kind.files, None).detect_language(**kind.features(recordings))
+        tokens = module.detect_language(**kind.features(recordings))
     return str(kind.processor.decode([Counter(tokens.tolist()).most_common(1)[0][0]])).strip("<|>")

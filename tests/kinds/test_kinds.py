@@ -49,6 +49,7 @@ USUAL = [
 OTHERS = [
     ("distilbert", SORT),
     ("roberta", SORT),
+    ("flan-t5", WRITE),
     ("bart", WRITE),
     ("marian", WRITE),
     ("resnet", SEE),

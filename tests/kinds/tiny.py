@@ -67,7 +67,10 @@ MODELS = {
 
 def pretrained(place, name):
     torch.manual_seed(0)
-    MODELS[name]().save_pretrained(place)
+    model = MODELS[name.removeprefix("flan-")]()
+    if name == "flan-t5":
+        model.lm_head.weight = torch.nn.Parameter(torch.randn_like(model.lm_head.weight))
+    model.save_pretrained(place)
     if name in ("vit", "resnet"):
         settings = {
             "image_processor_type": "ViTImageProcessor",

@@ -29,6 +29,8 @@ class Kind(ABC):
     columns: ClassVar[Columns]
     # The share of the layers that learn, the last ones, unless the founder says otherwise.
     learning_share: ClassVar[float] = 1 / 3
+    # Its learning rate, as a share of the usual one.
+    rate_share: ClassVar[float] = 1.0
     # Examples in a step.
     batch: ClassVar[int] = 16
     # Held-out examples that are answered for its metrics; None: all that are measured.

@@ -17,27 +17,36 @@ from shoal.training.lora import Lora
 from shoal.training.model import PARAMETERS_MAX, offline, one_line, parsed_config
 from shoal.training.sharded_base import layers_of
 
-
-def outline_of(kind: Kind) -> Any:
-    """The module without values; raises TrainingError if transformers has none, or it is huge."""
-    with torch.device("meta"):
-        module = _made(kind, None)
-    if sum(each.numel() for each in module.parameters()) > PARAMETERS_MAX:
-        raise TrainingError(f"the model has more than {PARAMETERS_MAX} parameters")
-    return module
+# In a configuration. transformers ties the output layer of every new T5, and sees from a file alone
+# that FLAN-T5 has its own.
+UNTIED = "shoal_untied"
 
 
 def module_of(kind: Kind, weights: Path | None, lora: Lora | None) -> Any:
     """The module with the weights in a directory, and new ones where that has none or is None.
 
     Raises TrainingError."""
-    outline_of(kind)
+    with torch.device("meta"):
+        size = sum(each.numel() for each in _made(kind, None).parameters())
+    if size > PARAMETERS_MAX:
+        raise TrainingError(f"the model has {size} parameters; at most {PARAMETERS_MAX} allowed")
     module = _made(kind, weights)
+    if kind.config.get(UNTIED) and is_tied(module):
+        output = module.get_output_embeddings()
+        output.weight = torch.nn.Parameter(output.weight.detach().clone())
     if lora is not None:
         add_adapters(module, lora)
     if module.can_generate() and (kind.files / "generation_config.json").is_file():
         module.generation_config = module.generation_config.from_pretrained(kind.files)
     return module
+
+
+def is_tied(module: Any) -> bool:
+    """Whether a model writes with the weights of its embeddings."""
+    return bool(
+        module.can_generate()
+        and module.get_output_embeddings().weight is module.get_input_embeddings().weight
+    )
 
 
 def head_of(module: Any) -> list[str]:

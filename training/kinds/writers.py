@@ -72,6 +72,8 @@ class SpeechToText(Writer):
     )
     # The decoder.
     learning_share, batch, answered = 1 / 2, 4, 8
+    # It has no new head to learn, and much to forget.
+    rate_share = 1 / 8
 
     def checked(self, given: Any, wanted: Any) -> tuple[Any, str]:
         self._sound(given or b"")
