@@ -122,7 +122,8 @@ class Evaluation:
             await self._found(height, held_out)
         if now >= self._ask_from or self._facts.state == "finished":
             took_s = await self._questions.ask(trainer, height, weights)
-            self._ask_from = now + ASK_REST * took_s
+            # The first answers after those of before are what people wait for.
+            self._ask_from = now + ASK_REST * took_s if height else 0.0
 
     async def close(self) -> None:
         """Cancel the current evaluation."""

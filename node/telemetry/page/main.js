@@ -212,6 +212,8 @@ function drawQuestions(mesh) {
   const heights = [...new Set(mesh.examples.flatMap((each) => each.answers.map(([height]) => height)))];
   keyed(byId("earlier"), heights.sort((a, b) => a - b), (height) => height, (height) =>
     new Option(height ? `checkpoint ${height}` : "before the training", height), () => {});
+  // Not every checkpoint is asked.
+  say(byId("latest"), heights.at(-1) ? `checkpoint ${heights.at(-1)}` : "now");
   // Only answers that differ from the one before are told.
   const earlier = (each) => each.answers.findLast(([height]) => height <= Number(byId("earlier").value));
   rows(byId("questions"), mesh.examples, (each) => each.question, (each) => [

@@ -14,19 +14,19 @@ from tests.node.serving_fixtures import certify
 
 @played_plainly
 async def test_the_one_that_was_asked_longest_ago_makes_room(tmp_path):
-    for height in range(1, 6):
+    for height in range(11, 16):
         certify(tmp_path, height)
     opener = Mock(base=tmp_path / "base", side_effect=lambda _: Opened(None, Mock(), None))
     watcher = CheckpointWatcher(tmp_path, trust=None, open_text=opener, clock=time.time)
     current = watcher.first()
     more = OnRequest(watcher, lambda: current)
-    assert more.names()[:3] == ["newest", "untuned", "checkpoint-5"]
+    assert more.names()[:3] == ["newest", "untuned", "checkpoint-15"]
     assert await more.open("newest") is current
     assert await more.open("checkpoint-../5") is None
-    names = ("checkpoint-1", "checkpoint-2", "untuned", "checkpoint-1", "checkpoint-3")
+    names = ("checkpoint-11", "checkpoint-12", "untuned", "checkpoint-11", "checkpoint-13")
     opened = [await more.open(name) for name in names]
-    assert [each.origin.height for each in opened] == [1, 2, 0, 1, 3]
+    assert [each.origin.height for each in opened] == [11, 12, 0, 11, 13]
     assert [each.engine.retire.called for each in opened] == [False, True, False, False, False]
-    (tmp_path / "checkpoints/4/certificate.bin").write_bytes(b"forged")
-    with pytest.raises(RequestError, match="checkpoint-4: "):
-        await more.open("checkpoint-4")
+    (tmp_path / "checkpoints/14/certificate.bin").write_bytes(b"forged")
+    with pytest.raises(RequestError, match="checkpoint-14: "):
+        await more.open("checkpoint-14")
