@@ -27,10 +27,14 @@ def module_of(kind: Kind, weights: Path | None, lora: Lora | None) -> Any:
 
     Raises TrainingError."""
     with torch.device("meta"):
-        size = sum(each.numel() for each in _made(kind, None).parameters())
+        outline = dict(_made(kind, None).named_parameters())
+    size = sum(each.numel() for each in outline.values())
     if size > PARAMETERS_MAX:
         raise TrainingError(f"the model has {size} parameters; at most {PARAMETERS_MAX} allowed")
     module = _made(kind, weights)
+    for name, each in outline.items():
+        # From a file, transformers would have fixed ones learn too, such as Marian's positions.
+        module.get_parameter(name).requires_grad_(each.requires_grad)
     if kind.config.get(UNTIED) and is_tied(module):
         output = module.get_output_embeddings()
         output.weight = torch.nn.Parameter(output.weight.detach().clone())
