@@ -15,7 +15,7 @@ from shoal.training.kinds.classifiers import ImageClassifier, TextClassifier
 from shoal.training.kinds.embedder import Embedder
 from shoal.training.kinds.examples import described, read_examples
 from shoal.training.kinds.kinds import recognised
-from shoal.training.kinds.media import picture, sound
+from shoal.training.kinds.media import cut_at_pauses, picture, sound
 from shoal.training.kinds.tagger import Tagger
 from tests.kinds.tiny import tone
 
@@ -133,6 +133,12 @@ def test_sound_is_resampled_bounded_and_names_no_other_file(tmp_path, monkeypatc
     (tmp_path / "a.wav").write_bytes(tone(440))
     with pytest.raises(ValueError, match="no recording"):
         sound(b"ffconcat version 1.0\nfile a.wav\n", 16_000, 30)
+
+
+def test_a_long_recording_is_cut_between_words():
+    samples = np.ones(2200, np.float32)
+    samples[700:710] = samples[1605:1615] = 0
+    assert [len(part) for part in cut_at_pauses(samples, 1000)] == [705, 905, 590]
 
 
 def test_f1_is_that_of_scikit_learn():

@@ -2,6 +2,7 @@
 
 import importlib
 import io
+from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -68,6 +69,16 @@ def sound(medium: Medium, rate: int, longest_s: float) -> NDArray[np.float32]:
     if not parts:
         raise ValueError("no recording that can be read")
     return np.concatenate(parts)
+
+
+def cut_at_pauses(samples: NDArray[np.float32], most: int) -> Iterator[NDArray[np.float32]]:
+    """Parts of up to so many samples; each ends in the quietest hundredth of its second half."""
+    step = most // 100
+    while len(samples) > most:
+        loudness = np.abs(samples[50 * step : 100 * step]).reshape(-1, step).sum(1)
+        part, samples = np.split(samples, [int((50.5 + loudness.argmin()) * step)])
+        yield part
+    yield samples
 
 
 def _opened(medium: Medium) -> BinaryIO:

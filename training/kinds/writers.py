@@ -5,7 +5,7 @@ from typing import Any
 
 from shoal.training.column_names import COMPLETION, NAMES, PROMPT, TEXT
 from shoal.training.kinds.kind import TOKENS_MAX, Kind, Tensors, text_of
-from shoal.training.kinds.media import SOUNDS, library, sound
+from shoal.training.kinds.media import SOUNDS, cut_at_pauses, library, sound
 from shoal.training.kinds.tables import Columns
 from shoal.training.masking import NOT_ASKED
 from shoal.training.task_training import moved
@@ -98,21 +98,13 @@ class SpeechToText(Writer):
         return {"wer": scores.wer(*texts), "cer": scores.cer(*texts)}
 
     def answer(self, module: Any, given: bytes) -> dict[str, str]:
-        from transformers import pipeline
-
-        hear, tokenizer = self.processor.feature_extractor, self.processor.tokenizer
-        transcribe: Any = pipeline(
-            "automatic-speech-recognition",
-            module,
-            tokenizer=tokenizer,
-            feature_extractor=hear,
-            device=module.device,
-        )
-        samples = sound(given, hear.sampling_rate, SECONDS_MAX)
-        # In overlapping windows: the other way needs timestamps, which nobody has taught it.
-        window = {"chunk_length_s": hear.chunk_length} if len(samples) > hear.n_samples else {}
-        writing = {"num_beams": 1, "max_new_tokens": self.config["max_target_positions"] // 2}
-        return {"text": transcribe(samples, generate_kwargs=writing, **window)["text"].strip()}
+        hear, texts = self.processor.feature_extractor, []
+        # Whisper's own way through a long recording needs timestamps, which tuning does not teach.
+        for part in cut_at_pauses(sound(given, hear.sampling_rate, SECONDS_MAX), hear.n_samples):
+            heard = hear(part, sampling_rate=hear.sampling_rate, return_tensors="pt")
+            most = self.config["max_target_positions"] // 2
+            texts += self.texts(module.generate(**moved(heard, module.device), max_new_tokens=most))
+        return {"text": " ".join(texts)}
 
     def _sound(self, medium: Any) -> Any:
         hear = self.processor.feature_extractor
