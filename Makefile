@@ -6,17 +6,18 @@ BIN := $(VENV)/bin
 PROTOS := $(notdir $(wildcard proto/*.proto))
 SEED ?= 1
 SCHEDULES ?= 5000
+MEMBER_SCHEDULES ?= 2000
 MODE ?= all
 NODES ?= 4
 SECONDS ?= 600
 NETWORK ?= auto
 JOBS ?= 2
-# How many times longer than `make sim` is `make sim-long`.
+# How many times longer than `make sim-consensus` is `make sim-long`.
 N ?= 20
 TARGET ?= all
 MINUTES ?= 15
 
-.PHONY: help install proto proto-check configuration format check test lowest fuzz sim sim-long mutants chaos demo docs bench detector compose-test damaged-files clean
+.PHONY: help install proto proto-check configuration format check test lowest fuzz sim sim-members sim-consensus sim-long mutants chaos demo docs bench detector compose-test damaged-files clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /|/' | awk -F'|' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -58,7 +59,13 @@ fuzz: install ## fuzz one target, coverage-guided: make fuzz TARGET=link MINUTES
 	    $(BIN)/python -m pip --disable-pip-version-check install --quiet --editable '.[fuzz]'
 	$(BIN)/python -m tests.fuzz $(TARGET) --minutes $(MINUTES)
 
-sim: install ## simulate consensus clusters: make sim SEED=7 SCHEDULES=1000 MODE=heal|core|slow|all JOBS=2
+sim: sim-members sim-consensus ## both simulations
+
+sim-members: install ## simulate whole members: make sim-members SEED=7 MEMBER_SCHEDULES=100
+	$(BIN)/python -m tests.simulation.members --seed $(SEED) --schedules $(MEMBER_SCHEDULES) \
+	    --jobs $(JOBS)
+
+sim-consensus: install ## consensus alone, with liars: make sim-consensus SEED=7 SCHEDULES=1000 MODE=heal|core|slow|all JOBS=2
 	$(BIN)/python -m tests.simulation --seed $(SEED) --schedules $(SCHEDULES) --mode $(MODE) \
 	    --jobs $(JOBS)
 
@@ -66,8 +73,9 @@ sim-long: install ## the same, N times as many schedules: make sim-long N=20
 	$(BIN)/python -m tests.simulation --seed $(SEED) --schedules $$(($(SCHEDULES) * $(N))) \
 	    --mode $(MODE) --jobs $(JOBS) --shrink
 
-mutants: install ## put planted bugs into consensus/ one by one; fails if the simulator misses one
+mutants: install ## put planted bugs into consensus and the member one by one; fails if the simulator misses one
 	$(BIN)/python -m tests.simulation.mutants --jobs $(JOBS)
+	$(BIN)/python -m tests.simulation.members.mutants --jobs $(JOBS)
 
 chaos: install ## real nodes under real faults, then an audit: make chaos NODES=4 SECONDS=600 SEED=1
 	$(BIN)/python -m tests.chaos --nodes $(NODES) --seconds $(SECONDS) --seed $(SEED) --network $(NETWORK)

@@ -24,16 +24,19 @@ from shoal.consensus.attest import Attestor, AttestorConfig
 from shoal.consensus.ledger.epochs import join_links
 from shoal.consensus.ledger.ledger import MEMBERS_MAX, Ledger
 from shoal.consensus.ledger.members import Member
-from shoal.consensus.ledger.records import CheckpointRecord, Join, operation_bytes
+from shoal.consensus.ledger.records import Join, operation_bytes
 from shoal.consensus.ledger.validators import Validators
-from shoal.consensus.pbft.effects import Decided, Propose, Restored
+from shoal.consensus.pbft.effects import Decided
 from shoal.consensus.pbft.state import Config
 from shoal.consensus.replica import Replica
+from shoal.gossip.relay.relay_events import Tick
 from shoal.node.common.counters import Meters
-from shoal.node.daemon.consensus_driver import ConsensusDriver, Duties, Inbox
+from shoal.node.daemon.driver import Driver
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import Identity, verify
-from shoal.node.network.link_messages import ConsensusMessages, LinkMessage
+from shoal.node.member.events import Event, Notice
+from shoal.node.member.jobs import Job
+from shoal.node.member.voting import Voting
 from shoal.node.network.links import Links
 from shoal.node.network.server import Server
 from shoal.node.network.transfer_messages import Contact, Description, HeldChunks, Recalled
@@ -41,7 +44,6 @@ from shoal.node.storage.database import Database
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.proto.inspect_pb2 import ExplainReply, StatusReply
 
-APPLIED = "applied"
 ORIGINS = 64
 # Longer than any view change here; an operation that takes longer is lost.
 PATIENCE_S = 60.0
@@ -165,19 +167,17 @@ class Worker:
             admitted=AdmittedPeers(self._identity, lambda: self._addresses.keys()),
             on_up=lambda peer: None,
             on_down=lambda peer: None,
-            on_message=self._on_message,
+            on_message=lambda peer, message: self._driver.received(peer, message),
         )
-        self._driver: ConsensusDriver
+        self._driver: Driver
 
     async def run(self) -> None:
         """Work until the input ends."""
         rows = await self._database.load_rows()
-        applied = await self._database.get_meta(APPLIED)
         self._driver = self._make_driver(rows)
         server = Server(Nothing(self._validators.mesh_id), self._links, self._meters)
         await server.start(self._addresses[self._me])
         trusting = asyncio.create_task(self._links.admitted.run())
-        self._driver.start(int.from_bytes(applied, "big") if applied else 0)
         work = asyncio.create_task(self._driver.run())
         self._links.dial({a: key for key, a in self._addresses.items() if key != self._me})
         gc.freeze()
@@ -192,7 +192,7 @@ class Worker:
         for task in done:
             task.result()
 
-    def _make_driver(self, rows: dict[str, bytes]) -> ConsensusDriver:
+    def _make_driver(self, rows: dict[str, bytes]) -> Driver:
         members = [(key, Member(address, 1, 1)) for key, address in self._addresses.items()]
         # Nobody has to be invited who was there from the beginning.
         for validator in range(len(self._addresses)):
@@ -206,44 +206,24 @@ class Worker:
             sign=self._identity.sign,
             verify=verify,
         )
-        return ConsensusDriver(
-            inbox=Inbox(replica, self._meters),
-            attestor=Attestor(
-                AttestorConfig(validators=replica.validators, me=self._me),
-                rows,
-                sign=self._identity.sign,
-                verify=verify,
-            ),
-            database=self._database,
-            links=self._links,
-            meters=self._meters,
-            me=self._me,
-            duties=Duties(self._decided, self._restored, self._propose, self._check),
+        config = AttestorConfig(validators=replica.validators, me=self._me)
+        attestor = Attestor(config, rows, sign=self._identity.sign, verify=verify)
+        self._voting = Voting(replica, attestor, rows)
+        return Driver(
+            self._step, worker=self, database=self._database, links=self._links, meters=self._meters
         )
 
-    def _on_message(self, peer: bytes, message: LinkMessage) -> None:
-        if isinstance(message, ConsensusMessages):
-            for data in message.messages:
-                self._driver.received(peer, data)
+    def _step(self, now: float, event: Any) -> list[Any]:
+        return [] if isinstance(event, Tick) else self._voting.step(now, event)
 
-    async def _decided(self, decided: Decided) -> None:
-        # The commit certificate was made durable by the step that decided.
-        operation = decided.operation
-        if isinstance(operation, Join):
-            waiting = self._waiting.pop((operation.member, operation.time_ms), None)
+    async def perform(self, job: Job[Any], feed: Callable[[Event], None]) -> None:
+        raise AssertionError("there is no model")
+
+    def notice(self, what: Notice | Decided) -> None:
+        if isinstance(what, Decided) and isinstance(join := what.operation, Join):
+            waiting = self._waiting.pop((join.member, join.time_ms), None)
             if waiting is not None and not waiting.done():
                 waiting.set_result(time.monotonic())
-        # As the daemon does, so that a restart knows where it stood.
-        self._database.note(APPLIED, decided.sequence.to_bytes(8, "big"))
-
-    async def _restored(self, restored: Restored) -> None:
-        await self._database.put_meta(APPLIED, restored.ledger.sequence.to_bytes(8, "big"))
-
-    async def _propose(self, wish: Propose) -> CheckpointRecord | None:
-        raise AssertionError("there is no attestor")
-
-    async def _check(self, record: CheckpointRecord) -> bool:
-        raise AssertionError("there is no attestor")
 
     # --- commands ---------------------------------------------------------------------------------
 
@@ -262,14 +242,14 @@ class Worker:
             print(json.dumps(await commands[command["do"]](command)), flush=True)
 
     async def _state(self, command: dict[str, Any]) -> dict[str, Any]:
-        seen = self._driver.replica.inspect()
+        seen = self._voting.replica.inspect()
         return {
             "links": len(self._links.connected),
             "view": seen.view,
             "primary": seen.primary.hex(),
             "active": seen.active,
             "executed": seen.executed,
-            "refused": self._driver.refused(),
+            "refused": self._voting.refused(),
         }
 
     async def _submit(self, origin: Origin) -> tuple[float, float]:

@@ -32,7 +32,7 @@ NODE_FLOORS = (
     {"network"},
     {"storage", "telemetry"},
     {"replication", "models"},
-    {"membership"},
+    {"membership", "member"},
     {"daemon"},
     {"commands"},
 )
@@ -190,7 +190,11 @@ def test_the_second_opinion_is_independent_of_the_first(path: Path) -> None:
 
 @pytest.mark.parametrize(
     "path",
-    [*sources("compression", "gossip", "consensus", "node/commands/simulate/strategies")],
+    [
+        *sources(
+            "compression", "gossip", "consensus", "node/member", "node/commands/simulate/strategies"
+        )
+    ],
     ids=relative,
 )
 def test_the_cores_have_no_clock_no_chance_and_no_io(path: Path) -> None:

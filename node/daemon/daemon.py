@@ -23,6 +23,8 @@ import torch
 import uvloop
 
 from shoal import __version__
+from shoal.consensus.ledger.ledger import Ledger
+from shoal.consensus.ledger.members import Member
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.relay.settled import SettledState
@@ -33,14 +35,15 @@ from shoal.node.common.log import configure_logging
 from shoal.node.common.refusal import forget
 from shoal.node.common.threads import aside
 from shoal.node.daemon import until_done as run_end
-from shoal.node.daemon.node import Node, restore_replica
+from shoal.node.daemon.node import Node, Stored
 from shoal.node.daemon.recorder import recording
-from shoal.node.daemon.round import SPENT
+from shoal.node.daemon.round import SPENT, RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.daemon.trainer_process import TrainerChild
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.key_backup import backup_warnings
+from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.server import Server
 from shoal.node.replication.damage import find_newest
@@ -106,7 +109,7 @@ async def open_node(settings: Settings) -> Opened:
     database = Database(directory / "safety.db")
     try:
         rows = await database.load_rows()
-        replica = restore_replica(settings, identity, genesis, rows)
+        replica = restore_replica(settings, identity, _first_ledger(genesis), rows)
         mesh = ParametersInForce(genesis.parameters, replica)
         anchor, settled = newest_state(directory, genesis, genesis_anchor, tokenizer)
         model = SharedModel(
@@ -120,8 +123,12 @@ async def open_node(settings: Settings) -> Opened:
             read_anchor=partial(read_anchor, directory, genesis.schema),
         )
         spent = json.loads(await database.get_meta(SPENT) or b"{}")
-        node = Node(
-            settings=settings,
+        facts = RoundFacts(
+            sequence=await database.own_sequence(),
+            epsilon=spent.get("epsilon", 0.0),
+            steps_left=spent.get("steps_left", genesis.budget.steps if genesis.budget else 0),
+        )
+        stored = Stored(
             identity=identity,
             genesis=genesis,
             tokenizer=tokenizer,
@@ -130,14 +137,21 @@ async def open_node(settings: Settings) -> Opened:
             replica=replica,
             mesh=mesh,
             model=model,
-            sequence=await database.own_sequence(),
-            spent=spent,
+            facts=facts,
         )
+        node = Node(settings, stored)
         await model.restore_pending()
     except BaseException:
         await database.close()
         raise
     return Opened(node, genesis, model, database, spent)
+
+
+def _first_ledger(genesis: Genesis) -> Ledger:
+    founders = [
+        (f.node_id, Member(f.address, f.shard_tokens, f.share_permille)) for f in genesis.founders
+    ]
+    return Ledger.genesis(genesis.mesh_id, founders, genesis.validators)
 
 
 def _keeping_whole(settings: Settings, least: int) -> Settings:
@@ -166,7 +180,7 @@ async def run_node(
             mesh=opened.genesis.mesh_id.hex()[:16],
             height=opened.model.height,
             boot=opened.database.boots,
-            byzantine_tolerance=opened.node.state.consensus.replica.inspect().faults_tolerated,
+            byzantine_tolerance=opened.node.member.replica.inspect().faults_tolerated,
         )
         for warning in backup_warnings(settings.node.directory, opened.node.state.node_id):
             log.warning("identity.no-backup", why=warning)

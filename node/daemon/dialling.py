@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from shoal.consensus.ledger.members import Member
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.topology import neighbours
-from shoal.node.daemon.liveness_driver import FailureDetection
+from shoal.node.member.liveness import Liveness
 from shoal.node.network.links import Links
 
 DIAL_INTERVAL_S = 2.0
@@ -40,7 +40,7 @@ def targets(
 async def keep_dialling(
     links: Links,
     replica: Replica,
-    detection: FailureDetection,
+    detection: Liveness,
     *,
     me: bytes,
     degree: int,

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from shoal.node.daemon.cut_history import Account, CutHistory
+from shoal.node.member.cut_history import Account, CutHistory
 from shoal.proto.inspect_pb2 import ExplainReply, Waited
 
 __all__ = ["ExplainReply", "explain_reply"]

@@ -1,8 +1,8 @@
 """The data path: what a node does with its data, round after round.
 
     train -> delta + residual -> compress -> sign -> announce
-    pull -> verify -> decompress -> add                              (gossip_driver.py)
-    every E rounds: cut -> root -> attest -> PBFT -> certificate     (cut_trigger, checkpointer.py)
+    pull -> verify -> decompress -> add                              (member/exchange.py)
+    every E rounds: cut -> root -> attest -> PBFT -> certificate     (member/checkpointer.py)
 
 The training process never waits for this: it trains round r + 1 while the delta of round r is
 compressed. It switches to a new starting point between two steps: after each own round, and soon
@@ -99,7 +99,7 @@ class Publisher:
     certain: asyncio.Event
 
     async def publish(self, draft: Draft, stages: Stages) -> None:
-        """Number, sign, store and add it; gossip_driver.py then announces it. Raises DeltaError."""
+        """Number, sign, store and add it; the member then announces it. Raises DeltaError."""
         self.facts.sequence += 1
         with stages("sign"):
             delta = make_delta(

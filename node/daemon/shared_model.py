@@ -29,6 +29,7 @@ from shoal.gossip.weighting.delta_terms import (
 )
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import verify
+from shoal.node.member.jobs import MissingDeltas
 from shoal.node.storage.certified_checkpoint import cut_of
 from shoal.node.storage.database import Database, StoredDelta
 
@@ -55,14 +56,6 @@ class Before(NamedTuple):
     anchor: Anchor
     settled: SettledState
     after: Anchor
-
-
-class MissingDeltas(Exception):
-    """A cut names deltas that are not here."""
-
-    def __init__(self, missing: list[DeltaReference]) -> None:
-        super().__init__(f"{len(missing)} deltas of the cut are not here")
-        self.missing = missing
 
 
 class SharedModel:

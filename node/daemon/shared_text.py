@@ -36,12 +36,12 @@ async def share_text(state: NodeState, trainer: TrainerProcess) -> None:
     me, text_tokens = state.node_id, state.shard_tokens
     dealt = [me]
     while True:
-        members = state.consensus.replica.ledger.members
+        members = state.member.replica.ledger.members
         declared = {member: known.shard_tokens for member, known in members.items()}
         sharing = sharers(me, text_tokens, declared)
         # A part of somebody who is away for a time is still theirs.
         state.shard_tokens = text_tokens // len(sharing)
-        present = sharing.difference(state.detection.lost, leaving(state.links), {me})
+        present = sharing.difference(state.member.liveness.lost, leaving(state.links), {me})
         if (now := [me, *sorted(present)]) != dealt:
             dealt = now
             log.info("training.text-dealt", members=len(dealt))

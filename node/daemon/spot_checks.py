@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from shoal.compression.codec import SparseDelta
 from shoal.consensus.ledger.changes import objection
+from shoal.consensus.replica import Replica
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaReference
 from shoal.gossip.relay.settled import SettledState
@@ -34,12 +35,10 @@ from shoal.gossip.weighting.spot_check import (
     louder,
     others_progressed,
 )
-from shoal.node.daemon.consensus_driver import ConsensusDriver
 from shoal.node.daemon.shared_model import Before, SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.membership import approval
-from shoal.node.settings.parameters_in_force import ParametersInForce
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 
 log = structlog.get_logger()
@@ -94,25 +93,26 @@ class SpotChecks:
         self,
         identity: Identity,
         model: SharedModel,
-        mesh: ParametersInForce,
-        consensus: ConsensusDriver,
+        replica: Replica,
+        strikes: Strikes,
+        submit: Callable[[bytes], None],
     ) -> None:
-        self.strikes = Strikes()
+        self.strikes = strikes
         self._rest_until = 0.0
         self._identity = identity
         self._model = model
-        self._mesh = mesh
-        self._consensus = consensus
+        self._replica = replica
+        self._submit = submit
 
     def of(
         self, trainer: TrainerProcess, found: CertifiedCheckpoint
     ) -> Callable[[], Awaitable[None]] | None:
         """The check of the newest checkpoint, `found`; None if there is nothing to check."""
         before = self._model.before
-        if before is None or self._consensus.replica.ledger.height > found.height:
+        if before is None or self._replica.ledger.height > found.height:
             return None
         resting = asyncio.get_running_loop().time() < self._rest_until
-        if resting or not self._mesh.now().evict_harmful:
+        if resting or not self._model.mesh().evict_harmful:
             return None
         return partial(self._check, trainer, NewestCut(found, before, before.after))
 
@@ -179,7 +179,7 @@ class SpotChecks:
 
     def _object(self) -> None:
         """Submit objections that the ledger does not have yet, if they would count."""
-        replica = self._consensus.replica
+        replica = self._replica
         for member in self.strikes.objected():
             change = objection(member, replica.ledger.height)
             epoch = replica.validators.epoch
@@ -187,4 +187,4 @@ class SpotChecks:
             # Skipped if this node does not vote, has objected already, or the member is gone.
             if replica.check(operation) is None:
                 log.warning("member.objected", member=short(member), term=change.term)
-                self._consensus.submit(operation)
+                self._submit(operation)

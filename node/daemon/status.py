@@ -5,7 +5,8 @@ Reads only and never waits, since it runs on the event loop.
 
 import asyncio
 import math
-from collections import Counter, deque
+from collections import deque
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from statistics import median
 
@@ -20,22 +21,21 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
-from shoal.node.daemon.consensus_driver import ConsensusDriver
-from shoal.node.daemon.cut_history import CutHistory
-from shoal.node.daemon.gossip_driver import GossipDriver
-from shoal.node.daemon.liveness_driver import FailureDetection, why
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.identity.key_backup import backup_warnings
+from shoal.node.member.cut_trigger import run_tokens
+from shoal.node.member.liveness import why
+from shoal.node.member.member import Member
 from shoal.node.membership.membership import why_out
 from shoal.node.network.links import Links
 from shoal.node.network.peer_record import PeerRecord
 from shoal.node.replication.archive import retention_of
 from shoal.node.settings.node_settings import Settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
-from shoal.node.settings.run_length import run_tokens, seconds_to_checkpoint
+from shoal.node.settings.run_length import seconds_to_checkpoint
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.genesis import Genesis
 from shoal.proto import inspect_pb2
@@ -92,14 +92,13 @@ class NodeState:
     lag: LoopLag
     links: Links
     model: SharedModel
-    consensus: ConsensusDriver
-    gossip: GossipDriver
-    detection: FailureDetection
-    cut_history: CutHistory
-    strikes: Strikes
+    member: Member
+    # How many events of consensus wait for it.
+    inbox: Callable[[], int]
     best: BestCheckpoint
     questions: Questions
     facts: RoundFacts = field(default_factory=RoundFacts)
+    strikes: Strikes = field(default_factory=Strikes)
     device: str = ""
     trainer: TrainerProcess | None = None
     shard_tokens: int = 0
@@ -114,8 +113,7 @@ class NodeState:
 
     def run_tokens(self) -> int:
         """After how many tokens of the whole mesh the run ends; 0: never."""
-        members = self.consensus.replica.ledger.members.values()
-        return run_tokens(self.mesh.now(), sum(each.shard_tokens for each in members))
+        return run_tokens(self.model, self.member.replica)
 
     @property
     def awaits_program(self) -> bool:
@@ -126,8 +124,8 @@ class NodeState:
         """Record a checkpoint for the status, which only keeps the newest ones."""
         pending = (header.key for header in self.model.index.pending())
         now = asyncio.get_running_loop().time()
-        self.cut_history.committed(now, found.record, pending, seen=not materialised)
-        keys = self.consensus.replica.epochs.validators(found.certificate.epoch).keys
+        self.member.cut_history.committed(now, found.record, pending, seen=not materialised)
+        keys = self.member.replica.epochs.validators(found.certificate.epoch).keys
         facts = CheckpointFacts(
             height=found.height,
             round=found.record.round,
@@ -153,11 +151,11 @@ class NodeState:
 
 def status_reply(state: NodeState) -> StatusReply:
     """Return the node's current status."""
-    settings, replica = state.settings, state.consensus.replica
+    settings, replica = state.settings, state.member.replica
     p50, p99, worst = state.lag.quantiles_ms()
     validator = state.node_id in replica.validators.keys
     member = state.node_id in replica.ledger.members
-    rejected = state.meters.rejected + Counter(state.consensus.refused())
+    rejected = state.meters.rejected + state.member.refused()
     for reason in ORDINARY:
         del rejected[reason]
     return StatusReply(
@@ -295,11 +293,11 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
     facts, terms = state.facts, state.model.terms
     return inspect_pb2.Gossip(
         pending_deltas=len(state.model.index.pending()),
-        missing_deltas=state.gossip.missing,
+        missing_deltas=state.member.exchange.missing,
         applied_deltas=state.model.applied,
         late_deltas=state.model.late,
         tokens=min(state.model.tokens, COUNTER_MAX),
-        fetches=state.gossip.fetching,
+        fetches=state.member.exchange.fetching,
         bits_per_kept_value=8 * facts.frame_bytes / max(1, facts.values_kept),
         compression_vs_fp32=4 * facts.values_dense / max(1, facts.frame_bytes),
         alpha=terms.alpha,
@@ -309,7 +307,7 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
 
 
 def _consensus(state: NodeState) -> inspect_pb2.Consensus:
-    replica = state.consensus.replica
+    replica = state.member.replica
     seen = replica.inspect()
     me = replica.ledger.members.get(state.node_id)
     return inspect_pb2.Consensus(
@@ -328,7 +326,7 @@ def _consensus(state: NodeState) -> inspect_pb2.Consensus:
         epoch_digest=replica.epochs.record(seen.epoch).digest.hex(),
         invitation_floor=me.issued.floor if me is not None else 0,
         may_validate=me is not None and me.may_validate,
-        inbox=state.consensus.waiting,
+        inbox=state.inbox(),
     )
 
 
@@ -355,10 +353,10 @@ def _checkpoint(state: NodeState, height: int) -> inspect_pb2.Checkpoint:
 
 def _peers(state: NodeState) -> list[inspect_pb2.Peer]:
     newest: dict[bytes, int] = {}
-    validators = state.consensus.replica.validators.keys
+    validators = state.member.replica.validators.keys
     for member, (contiguous, bitmap) in state.model.index.summary().items():
         newest[member] = contiguous + int.from_bytes(bitmap, "little").bit_length()
-    opinions, ledger = state.detection.opinions(), state.consensus.replica.ledger
+    opinions, ledger = state.member.liveness.opinions(), state.member.replica.ledger
     peers = []
     for peer in sorted({*state.links.peers, *opinions}):
         record = state.links.peers.get(peer) or PeerRecord(

@@ -9,7 +9,7 @@ A key that has voted must never vote again without the record of its votes. A ma
 database counts the starts of this key; if the database is missing or older than the marker, it was
 lost or restored from a backup, and the node refuses to start. So it does if the newest writes are
 gone: the log that holds them may only be missing after a stop in order, which the database records.
-What no file here can tell, the other members do (node/daemon/recall_driver.py).
+What no file here can tell, the other members do (node/member/recalling.py).
 """
 
 import json

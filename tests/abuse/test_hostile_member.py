@@ -93,7 +93,7 @@ def test_every_attempt_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
 
 
 def _is_out(node: RunningNode, member: bytes) -> bool:
-    replica = node.node.state.consensus.replica
+    replica = node.node.member.replica
     return replica.ledger.is_evicted(member) and member not in replica.validators.keys
 
 

@@ -30,7 +30,7 @@ class Standing(NamedTuple):
 
 
 async def standing(node: RunningNode) -> Standing:
-    ledger = node.node.state.consensus.replica.ledger
+    ledger = node.node.member.replica.ledger
     return Standing(
         ledger.digest(),
         ledger.sequence,
@@ -39,14 +39,14 @@ async def standing(node: RunningNode) -> Standing:
         node.model.live.root(),
         len(node.model.index.pending()),
         tuple(node.node.links.connected),
-        len(node.node.state.consensus.evidence),
+        len(node.node.member.voting.evidence),
     )
 
 
 def _at_rest(nodes: list[RunningNode]) -> bool:
     """All have the same deltas, and a cut has taken them: what is pending gets one of its own."""
     now = {
-        (node.node.state.consensus.replica.ledger.digest(), node.height, node.model.live.root())
+        (node.node.member.replica.ledger.digest(), node.height, node.model.live.root())
         for node in nodes
     }
     done = all(node.node.status().training.round >= ROUNDS for node in nodes)

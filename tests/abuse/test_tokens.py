@@ -140,7 +140,7 @@ async def _replayed(here: Town) -> None:
     await here.leaves(who)
     for at in (0, 1):
         await here.ask(operation, at)
-        here.nodes[at].node.state.consensus.submit(operation)
+        here.nodes[at].node.driver.submit(operation)
     assert await here.tries(who, invitation) == "invitation-spent"
     # Something else is ordered after all of that.
     await here.newcomer()

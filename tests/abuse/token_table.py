@@ -86,7 +86,7 @@ class Town:
         return all(who.node_id in self.members(at) for at in range(len(self.nodes)))
 
     def members(self, at: int) -> dict[bytes, Any]:
-        return self.nodes[at].node.state.consensus.replica.ledger.members
+        return self.nodes[at].node.member.replica.ledger.members
 
     async def newcomer(self, *, role: InvitedRole = InvitedRole.VALIDATOR) -> Identity:
         """A member without a node, let in by node 1."""
@@ -119,7 +119,7 @@ class Town:
         for node in self.nodes:
             identity = Identity.load(node.directory / "identity.key")
             epoch = node.node.status().consensus.epoch
-            node.node.state.consensus.submit(approval(identity, self.mesh_id, epoch, change))
+            node.node.driver.submit(approval(identity, self.mesh_id, epoch, change))
 
     async def _until_out(self, who: Identity) -> None:
         await until(

@@ -53,7 +53,7 @@ class Pulse:
         since = time.monotonic()
         while True:
             await asyncio.sleep(0.1)
-            height = self._node.node.state.consensus.replica.ledger.height
+            height = self._node.node.member.replica.ledger.height
             self.longest_s = max(self.longest_s, time.monotonic() - since)
             if height != self.heights[-1]:
                 since = time.monotonic()
@@ -61,7 +61,7 @@ class Pulse:
 
 
 def validators(node: RunningNode) -> int:
-    return len(node.node.state.consensus.replica.validators.keys)
+    return len(node.node.member.replica.validators.keys)
 
 
 def leave(node: RunningNode) -> None:
@@ -69,7 +69,7 @@ def leave(node: RunningNode) -> None:
     unsigned = Leave(member=identity.node_id, time_ms=time.time_ns() // 1_000_000)
     signature = identity.sign(unsigned.signed_bytes(node.node.mesh_id))
     signed = Leave(member=identity.node_id, time_ms=unsigned.time_ms, signature=signature)
-    node.node.state.consensus.submit(operation_bytes(signed))
+    node.node.driver.submit(operation_bytes(signed))
 
 
 def test_one_node_grows_to_seven_validators_and_shrinks_to_four(

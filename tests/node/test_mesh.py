@@ -18,7 +18,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 from structlog.testing import capture_logs
 
 from shoal.node.common.errors import UnreachableError
-from shoal.node.daemon import checkpointer
+from shoal.node.daemon import worker
 from shoal.node.identity import certificates
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.join import join_mesh
@@ -81,7 +81,7 @@ def test_the_mesh_goes_on_without_one_and_takes_it_back(tmp_path: Path) -> None:
 
 
 def test_a_node_with_a_slow_disk_writes_only_what_it_will_keep(tmp_path, monkeypatch) -> None:
-    write, newest, is_over = checkpointer.write_checkpoint, [0], threading.Event()
+    write, newest, is_over = worker.write_checkpoint, [0], threading.Event()
 
     def write_slowly(store, found, *rest) -> None:
         if store.directory.parent.name != "node3":
@@ -91,7 +91,7 @@ def test_a_node_with_a_slow_disk_writes_only_what_it_will_keep(tmp_path, monkeyp
                 time.sleep(0.05)
         write(store, found, *rest)
 
-    monkeypatch.setattr(checkpointer, "write_checkpoint", write_slowly)
+    monkeypatch.setattr(worker, "write_checkpoint", write_slowly)
 
     def passed() -> list[int]:
         return [line["height"] for line in lines if line["event"] == "checkpoint.passed"]

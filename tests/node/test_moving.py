@@ -10,7 +10,7 @@ from testing.mesh import QUICK, RunningNode, any_address, found_mesh, running, u
 
 
 def _address_of(node: RunningNode, member: bytes) -> str:
-    return node.node.state.consensus.replica.ledger.members[member].address
+    return node.node.member.replica.ledger.members[member].address
 
 
 def test_the_log_says_where_a_node_has_moved_and_the_others_dial_it_there(tmp_path: Path) -> None:
@@ -18,7 +18,7 @@ def test_the_log_says_where_a_node_has_moved_and_the_others_dial_it_there(tmp_pa
         async with running(found_mesh(tmp_path), rounds=2) as nodes:
             mover, others = nodes[3], nodes[:3]
             await until(lambda: len(mover.node.links.connected) == 3, nodes)
-            before = others[0].node.state.consensus.replica.ledger.members[mover.id]
+            before = others[0].node.member.replica.ledger.members[mover.id]
             await mover.stop()
             new = any_address()
             nodes[3] = mover = RunningNode(
@@ -29,7 +29,7 @@ def test_the_log_says_where_a_node_has_moved_and_the_others_dial_it_there(tmp_pa
             )
             await mover.start()
             await until(lambda: all(_address_of(node, mover.id) == new for node in nodes), nodes)
-            now = others[0].node.state.consensus.replica.ledger.members[mover.id]
+            now = others[0].node.member.replica.ledger.members[mover.id]
             assert (now.shard_tokens, now.validates) == (before.shard_tokens, before.validates)
             # Whoever loses its link finds it at the new place, and only there.
             await until(
@@ -37,7 +37,7 @@ def test_the_log_says_where_a_node_has_moved_and_the_others_dial_it_there(tmp_pa
                 nodes,
             )
             await asyncio.sleep(2)
-            later = others[0].node.state.consensus.replica.ledger.members[mover.id]
+            later = others[0].node.member.replica.ledger.members[mover.id]
             assert later.time_ms == now.time_ms, "it says so once"
 
     asyncio.run(story())

@@ -18,7 +18,7 @@ HOUR_MS = 3_600_000
 
 
 def coming(node: RunningNode) -> set[bytes]:
-    return node.node.state.consensus.replica.ledger.coming_validators()
+    return node.node.member.replica.ledger.coming_validators()
 
 
 def test_one_command_gives_a_single_voter_two_others(tmp_path: Path) -> None:

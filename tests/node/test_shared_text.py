@@ -48,7 +48,7 @@ def is_dealt(nodes: list[RunningNode]) -> bool:
     parts = [documents_in(each.part) for each in trainings]
     whole = trainings[0].text
     told = {node.node.state.shard_tokens for node in nodes}
-    ledgers = [node.node.state.consensus.replica.ledger.members for node in nodes]
+    ledgers = [node.node.member.replica.ledger.members for node in nodes]
     declared = {known.shard_tokens for members in ledgers for known in members.values()}
     return (
         sum(parts, Counter()) == documents_in(whole)

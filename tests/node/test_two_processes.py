@@ -35,7 +35,7 @@ async def go_on(nodes: list[RunningNode]) -> None:
     """All commit together, and nobody has lost its place."""
     target = nodes[0].height + 2
     await until(lambda: all(node.height >= target for node in nodes), nodes)
-    assert not nodes[0].node.state.consensus.replica.ledger.departed
+    assert not nodes[0].node.member.replica.ledger.departed
 
 
 def test_a_copied_directory_ends_and_the_original_keeps_its_place(tmp_path: Path) -> None:
@@ -81,6 +81,6 @@ def test_a_later_boot_replaces_an_earlier_one_and_convicts_nobody(tmp_path: Path
                 nodes.append(returned)
                 target = nodes[0].height + 1
                 await until(lambda t=target: all(n.height >= t for n in nodes), nodes)  # type: ignore[misc]
-            assert not nodes[0].node.state.consensus.replica.ledger.departed
+            assert not nodes[0].node.member.replica.ledger.departed
 
     asyncio.run(story())

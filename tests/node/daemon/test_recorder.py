@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
+from shoal.node.common.counters import Meters
 from shoal.node.daemon import recorder
 from shoal.node.daemon.recorder import Recorder, recording
 from shoal.node.identity.identity import Identity
@@ -120,11 +121,11 @@ def test_who_fails_for_a_while_is_said_to_fail_once_and_to_work_again(tmp_path: 
                 raise OSError(28, "No space left on device")
 
     tracker = Full()
-    told = Recorder(None, {"run store": tracker})  # type: ignore[arg-type]
+    told = Recorder(SimpleNamespace(meters=Meters(), device="cpu"), {"run store": tracker})
     with capture_logs() as lines:
         told.tell(began())
         for number in range(1, 6):
-            told._lanes[0].put(round_done(number))
+            told.tell(round_done(number))
         told.end("stopped")
     assert len(tracker.rows) == 7
     assert [line["event"] for line in lines] == ["tracking.failed", "tracking.works-again"]

@@ -110,7 +110,7 @@ def test_what_one_member_said_is_taken_out_exactly_and_put_in_as_if_it_were_beli
 
 
 def out(node: RunningNode) -> dict[bytes, Eviction]:
-    return node.node.state.consensus.replica.ledger.evictions()
+    return node.node.member.replica.ledger.evictions()
 
 
 def checks(node: RunningNode) -> int:

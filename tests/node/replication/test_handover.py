@@ -97,7 +97,7 @@ def test_three_others_keep_what_it_kept_before_it_is_gone(tmp_path: Path) -> Non
             assert reports[-1].pieces == 0
             await until(lambda: leaver.failed() is not None, others)
             assert isinstance(leaver.cause(), MembershipEnded)
-            assert leaver.id not in others[0].node.state.consensus.replica.ledger.members
+            assert leaver.id not in others[0].node.member.replica.ledger.members
 
     asyncio.run(story())
 
@@ -121,7 +121,7 @@ def test_it_stays_while_others_cannot_take_over_and_is_counted_again_after_a_whi
 
             with pytest.raises(UserError, match=r"has not left.*no answer from.*--no-handover"):
                 await asyncio.to_thread(leave)
-            assert leaver.id in leaver.node.state.consensus.replica.ledger.members
+            assert leaver.id in leaver.node.member.replica.ledger.members
             links = others[0].node.links
             assert leaving(links) == {leaver.id}
             loop = asyncio.get_running_loop()

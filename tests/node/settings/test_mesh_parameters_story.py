@@ -45,7 +45,7 @@ def in_force(node: RunningNode) -> MeshParameters:
 
 
 def epoch(node: RunningNode) -> int:
-    return node.node.state.consensus.replica.validators.epoch
+    return node.node.member.replica.validators.epoch
 
 
 async def started(directory: Path) -> RunningNode:
@@ -117,7 +117,7 @@ async def a_quorum_decides_on_nonsense(nodes: list[RunningNode]) -> None:
         signed = approval(identity, node.node.mesh_id, began_in, change)
         if not index:
             assert await node.node.submit(signed) == "bad-parameters"
-        node.node.state.consensus.submit(signed)
+        node.node.driver.submit(signed)
     await until(lambda: all(epoch(node) == began_in + 1 for node in nodes), nodes)
     assert {in_force(node) for node in nodes} == {wish}
     await two_more(nodes)

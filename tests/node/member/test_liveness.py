@@ -10,13 +10,13 @@ import pytest
 from shoal.consensus.ledger.members import Member
 from shoal.gossip.liveness.messages import Evidence, Opinion, State
 from shoal.node.daemon.dialling import targets
-from shoal.node.daemon.liveness_driver import why
+from shoal.node.member.liveness import why
 from shoal.node.telemetry.status_client import as_plain, fetch_explanation
 from testing.mesh import RunningNode, found_mesh, running, until, until_rebuilt
 
 
 def states(node: RunningNode) -> list[State]:
-    detection = node.node.state.detection
+    detection = node.node.member.liveness
     return [detection.state(member) for member in sorted(detection.opinions())]
 
 
@@ -35,7 +35,7 @@ def test_a_node_that_ends_is_dead_since_its_links_ended_and_back_when_it_starts(
             victim, survivors = nodes[3], nodes[:3]
             me = victim.node.state.node_id
             await victim.stop()
-            detections = [node.node.state.detection for node in survivors]
+            detections = [node.node.member.liveness for node in survivors]
             await until(lambda: {each.state(me) for each in detections} == {State.DEAD}, survivors)
             reply = survivors[0].node.status()
             peer = next(each for each in reply.peers if each.node_id == me.hex())

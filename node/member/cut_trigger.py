@@ -4,12 +4,14 @@ This only starts the search for a cut that a quorum can check (consensus/attest.
 disagree, and it may depend on the local clock.
 """
 
-import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 
-from shoal.node.daemon.consensus_driver import ConsensusDriver
-from shoal.node.daemon.cut_history import CutHistory
-from shoal.node.daemon.shared_model import SharedModel
+from shoal.consensus.pbft.effects import CutDue
+from shoal.consensus.replica import Replica
+from shoal.node.member.cut_history import CutHistory
+from shoal.node.member.liveness import Liveness
+from shoal.node.member.procedures import Procedure, Procedures
+from shoal.node.member.views import Model, Training
 from shoal.node.settings import run_length
 
 LOOK_S = 0.2
@@ -17,26 +19,29 @@ LOOK_S = 0.2
 QUIET_S = 4.0
 
 
-async def watch_for_cuts(
-    *,
-    model: SharedModel,
-    consensus: ConsensusDriver,
-    round_s: Callable[[], float],
-    cut_history: CutHistory,
-    away: Callable[[], Collection[bytes]],
-    length: Callable[[], int],
-) -> None:
-    """Notify the attestor when a checkpoint is due, until cancelled.
+def run_tokens(model: Model, replica: Replica) -> int:
+    """After how many tokens of the whole mesh the run ends; 0: never."""
+    text = sum(each.shard_tokens for each in replica.ledger.members.values())
+    return run_length.run_tokens(model.mesh(), text)
 
-    round_s: how long a round takes here, 0 if none is to come. away: returns the members that do
-    not respond. length: of the run, as in run_length.py."""
-    loop = asyncio.get_running_loop()
-    pending, since = 0, loop.time()
-    height, committed_at = model.height, loop.time()
+
+def watch_for_cuts(
+    run: Procedures,
+    *,
+    model: Model,
+    training: Training,
+    replica: Replica,
+    liveness: Liveness,
+    cut_history: CutHistory,
+    vote: Callable[[CutDue], None],
+) -> Procedure[None]:
+    """Notify the attestor whenever a checkpoint is due."""
+    pending, since = 0, run.now
+    height, committed_at = model.height, run.now
     members, until_height = set(model.terms.members), 0
     while True:
-        await asyncio.sleep(LOOK_S)
-        replica, now = consensus.replica, loop.time()
+        yield from run.sleep(LOOK_S)
+        now = run.now
         if set(replica.ledger.members) != members:
             # A checkpoint contains the list of members who train; the last one may have been in
             # progress when the members changed.
@@ -51,11 +56,11 @@ async def watch_for_cuts(
         pending_of = {each: model.index.pending_of(each) for each in replica.validators.keys}
         quorum = replica.validators.quorum
         cut_history.watch(now, coming, pending_of, quorum=quorum, rounds_wanted=rounds)
-        quiet_s = max(QUIET_S, 4 * round_s())
+        quiet_s = max(QUIET_S, 4 * training.round_s)
         quiet = quiet_s if now - since > quiet_s else None
-        why = model.tally.why_due(model.mesh_now, pending_of, quorum, away(), quiet)
+        why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
         why = why or run_length.why_due(
-            length(),
+            run_tokens(model, replica),
             committed=model.terms.tokens,
             tokens=model.tokens,
             waited_s=now - committed_at,
@@ -65,4 +70,4 @@ async def watch_for_cuts(
             why = "the members had changed"
         if why and model.height == replica.ledger.height:
             cut_history.due(now, coming, why)
-            consensus.cut_due(coming)
+            vote(CutDue(coming))

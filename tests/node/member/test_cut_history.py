@@ -4,8 +4,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from shoal.node.commands.peers_view import explain_view
-from shoal.node.daemon.cut_history import KEPT, CutHistory
 from shoal.node.daemon.explain_reply import explain_reply
+from shoal.node.member.cut_history import KEPT, CutHistory
 from tests.node.commands.test_status_view import text_of
 from tests.node.fake_node import example_explanation
 

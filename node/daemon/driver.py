@@ -1,0 +1,294 @@
+"""The one loop around a member: it feeds it events and carries out its effects (member/events.py).
+
+Events of consensus wait while the disk is busy, and then share one transaction, which is durable
+before anything after it is sent. All others are handled at once.
+"""
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Protocol
+
+from shoal.consensus.pbft.effects import (
+    CancelTimer,
+    Decided,
+    Persist,
+    Received,
+    Restored,
+    SetTimer,
+    Started,
+    Submitted,
+    TimerFired,
+)
+from shoal.gossip.delta import DeltaReference
+from shoal.gossip.liveness.detector import TICK_S
+from shoal.gossip.liveness.messages import Heard, Message
+from shoal.gossip.relay import relay_events as relay
+from shoal.node.common.counters import Meters
+from shoal.node.common.errors import PeerError
+from shoal.node.daemon.message_capture import NOBODY, Capture, Direction
+from shoal.node.member.events import (
+    Blame,
+    Effect,
+    Event,
+    Finished,
+    Halt,
+    InOrder,
+    Notice,
+    OfConsensus,
+    Recorded,
+    SendVote,
+    Tell,
+)
+from shoal.node.member.jobs import Job
+from shoal.node.member.voting import checkpoint_of
+from shoal.node.network.link_messages import (
+    Announced,
+    ConsensusMessages,
+    LinkMessage,
+    SummaryMessage,
+)
+from shoal.node.network.links import Links
+from shoal.node.storage.database import Database
+
+INBOX_MAX = 20_000
+# Per sender, so that a flooding peer fills only its own share of the inbox.
+INBOX_BYTES_MAX = 8 << 20
+# Maximum number of events per transaction.
+GROUP_MAX = 64
+# Where the database keeps the last decision that was acted on.
+APPLIED = "applied"
+
+
+class Worker(Protocol):
+    """The rest of a node."""
+
+    async def perform(self, job: Job[Any], feed: Callable[[Event], None]) -> object:
+        """Do a job. feed: takes events meanwhile."""
+
+    def notice(self, what: Notice | Decided) -> None:
+        """Take note of something; a decision is on the disk by then."""
+
+
+class Driver:
+    """`step` is the member's."""
+
+    def __init__(
+        self,
+        step: Callable[[float, Event], Iterable[Effect]],
+        *,
+        worker: Worker,
+        database: Database,
+        links: Links,
+        meters: Meters,
+        capture: Capture | None = None,
+    ) -> None:
+        self._step, self._worker, self._database = step, worker, database
+        self._links, self._meters, self._capture = links, meters, capture
+        self._loop = asyncio.get_running_loop()
+        # What has happened before the start; None from then on.
+        self._early: list[Event] | None = []
+        self._inbox = deque[OfConsensus]()
+        self._inbox_bytes = Counter[bytes]()
+        self._in_order = deque[InOrder]()
+        self._wake = asyncio.Event()
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._jobs: set[asyncio.Task[None]] = set()
+        self._error: Exception | None = None
+        self._has_ended = False
+
+    # --- events ---------------------------------------------------------------------------------
+
+    @property
+    def waiting(self) -> int:
+        """Number of events in the inbox."""
+        return len(self._inbox)
+
+    def feed(self, event: Event) -> None:
+        """Have the member handle an event now."""
+        if self._early is not None:
+            self._early.append(event)
+        elif not self._has_ended:
+            effects = [*self._step(self._loop.time(), event)]
+            # First, since carrying out another one may cause the next event.
+            self._in_order.extend(each for each in effects if isinstance(each, InOrder))
+            for each in effects:
+                if not isinstance(each, InOrder):
+                    self._start(each)
+            if self._in_order:
+                self._wake.set()
+
+    def submit(self, operation: bytes) -> None:
+        """Request that an operation is ordered."""
+        if self._has_room():
+            self._queue(Submitted(operation))
+
+    def received(self, peer: bytes, message: LinkMessage) -> None:
+        """Take a neighbour's message; raises PeerError."""
+        match message:
+            case ConsensusMessages(messages):
+                for data in messages:
+                    self._record(Direction.RECEIVED, peer, data)
+                    if self._has_room(self._inbox_bytes[peer] + len(data)):
+                        self._inbox_bytes[peer] += len(data)
+                        self._queue(Received(peer, data))
+            case Message():
+                self.feed(Heard(peer, message))
+            case Announced(deltas):
+                self.feed(relay.Announced(peer, tuple(DeltaReference(*each) for each in deltas)))
+            case SummaryMessage(height, members):
+                self._links.record(peer).committed_height = height
+                self.feed(relay.SummaryReceived(peer, members))
+            case _:
+                raise PeerError("malformed-message", "a handshake frame after the handshake")
+
+    def _has_room(self, of_sender: int = 0) -> bool:
+        """Messages are resent until answered, so a full inbox only costs time."""
+        if len(self._inbox) < INBOX_MAX and of_sender <= INBOX_BYTES_MAX:
+            return True
+        self._meters.rejected["inbox-full"] += 1
+        return False
+
+    def _queue(self, event: OfConsensus) -> None:
+        self._inbox.append(event)
+        self._wake.set()
+
+    # --- the loop -------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Work until cancelled. Raises what ends the member."""
+        try:
+            applied = int.from_bytes(await self._database.get_meta(APPLIED) or b"", "big")
+            early, self._early = self._early or [], None
+            for event in (Started(applied), *early):
+                self.feed(event)
+            self._beside(self._tick())
+            while self._error is None:
+                await self._work()
+            raise self._error
+        finally:
+            self._has_ended = True
+
+    async def _tick(self) -> None:
+        while True:
+            self.feed(relay.Tick())
+            await asyncio.sleep(TICK_S)
+
+    async def _work(self) -> None:
+        if not self._inbox and not self._in_order:
+            self._wake.clear()
+            await self._wake.wait()
+        for _ in range(min(GROUP_MAX, len(self._inbox))):
+            event = self._inbox.popleft()
+            if isinstance(event, Received):
+                self._inbox_bytes[event.sender] -= len(event.data)
+            self.feed(event)
+        while self._in_order:
+            rows, effects = self._next_group()
+            if rows:
+                await self._database.persist(rows.items())
+            for effect in effects:
+                await self._carry_out(effect)
+
+    def _next_group(self) -> tuple[dict[str, bytes | None], list[InOrder]]:
+        """Rows for one transaction, and what waits for it. Rows after a decision go into the next,
+        so that they never run ahead of APPLIED."""
+        rows: dict[str, bytes | None] = {}
+        effects: list[InOrder] = []
+        decides = False
+        while self._in_order and not (decides and isinstance(self._in_order[0], Persist)):
+            effect = self._in_order.popleft()
+            if isinstance(effect, Persist):
+                rows.update(effect.rows)
+            else:
+                effects.append(effect)
+                decides |= isinstance(effect, Decided | Restored)
+        return rows, effects
+
+    async def close(self) -> None:
+        """Stop timers and jobs; after this nothing here uses the database."""
+        self._early, self._has_ended = None, True
+        jobs = [*self._jobs]
+        for timer in self._timers.values():
+            timer.cancel()
+        for job in jobs:
+            job.cancel()
+        if self._capture is not None:
+            # Links are closed later, so messages may still arrive.
+            self._capture.close()
+            self._capture = None
+        await asyncio.gather(*jobs, return_exceptions=True)
+
+    # --- effects --------------------------------------------------------------------------------
+
+    def _start(self, effect: Tell | Blame | Halt | Notice | Job[Any]) -> None:
+        match effect:
+            case Tell(peer, message):
+                self._links.send(peer, message)
+            case Job():
+                self._beside(self._perform(effect))
+            case Blame(peer, reason):
+                self._links.blame(peer, reason)
+            case Halt(error):
+                self._halt(error)
+            case _:
+                self._worker.notice(effect)
+
+    async def _carry_out(self, effect: InOrder) -> None:
+        match effect:
+            case SendVote(peers, data, is_broadcast):
+                for peer in (NOBODY,) if is_broadcast else peers:
+                    self._record(
+                        Direction.BROADCAST if is_broadcast else Direction.SENT, peer, data
+                    )
+                self._links.send_all(peers, ConsensusMessages((data,)))
+            case SetTimer(name) | CancelTimer(name):
+                if name in self._timers:
+                    self._timers.pop(name).cancel()
+                if isinstance(effect, SetTimer):
+                    self._timers[name] = self._loop.call_at(
+                        effect.at_ms / 1000, self._queue, TimerFired(name)
+                    )
+            case Decided():
+                await self._decided(effect)
+            case Restored(ledger):
+                await self._database.put_meta(APPLIED, ledger.sequence.to_bytes(8, "big"))
+                self.feed(Recorded(ledger.height))
+
+    async def _decided(self, decided: Decided) -> None:
+        if self._capture is not None:
+            self._capture.decided(decided.certificate)
+        if (record := checkpoint_of(decided)) is not None:
+            certificate = decided.certificate.to_bytes()
+            await self._database.put_cut(record.height, decided.operation_bytes, certificate)
+            self.feed(Recorded(record.height))
+        self._worker.notice(decided)
+        # Not awaited: after a crash, decisions since the last transaction are repeated.
+        self._database.note(APPLIED, decided.sequence.to_bytes(8, "big"))
+
+    async def _perform(self, job: Job[Any]) -> None:
+        try:
+            result = await self._worker.perform(job, self.feed)
+        except Exception as error:  # The procedure that asked knows what to expect.
+            self.feed(Finished(job, error=error))
+        else:
+            self.feed(Finished(job, result))
+
+    def _beside(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._jobs.add(task)
+        task.add_done_callback(self._finished)
+
+    def _finished(self, task: "asyncio.Task[None]") -> None:
+        self._jobs.remove(task)
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            self._halt(error)
+
+    def _halt(self, error: Exception) -> None:
+        self._error, self._has_ended = self._error or error, True
+        self._wake.set()
+
+    def _record(self, direction: Direction, peer: bytes, data: bytes) -> None:
+        """Record a message for an audit before it has any effect."""
+        if self._capture is not None:
+            self._capture.write(direction, peer, data)

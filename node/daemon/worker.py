@@ -1,0 +1,202 @@
+"""Does a member's jobs (member/jobs.py) with the node's model, disk and connections."""
+
+import asyncio
+import shutil
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from shoal.consensus.pbft.effects import Decided
+from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta, DeltaReference
+from shoal.gossip.relay.relay_events import Arriving
+from shoal.gossip.rule.rule import Outcome
+from shoal.node.common.errors import DamagedError
+from shoal.node.daemon.cut_timing import CutTimes
+from shoal.node.daemon.shared_model import SharedModel
+from shoal.node.daemon.status import NodeState
+from shoal.node.identity.identity import short
+from shoal.node.member import jobs
+from shoal.node.member.events import CountOn, Event, MaySign, Notice, StageEnded
+from shoal.node.member.voting import checkpoint_of
+from shoal.node.network import transfers
+from shoal.node.replication.chunk_store import assemble
+from shoal.node.replication.fetch import fetch_checkpoint
+from shoal.node.storage.certified_checkpoint import (
+    CertificateCache,
+    CertifiedCheckpoint,
+    check_state,
+    write_checkpoint,
+)
+from shoal.node.storage.checkpoints import CheckpointStore
+from shoal.node.storage.database import Database
+from shoal.node.storage.vote_memory import FORGOTTEN
+from shoal.node.storage.way_back import new_key
+from shoal.node.telemetry.run_events import CheckpointDone, Row
+
+log = structlog.get_logger()
+
+ASK_TIMEOUT_S = 5.0
+
+
+async def perform_here(job: jobs.Job[Any], model: SharedModel, database: Database) -> object:
+    """Do a job that takes nothing but these two."""
+    match job:
+        case jobs.Add(delta):
+            return await model.add(delta)
+        case jobs.Load(reference):
+            return await model.load(reference)
+        case jobs.AddUp(cut, basis):
+            return await model.outcome(cut, basis)
+        case jobs.LoadCut(height):
+            kept = await database.cuts(height, height)
+            return kept[0][1:] if kept else None
+        case jobs.Keep(delta):
+            await model.keep(delta)
+        case jobs.Commit(cut, outcome):
+            await model.commit(cut, outcome)
+        case jobs.Adopt(outcome):
+            await model.adopt(outcome.anchor, outcome.settled)
+        case jobs.Resume():
+            await model.after_commit()
+        case jobs.Retire(why):
+            why = f"{why}; {new_key(database.directory)}"
+            await database.put_meta(FORGOTTEN, why.encode())
+            raise DamagedError(why)
+        case _:
+            raise AssertionError(f"{type(job).__name__} takes more")
+    return None
+
+
+class NodeWorker:
+    """A driver's `Worker`. certain: set once this node may sign."""
+
+    def __init__(
+        self,
+        state: NodeState,
+        database: Database,
+        tokenizer: Mapping[str, bytes],
+        *,
+        on_written: Callable[[CertifiedCheckpoint, Path], None],
+        tell: Callable[[Row], None],
+    ) -> None:
+        self.certain = asyncio.Event()
+        self.certificates = CertificateCache(state.genesis)
+        self._state, self._model, self._links = state, state.model, state.links
+        self._database, self._tokenizer = database, tokenizer
+        self._on_written, self._tell = on_written, tell
+        self._store = CheckpointStore(state.settings.node.directory / "checkpoints")
+        self._times = CutTimes()
+        # The chunks of a fetched checkpoint, until it is written.
+        self._fetched: Path | None = None
+
+    def notice(self, what: Notice | Decided) -> None:
+        match what:
+            case MaySign():
+                self.certain.set()
+            case CountOn(sequence):
+                self._state.facts.sequence = sequence
+            case StageEnded(height, stage, seconds):
+                self._times.ended(height, stage, seconds)
+            case Decided() if record := checkpoint_of(what):
+                self._times.ended(record.height, "order")
+                found = CertifiedCheckpoint(record, what.operation_bytes, what.certificate)
+                self._state.remember(found, materialised=False)
+
+    async def perform(self, job: jobs.Job[Any], feed: Callable[[Event], None]) -> object:
+        match job:
+            case jobs.Download(peer, item):
+                return await self._download(peer, item, feed)
+            case jobs.FetchNewest(holders, above):
+                return await self._fetch(holders, above)
+            case jobs.AskWhatIsHeld(peer, address):
+                return await transfers.recall(self._links.stub(peer, address), ASK_TIMEOUT_S)
+            case jobs.CountStart(boot):
+                if started := self._links.boots.behind(boot):
+                    self._links.boots.begin(await self._database.count_on(started))
+            case jobs.Write(found, outcome, is_kept):
+                deltas = [await self._database.get_delta(*each) for each in found.cut]
+                if is_kept:
+                    await self._write(found, outcome, deltas)
+                await self._reached(found, sum(len(blob or b"") for blob in deltas))
+            case _:
+                return await perform_here(job, self._model, self._database)
+        return None
+
+    async def _download(
+        self, peer: bytes, item: DeltaReference, feed: Callable[[Event], None]
+    ) -> Delta:
+        blob = await transfers.fetch_delta(
+            self._links.stub(peer),
+            self._model.mesh_id,
+            item,
+            limit_bytes=BLOB_OVERHEAD_BYTES + self._model.frame_bytes_max,
+            on_data=lambda received: feed(Arriving(peer, item.key, received)),
+        )
+        self._links.record(peer).received_bytes += len(blob)
+        self._state.meters.received_bytes["bulk"] += len(blob)
+        return await self._model.compute(lambda: self._model.parse(blob))
+
+    async def _fetch(
+        self, holders: tuple[bytes, ...], above: int
+    ) -> tuple[CertifiedCheckpoint, Outcome] | None:
+        genesis = self._state.genesis
+        part = await fetch_checkpoint(
+            mesh_id=genesis.mesh_id,
+            holders={short(peer): self._links.stub(peer) for peer in holders},
+            certify=self.certificates.check,
+            directory=self._store.directory,
+            anchor_bytes=4 * genesis.schema.layout.total,
+            above=above,
+            meters=self._state.meters,
+        )
+        if part is None:
+            return None
+        described, data = await asyncio.to_thread(assemble, part)
+        found, self._fetched = self.certificates.check(described), part.path
+        return found, await self._model.compute(
+            lambda: check_state(found, described.settled, data, genesis)
+        )
+
+    async def _write(
+        self, found: CertifiedCheckpoint, outcome: Outcome, deltas: list[bytes | None]
+    ) -> None:
+        genesis, epochs = self._state.genesis, self._state.member.replica.epochs
+        await asyncio.to_thread(
+            write_checkpoint, self._store, found, outcome, genesis, self._tokenizer, epochs, deltas
+        )
+        self._model.written(found.height)
+        self._state.remember(found, materialised=True)
+        self._on_written(found, self._store.path(found.height))
+        log.info(
+            "checkpoint.committed",
+            height=found.height,
+            round=found.record.round,
+            deltas=len(found.record.cut),
+            root=outcome.root.hex()[:16],
+            signatures=len(found.certificate.signers),
+        )
+
+    async def _reached(self, found: CertifiedCheckpoint, delta_bytes: int) -> None:
+        self._times.ended(found.height, "commit")
+        self._tell(self._row(found, delta_bytes))
+        if self._fetched is not None:
+            await asyncio.to_thread(shutil.rmtree, self._fetched, ignore_errors=True)
+            self._fetched = None
+
+    def _row(self, found: CertifiedCheckpoint, delta_bytes: int) -> CheckpointDone:
+        keys = self._state.member.replica.epochs.validators(found.certificate.epoch).keys
+        return CheckpointDone(
+            time_s=time.time(),
+            height=found.height,
+            round=found.record.round,
+            root=found.record.anchor_root.hex(),
+            signers=[keys[signer].hex()[:16] for signer in found.certificate.signers],
+            view=found.certificate.view,
+            deltas=len(found.record.cut),
+            delta_bytes=delta_bytes,
+            tokens=found.terms.tokens,
+            stages=self._times.take(found.height),
+        )

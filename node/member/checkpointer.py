@@ -1,0 +1,254 @@
+"""Turns a set of deltas into a certified checkpoint, following the decisions of consensus.
+
+Consensus executes an operation as soon as it is committed. The anchor follows here, one height at a
+time, because deltas may have to be fetched first. If the recomputed root differs from the certified
+one, this node's state is wrong, and it fetches the certified state.
+"""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TypeVar
+
+import structlog
+
+from shoal.compression.frame import FrameError
+from shoal.consensus.ledger.records import CheckpointRecord, CutEntry
+from shoal.consensus.pbft.effects import CandidateReady, Checked, Propose
+from shoal.gossip.errors import GossipError
+from shoal.gossip.rule.rule import Cut, Outcome, Roster
+from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
+from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.node.identity.identity import short
+from shoal.node.member.events import StageEnded
+from shoal.node.member.exchange import Exchange
+from shoal.node.member.jobs import (
+    AddUp,
+    Adopt,
+    Commit,
+    FetchNewest,
+    LoadCut,
+    MissingDeltas,
+    Resume,
+    Write,
+)
+from shoal.node.member.procedures import Procedure, Procedures
+from shoal.node.member.views import Model
+from shoal.node.member.voting import Voting
+from shoal.node.network.transfers import FetchFailed
+from shoal.node.replication.retention import Retention
+from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint, certified, cut_of
+
+T = TypeVar("T")
+log = structlog.get_logger()
+
+# Seconds that a validator tries to fetch a candidate's deltas before it rejects the candidate; more
+# for large models.
+OBTAIN_TIMEOUT_S = 20.0
+RETRY_S = 1.0
+# A cut covers at most CUT_ROUNDS times the rounds that make one due. After a time without commits,
+# a cut of everything would take longer to check than a proposer has, and the next one even longer.
+CUT_ROUNDS = 4
+# A node that catches up writes at least every fourth height: others keep the deltas of only a few
+# (shared_model.py), which it would need after a crash.
+UNWRITTEN_MAX = 3
+# Working out a cut takes 0.1 to 0.2 s for each million parameters on a slow core, more than any
+# deadline for small models (benchmarks/sizes.py).
+SECONDS_PER_PARAMETER = 2e-7
+
+
+def deadline_s(seconds: float, parameters: int) -> float:
+    """Return the time for a cut of a model of this size, given that for a small one."""
+    return seconds + SECONDS_PER_PARAMETER * parameters
+
+
+class Checkpointer:
+    """Proposes, checks, applies, stores and fetches checkpoints."""
+
+    def __init__(
+        self,
+        run: Procedures,
+        *,
+        me: bytes,
+        model: Model,
+        voting: Voting,
+        exchange: Exchange,
+        retention: Retention,
+        vote: Callable[[CandidateReady | Checked], None],
+    ) -> None:
+        self._run, self._me, self._model = run, me, model
+        self._voting, self._replica, self._vote = voting, voting.replica, vote
+        self._exchange, self._retention = exchange, retention
+        self._obtain_s = deadline_s(OBTAIN_TIMEOUT_S, model.schema.layout.total)
+        self._target, self._written = self._replica.ledger.height, model.height
+
+    # --- requests of consensus ------------------------------------------------------------------
+
+    def propose(self, wish: Propose) -> Procedure[None]:
+        """Build the record of `Tally.cut`."""
+        record = yield from self._current(wish.height, "propose", partial(self._propose, wish))
+        if record is not None:
+            self._vote(CandidateReady(record))
+
+    def check(self, record: CheckpointRecord) -> Procedure[None]:
+        """Recompute a candidate, and say whether root, terms and settled state are equal."""
+        equal = yield from self._current(record.height, "check", partial(self._check, record))
+        self._vote(Checked(record.digest, equal))
+
+    def _current(
+        self, height: int, stage: str, work: Callable[[Roster], Procedure[T]]
+    ) -> Procedure[T]:
+        """A result counts in the epoch in which it is sent, so it is worked out again if a new one
+        has begun meanwhile, or somebody has joined."""
+        while True:
+            roster, began = self._roster(), self._run.now
+            result = yield from work(roster)
+            self._run.emit(StageEnded(height, stage, self._run.now - began))
+            if roster == self._roster():
+                return result
+
+    def _propose(self, wish: Propose, roster: Roster) -> Procedure[CheckpointRecord | None]:
+        if self._model.height != wish.height - 1:
+            return None
+        mesh, members = roster.mesh, max(1, len(roster.members))
+        rounds = CUT_ROUNDS * mesh.worked_out(members).rounds_per_checkpoint
+        cut = self._model.tally.cut(rounds * members)
+        try:
+            outcome = yield from AddUp(cut, roster)
+            if outcome.out_of_range:
+                # An empty cut still advances the height, so that the oversized deltas expire.
+                log.error(
+                    "candidate.out-of-range",
+                    height=wish.height,
+                    deltas=len(cut),
+                    why="a weight would exceed the range of the anchor's integers; if this "
+                    "continues, start a new mesh from the newest checkpoint",
+                )
+                cut = ()
+                outcome = yield from AddUp(cut, roster)
+        except (MissingDeltas, GossipError, FrameError) as error:
+            log.warning("candidate.failed", height=wish.height, why=str(error))
+            return None
+        return CheckpointRecord(
+            mesh_id=self._model.mesh_id,
+            height=wish.height,
+            parent=wish.parent,
+            round=max((entry.sequence for entry in cut), default=0),
+            proposer=self._me,
+            attempt=wish.attempt,
+            anchor_root=outcome.root,
+            cut=tuple(CutEntry(*entry) for entry in cut),
+            parameters=outcome.terms.to_bytes() + outcome.settled.digest,
+        )
+
+    def _check(self, record: CheckpointRecord, roster: Roster) -> Procedure[bool]:
+        yield from self._run.until(lambda: self._model.height >= record.height - 1, self._obtain_s)
+        if self._model.height != record.height - 1:
+            return False
+        try:
+            outcome = yield from self._obtain_outcome(cut_of(record), roster, record.proposer)
+        except (MissingDeltas, GossipError, FrameError) as error:
+            log.warning("candidate.unchecked", height=record.height, why=str(error))
+            return False
+        equal = (
+            outcome.root == record.anchor_root
+            and outcome.terms.to_bytes() + outcome.settled.digest == record.parameters
+            and not outcome.out_of_range
+            and self._model.tally.is_fair(outcome)
+        )
+        if not equal:
+            log.warning("candidate.wrong", height=record.height, proposer=short(record.proposer))
+        return equal
+
+    def _obtain_outcome(
+        self, cut: Cut, basis: Roster | DeltaTerms, peer: bytes
+    ) -> Procedure[Outcome]:
+        try:
+            return (yield from AddUp(cut, basis))
+        except MissingDeltas as error:
+            if not (yield from self._exchange.obtain(error.missing, peer, self._obtain_s)):
+                raise
+        return (yield from AddUp(cut, basis))
+
+    def _roster(self) -> Roster:
+        members = [
+            (member, known.shard_tokens, known.share_permille)
+            for member, known in sorted(self._replica.ledger.members.items())
+        ]
+        return Roster(self._model.mesh(), members)
+
+    # --- the anchor follows ---------------------------------------------------------------------
+
+    def recorded(self, height: int) -> None:
+        """This height is committed."""
+        self._target = max(self._target, height)
+
+    def follow(self) -> Procedure[None]:
+        """Bring the anchor to each committed height."""
+        while True:
+            yield from self._run.until(lambda: self._model.height < self._target)
+            if not (yield from self._rebuild_next()) and not (yield from self._fetch_newest()):
+                yield from self._run.sleep(RETRY_S)
+
+    def _rebuild_next(self) -> Procedure[bool]:
+        height = self._model.height + 1
+        kept = yield from LoadCut(height)
+        if kept is None:
+            return False
+        found = certified(*kept, self._replica.epochs)
+        try:
+            outcome = yield from self._obtain_outcome(found.cut, found.terms, found.record.proposer)
+        except (MissingDeltas, GossipError, FrameError) as error:
+            log.warning("checkpoint.not-rebuilt", height=height, why=str(error))
+            return False
+        if (
+            outcome.root != found.record.anchor_root
+            or outcome.settled.digest != found.settled_digest
+        ):
+            log.error("checkpoint.diverged", height=height)
+            return False
+        before = self._model.terms.trusted
+        yield from Commit(found.cut, outcome)
+        _tell_of_trust(before, outcome.terms.trusted)
+        for problem in outcome.problems:
+            log.warning("sum.closed", height=height, why=problem)
+        if outcome.step is not None:
+            log.info("sum.opened", height=height, members=len(outcome.step.members))
+        yield from self._keep(found, outcome)
+        return True
+
+    def _fetch_newest(self) -> Procedure[bool]:
+        try:
+            newest = yield from FetchNewest(tuple(sorted(self._voting.linked)), self._model.height)
+        except FetchFailed as error:
+            log.info("checkpoint.fetch-failed", why=str(error))
+            return False
+        if newest is None:
+            return False
+        found, outcome = newest
+        # Its directory names the validators who signed it, of whom the ledger may not know yet.
+        yield from self._run.until(lambda: self._replica.epochs.last >= found.certificate.epoch)
+        yield from Adopt(outcome)
+        yield from self._keep(found, outcome)
+        log.info("checkpoint.fetched", height=found.height)
+        return True
+
+    def _keep(self, found: CertifiedCheckpoint, outcome: Outcome) -> Procedure[None]:
+        """A checkpoint is not written if it would be deleted once this node has caught up. On a
+        slow disk it might never do that otherwise."""
+        is_kept = (
+            self._retention.keeps(found.height, self._target)
+            or found.height - self._written > UNWRITTEN_MAX
+        )
+        if is_kept:
+            self._written = found.height
+        else:
+            log.info("checkpoint.passed", height=found.height, newest=self._target)
+        yield from Write(found, outcome, is_kept)
+        yield from Resume()
+
+
+def _tell_of_trust(before: Mapping[bytes, int], after: Mapping[bytes, int]) -> None:
+    """Log members whose deltas oppose the others': they may be malicious, or have unusual text."""
+    for member, permille in after.items():
+        if permille < before.get(member, FULL_PERMILLE):
+            log.warning("member.distrusted", member=short(member), trust=permille / FULL_PERMILLE)

@@ -1,0 +1,148 @@
+"""What becomes of the deltas that the relay asks for (gossip/relay/relay.py).
+
+They are checked in order of cost: size, name, hash, membership, signature, then decompression. They
+are durable before they are announced further.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+import structlog
+
+from shoal.compression.frame import FrameError
+from shoal.consensus.pbft.effects import Submitted
+from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference, EquivocationError
+from shoal.gossip.errors import GossipError
+from shoal.gossip.relay.relay import Relay
+from shoal.gossip.relay.relay_events import (
+    Announce,
+    Event,
+    Fetch,
+    FetchFailed,
+    Held,
+    LinkUp,
+    Refused,
+    SendSummary,
+    Unwanted,
+    Wanted,
+)
+from shoal.node.common.errors import PeerError
+from shoal.node.identity.identity import short
+from shoal.node.identity.signed_statements import delta_statement, eviction
+from shoal.node.member.events import Blame, Tell
+from shoal.node.member.jobs import Add, Download, Keep, Load
+from shoal.node.member.procedures import Procedure, Procedures
+from shoal.node.member.views import Model
+from shoal.node.network import transfers
+from shoal.node.network.link_messages import Announced, SummaryMessage
+
+log = structlog.get_logger()
+
+# The delta is valid but of no use here, so its sender is not to blame.
+USELESS = frozenset({"stale", "replayed", "future", "too-many-pending"})
+
+
+class Exchange:
+    """One member's part in spreading deltas."""
+
+    def __init__(
+        self, run: Procedures, relay: Relay, model: Model, vote: Callable[[Submitted], None]
+    ) -> None:
+        self._run, self._relay, self._model, self._vote = run, relay, model, vote
+        self.fetching = 0
+        self.refused = Counter[str]()
+        # What each cut still lacks that somebody waits for.
+        self._awaited: dict[object, set[DeltaReference]] = {}
+
+    @property
+    def missing(self) -> int:
+        """Number of deltas that are known to exist but not here."""
+        return self._relay.missing
+
+    def step(self, event: Event) -> None:
+        """Hand an event to the relay."""
+        if isinstance(event, Held):
+            for lacking in self._awaited.values():
+                lacking.discard(event.header.reference)
+        for effect in self._relay.step(self._run.now, event):
+            match effect:
+                case Announce(peer, items):
+                    self._run.emit(Tell(peer, Announced(items)))
+                case SendSummary(peer):
+                    summary = SummaryMessage(self._model.height, self._model.index.summary())
+                    self._run.emit(Tell(peer, summary))
+                case Fetch(peer, items):
+                    for item in items:
+                        self._run.attempt(self._fetch(peer, item))
+
+    def ask_others(self, peer: bytes) -> None:
+        """Fetch from others what a silent neighbour owes, as if its link were new."""
+        if peer in self._relay.peers:
+            self.step(LinkUp(peer))
+
+    def obtain(
+        self, items: Sequence[DeltaReference], peer: bytes, seconds: float
+    ) -> Procedure[bool]:
+        """Fetch a cut's deltas, from its proposer first; returns whether all arrived in time."""
+        waiter = object()
+        lacking = self._awaited[waiter] = set(items)
+        self.step(Wanted(tuple(items), peer))
+        arrived = yield from self._run.until(lambda: not lacking, seconds)
+        del self._awaited[waiter]
+        self.step(Unwanted(tuple(each.key for each in items if not self._is_awaited(each))))
+        return arrived
+
+    def _is_awaited(self, item: DeltaReference) -> bool:
+        return any(item in lacking for lacking in self._awaited.values())
+
+    def _fetch(self, peer: bytes, item: DeltaReference) -> Procedure[None]:
+        self.fetching += 1
+        try:
+            delta = yield from Download(peer, item)
+            if delta.header.key != item.key or item.delta_id not in (b"", delta.header.id):
+                raise PeerError("wrong-delta", "not the requested one")
+            yield from self._take(delta)
+        except transfers.FetchFailed as error:
+            log.debug("fetch.failed", peer=short(peer), why=str(error))
+            self.step(FetchFailed(peer, item.key))
+        except (PeerError, GossipError, FrameError) as error:
+            self.refused[error.reason] += 1
+            if error.reason in USELESS:
+                self.step(Refused(item.key))
+                return
+            log.warning("delta.refused", peer=short(peer), why=str(error))
+            if not isinstance(error, FrameError):
+                # A relay may forward a frame that it could not decode itself.
+                self._run.emit(Blame(peer, error.reason))
+            self.step(FetchFailed(peer, item.key))
+        finally:
+            self.fetching -= 1
+
+    def _take(self, delta: Delta) -> Procedure[None]:
+        """Store a delta; one that a cut names is stored even if another has the same number."""
+        header = delta.header
+        try:
+            if (yield from Add(delta)):
+                return
+            if self._model.index.get(header.key) is None:
+                # It waits for a height that is not committed here yet.
+                self.step(Refused(header.key))
+                return
+        except EquivocationError as error:
+            self.refused["equivocation"] += 1
+            log.warning("evidence", kind="two-deltas", signer=short(header.sender), why=str(error))
+            yield from Keep(delta)
+            yield from self._convict(error.first, delta)
+        except GossipError as error:
+            if error.reason not in USELESS or not self._is_awaited(header.reference):
+                raise
+            # Already settled, but a cut names it: store it for the check of that cut.
+            yield from Keep(delta)
+        self.step(Held(header))
+
+    def _convict(self, known: DeltaHeader, rival: Delta) -> Procedure[None]:
+        """Two deltas with the same number: both headers are signed, which is evidence."""
+        first = yield from Load(known.reference)
+        if first is not None:
+            one, other = delta_statement(first), delta_statement(rival)
+            self._vote(Submitted(eviction(known.sender, one, other)))

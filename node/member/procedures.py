@@ -1,0 +1,91 @@
+"""Decisions of several steps, written as generators that are resumed by events.
+
+A procedure yields a job, or something to wait for. It has no clock and no I/O, and runs only within
+`Member.step`: the same events always give the same effects.
+"""
+
+import math
+from collections.abc import Callable, Generator
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+import structlog
+
+from shoal.node.member.events import Effect, Finished, Halt
+from shoal.node.member.jobs import Job
+
+log = structlog.get_logger()
+T = TypeVar("T")
+Procedure: TypeAlias = Generator[Any, Any, T]
+
+
+class _Wait(NamedTuple):
+    condition: Callable[[], bool]
+    deadline: float
+
+
+class Procedures:
+    """What the parts of a member share: the time, the effects of this step, and who waits."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self._effects: list[Effect] = []
+        self._working: dict[Job[Any], Procedure[None]] = {}
+        self._waiting: dict[Procedure[None], _Wait] = {}
+
+    def emit(self, effect: Effect) -> None:
+        """Add an effect to those of this step."""
+        self._effects.append(effect)
+
+    def start(self, procedure: Procedure[None]) -> None:
+        """Run one whose errors end the node."""
+        self._resume(procedure, None)
+
+    def attempt(self, procedure: Procedure[None]) -> None:
+        """Run one on behalf of a peer, who must not be able to end the node."""
+
+        def guarded() -> Procedure[None]:
+            try:
+                yield from procedure
+            except Exception as error:
+                log.error("consensus.job-failed", exc_info=error)
+
+        self.start(guarded())
+
+    def until(self, condition: Callable[[], bool], seconds: float = math.inf) -> Procedure[bool]:
+        """Wait for a condition; returns whether it came true in time."""
+        if not condition():
+            yield _Wait(condition, self.now + seconds)
+        return condition()
+
+    def sleep(self, seconds: float) -> Procedure[bool]:
+        """Wait until the first event after this time."""
+        return self.until(lambda: False, seconds)
+
+    def finished(self, event: Finished) -> None:
+        """Go on with the procedure that asked for a job."""
+        self._resume(self._working.pop(event.job), event.result, event.error)
+
+    def drain(self) -> list[Effect]:
+        """Go on with those that have waited enough; returns the effects of this step."""
+        for procedure, wait in [*self._waiting.items()]:
+            if wait.deadline <= self.now or wait.condition():
+                del self._waiting[procedure]
+                self._resume(procedure, None)
+        effects, self._effects = self._effects, []
+        return effects
+
+    def _resume(
+        self, procedure: Procedure[None], result: object, error: Exception | None = None
+    ) -> None:
+        try:
+            wanted = procedure.send(result) if error is None else procedure.throw(error)
+        except StopIteration:
+            return
+        except Exception as fatal:
+            self.emit(Halt(fatal))
+            return
+        if isinstance(wanted, _Wait):
+            self._waiting[procedure] = wanted
+        else:
+            self._working[wanted] = procedure
+            self.emit(wanted)

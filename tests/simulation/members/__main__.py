@@ -1,0 +1,44 @@
+"""python -m tests.simulation.members [--seed N] [--schedules M] [--jobs J] [--replay SEED]
+
+Runs schedules of whole members, and prints those that fail and what happened in all of them.
+--replay runs one, and shows its log and the traceback if it fails.
+"""
+
+import argparse
+import sys
+import time
+from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+
+import torch
+
+from tests.simulation.members.mesh import simulate
+from tests.simulation.members.plan import draw_plan
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="tests.simulation.members", description=__doc__)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--schedules", type=int, default=100)
+    parser.add_argument("--jobs", type=int, default=1)
+    parser.add_argument("--replay", type=int, metavar="SEED")
+    given = parser.parse_args()
+    if given.replay is not None:
+        print(simulate(draw_plan(given.replay), raises=True).trace)
+        return 0
+    began, counts, failures = time.monotonic(), Counter(), 0
+    seeds = range(given.seed, given.seed + given.schedules)
+    with ProcessPoolExecutor(given.jobs, get_context("spawn"), torch.set_num_threads, (1,)) as pool:
+        for seed, result in zip(seeds, pool.map(simulate, map(draw_plan, seeds)), strict=True):
+            counts += result.counts
+            if result.failure:
+                failures += 1
+                print(f"--replay {seed}: {result.failure}", flush=True)
+    print(", ".join(f"{name} {count:,}" for name, count in sorted(counts.items())))
+    print(f"{len(seeds):,} schedules, {failures} failed, {time.monotonic() - began:.0f} s")
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

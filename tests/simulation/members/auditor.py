@@ -1,0 +1,128 @@
+"""What must hold in a simulated mesh, checked by somebody who sees everything."""
+
+import hashlib
+
+import numpy as np
+
+from shoal.consensus.ledger.votes import Vote, VoteKind
+from shoal.consensus.pbft.effects import Decided, Persist
+from shoal.consensus.pbft.messages import Candidate, decode
+from shoal.gossip.delta import Delta
+from shoal.gossip.masking import step as sums
+from shoal.gossip.relay.delta_index import DeltaIndex
+from shoal.node.member.voting import checkpoint_of
+from shoal.node.network.link_messages import ConsensusMessages
+from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
+
+
+class Auditor:
+    """first: the outcome of height 0."""
+
+    def __init__(self, mesh, first):
+        self._mesh, self._rule = mesh, mesh.rule()
+        self.trace = hashlib.sha256()
+        self.outcomes, self._cuts, self._records = {0: first}, {}, {}
+        # The keys of the deltas in all cuts.
+        self.included = set()
+        self._deltas, self._numbers, self._votes, self._levels, self._candidates = (
+            {},
+            {},
+            {},
+            {},
+            {},
+        )
+
+    @property
+    def height(self):
+        return len(self.outcomes) - 1
+
+    def require(self, condition, what):
+        """Not an assertion, which the member's own handlers could swallow."""
+        if not condition:
+            self._mesh.time.errors.append(AssertionError(what))
+        return condition
+
+    def stepped(self, process, event, effects):
+        self.trace.update(f"{self._mesh.time.now} {type(event).__name__} {len(effects)}".encode())
+        for effect in effects:
+            if isinstance(effect, Decided) and (record := checkpoint_of(effect)):
+                self._decided(CertifiedCheckpoint(record, b"", effect.certificate))
+            elif isinstance(effect, Persist):
+                self._attesting(process, effect.rows)
+
+    def _attesting(self, process, rows):
+        for key, row in rows:
+            if (
+                key.startswith("attestor/vote/")
+                and row
+                and (found := self._candidates.get(row[:32]))
+            ):
+                self.require(
+                    set(found.terms.members) == set(process.replica.ledger.members),
+                    "it attests terms for other members than its ledger has",
+                )
+
+    def sent(self, process, message):
+        if not isinstance(message, ConsensusMessages) or process.machine.odd == "forgets":
+            return
+        said = decode(message.messages[0])
+        if isinstance(said, Candidate):
+            self._candidates[said.record.digest] = CertifiedCheckpoint(said.record, b"", None)
+        vote = getattr(said, "vote", said)
+        if not isinstance(vote, Vote):
+            return
+        if process.replica.epochs.validators(vote.epoch).keys[vote.signer] != process.me:
+            return
+        family = "attestor" if vote.kind in (VoteKind.ATTEST, VoteKind.CANDIDATE) else "replica"
+        row = f"{family}/vote/{vote.epoch}/{int(vote.kind)}/{vote.view}/{vote.sequence}"
+        self.require(row in process.disk.rows, "a vote is sent before it is durable")
+        first = self._votes.setdefault((process.me, row), vote.digest)
+        self.require(first == vote.digest, "a double vote")
+
+    def blamed(self, machine, reason):
+        is_grave = reason in ("equivocation", "wrong-delta", "bad-signature")
+        self.require(machine.odd or not is_grave, f"an honest member is blamed: {reason}")
+
+    def stored(self, stored):
+        if stored.delta_id not in self._deltas:
+            self._deltas[stored.delta_id] = Delta.from_bytes(stored.blob, frame_bytes_max=1 << 20)
+            first = self._numbers.setdefault((stored.member, stored.sequence), stored.delta_id)
+            is_odd = self._mesh.machines[stored.member].odd in ("forgets", "equivocates")
+            self.require(first == stored.delta_id or is_odd, "two deltas with one number")
+
+    def said(self, member, height, residual):
+        if self._mesh.plan.masked:
+            self.require((member, height) not in self._levels, "two updates under one mask")
+            self._levels[member, height] = sums.say(residual, self._rule.schema).levels
+
+    def _decided(self, found):
+        height = found.height
+        first = self._records.setdefault(height, found.record.digest)
+        self.require(first == found.record.digest, "two checkpoints of one height")
+        if height in self.outcomes:
+            return
+        keys = {each.key for each in found.cut}
+        self.require(keys.isdisjoint(self.included), "a delta counts twice")
+        self.included |= keys
+        self._cuts[height] = cut = [self._deltas[each.delta_id] for each in found.cut]
+        before = self.outcomes[height - 1]
+        earlier = {each: self._cuts[each] for each in self._rule.looks_back_to(height - 1)}
+        base = DeltaIndex(self._mesh.id, before.settled)
+        outcome = self._rule.apply_cut(base, before.anchor.copy(), cut, found.terms, earlier)
+        self.outcomes[height] = outcome
+        self.require(outcome.root == found.record.anchor_root, "a wrong root is certified")
+        if outcome.step is not None:
+            said = [self._levels[each, height - 2].astype(int) for each in outcome.step.members]
+            total = 2 * sum(said) - 3 * len(said)
+            self.require(np.array_equal(outcome.step.votes, total), "a sum is not what was said")
+
+    def reached(self, process, found, outcome):
+        self.require(outcome.anchor.root() == found.record.anchor_root, "a member has another root")
+        knows = process.replica.epochs.last >= found.certificate.epoch
+        self.require(knows, "a checkpoint is written whose signers are unknown")
+
+    def account_for_deltas(self, process):
+        """At the end, each has entered a cut or gone back into its residual."""
+        for key in process.published:
+            self.require(key in self.included or key in process.returned, "a delta is lost")
+        self.require(self.included.isdisjoint(process.returned), "a delta came back, and counts")

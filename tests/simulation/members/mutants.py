@@ -1,0 +1,212 @@
+"""python -m tests.simulation.members.mutants [--only WORD] [--jobs J]
+
+Plants mistakes in a member's decisions, each in a process of its own, and runs schedules until one
+fails. That schedule must pass without the mistake. The exit status is 1 if a mistake survives.
+"""
+
+import argparse
+import sys
+from dataclasses import replace
+from importlib.machinery import SourceFileLoader
+from importlib.util import module_from_spec, spec_from_loader
+from multiprocessing import get_context
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.simulation.members.plan import draw_plan
+
+NODE = Path(__file__).parents[3] / "node"
+SCHEDULES = 100
+USUAL = {"founders": 4, "masked": False, "leaves": False, "odd": ""}
+MISCOUNTS, DIES, EQUIVOCATES = ({"odd": each} for each in ("miscounts", "dies", "equivocates"))
+JOINS = {"joins": True, "work_s": 0.2}
+FAR_BEHIND = {
+    "chaos_s": 40,
+    "away_s": 30,
+    "round_s": 1.0,
+    "sleeps": 0,
+    "partitions": 0.05,
+    "crashes": 0,
+    "power_cuts": 0,
+}
+
+
+class Mutant(NamedTuple):
+    """One piece of a file's text in place of another. aim: what its plans have in any case."""
+
+    name: str
+    file: str
+    right: str
+    wrong: str
+    aim: dict = USUAL
+
+    @property
+    def path(self):
+        return NODE / f"{self.file}.py"
+
+
+CHECKPOINTER, DRIVER, VOTING = "member/checkpointer", "daemon/driver", "member/voting"
+EXCHANGE, TRIGGER, MODEL = "member/exchange", "member/cut_trigger", "daemon/shared_model"
+MUTANTS = (
+    Mutant(
+        "attests any root", CHECKPOINTER, "outcome.root == record.anchor_root", "True", MISCOUNTS
+    ),
+    Mutant(
+        "commits another root",
+        CHECKPOINTER,
+        "outcome.root != found.record.anchor_root",
+        "False",
+        MISCOUNTS,
+    ),
+    Mutant(
+        "attests for former members",
+        CHECKPOINTER,
+        "if roster == self._roster():",
+        "if True:",
+        JOINS,
+    ),
+    Mutant(
+        "never fetches a checkpoint", CHECKPOINTER, "if newest is None:", "if True:", FAR_BEHIND
+    ),
+    Mutant(
+        "passes the newest checkpoint",
+        CHECKPOINTER,
+        "self._retention.keeps(found.height, self._target)",
+        "False",
+    ),
+    Mutant(
+        "wakes nobody after a commit", CHECKPOINTER, "yield from Resume()", "pass", {"masked": True}
+    ),
+    Mutant(
+        "gives up after one failure",
+        CHECKPOINTER,
+        "yield from self._run.sleep(RETRY_S)",
+        "return",
+        FAR_BEHIND | {"loss": 0.3, "torn": True, "power_cuts": 0.2} | MISCOUNTS,
+    ),
+    Mutant(
+        "sends before the disk has it",
+        DRIVER,
+        "await self._database.persist(rows.items())",
+        "self._beside(self._database.persist(rows.items()))",
+    ),
+    Mutant("stores no cut", DRIVER, "await self._database.put_cut(", "("),
+    Mutant(
+        "ignores summaries",
+        DRIVER,
+        "self.feed(relay.SummaryReceived(peer, members))",
+        "pass",
+        {"masked": True, "loss": 0.2},
+    ),
+    Mutant(
+        "votes without its rows",
+        VOTING,
+        "self._attestor.voting(rows)",
+        "self._attestor.voting({})",
+        {"crashes": 0.01, "away_s": 1},
+    ),
+    Mutant(
+        "hides an epoch from the attestor",
+        VOTING,
+        "self._inner.append((self._attestor, effect))",
+        "pass",
+        JOINS,
+    ),
+    Mutant(
+        "hides a commit from the attestor",
+        VOTING,
+        "if checkpoint_of(decided) is not None:",
+        "if False:",
+    ),
+    Mutant(
+        "confuses whose timer it is",
+        VOTING,
+        '"" if machine is self.replica else ATTESTOR',
+        '""',
+        DIES,
+    ),
+    Mutant(
+        "holds its new votes against itself",
+        "member/recalling",
+        "held is not None and not self._is_certain",
+        "held is not None",
+        {"delay_s": 1.0, "power_cuts": 0.2, "chaos_s": 25},
+    ),
+    Mutant("asks only once", "member/recalling", "self._asked.remove(peer)", "pass"),
+    Mutant("keeps evidence to itself", EXCHANGE, "if first is not None:", "if False:", EQUIVOCATES),
+    Mutant(
+        "blames who answers a summary",
+        EXCHANGE,
+        'not in (b"", delta.header.id)',
+        "!= delta.header.id",
+    ),
+    Mutant("leaves the last deltas pending", TRIGGER, "now - since > quiet_s", "False"),
+    Mutant(
+        "holds the returned for dead", "member/liveness", "self._dead_since.pop(peer, None)", "pass"
+    ),
+    Mutant(
+        "forgets its last number",
+        MODEL,
+        "await self._store(delta, own=own)",
+        "await self._store(delta)",
+        {"power_cuts": 0.3},
+    ),
+    Mutant(
+        "keeps expired deltas in",
+        MODEL,
+        "unknown, expired, earlier))",
+        "unknown, [], earlier))",
+        FAR_BEHIND,
+    ),
+)
+
+
+def first_failure(mutant, seeds):
+    """The first of these schedules that fails, and why; None if none does."""
+    from tests.simulation.members.mesh import simulate
+
+    for seed in seeds:
+        if failure := simulate(replace(draw_plan(seed), **USUAL | mutant.aim)).failure:
+            return seed, failure
+    return None
+
+
+def hunt(mutant):
+    """The same with the mistake, in a process that has not loaded its file yet."""
+
+    class Planting(SourceFileLoader):
+        def get_code(self, name):
+            return self.source_to_code(
+                mutant.path.read_text().replace(mutant.right, mutant.wrong), self.path
+            )
+
+    name = f"shoal.node.{mutant.file.replace('/', '.')}"
+    assert name not in sys.modules
+    loader = Planting(name, str(mutant.path))
+    sys.modules[name] = module_from_spec(spec_from_loader(name, loader))
+    loader.exec_module(sys.modules[name])
+    return first_failure(mutant, range(1, SCHEDULES + 1))
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="tests.simulation.members.mutants", description=__doc__)
+    parser.add_argument("--only", default="", help="mistakes whose name contains this")
+    parser.add_argument("--jobs", type=int, default=1)
+    given = parser.parse_args()
+    mutants, caught = [each for each in MUTANTS if given.only in each.name], 0
+    context = get_context("forkserver")
+    context.set_forkserver_preload(["torch"])
+    with context.Pool(given.jobs, maxtasksperchild=1) as pool:
+        for mutant, found in zip(mutants, pool.imap(hunt, mutants), strict=True):
+            verdict = "SURVIVED"
+            if found and (without := first_failure(mutant, found[:1])):
+                verdict = f"WITHOUT IT AS WELL: {without}"
+            elif found:
+                caught, verdict = caught + 1, f"seed {found[0]}: {found[1]:.80}"
+            print(f"{mutant.name:<36} {verdict}", flush=True)
+    print(f"{caught} of {len(mutants)} caught")
+    return 0 if caught == len(mutants) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

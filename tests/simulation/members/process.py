@@ -1,0 +1,260 @@
+"""One run of a simulated member, from its start to its crash.
+
+Member, driver, shared model, publisher and sender are those of `shoal run`. This is what they run
+on: links, transfers, checkpoint directories, and training that makes up its steps.
+"""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from types import SimpleNamespace
+
+import torch
+
+from shoal.consensus.pbft.effects import Decided
+from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, make_delta
+from shoal.gossip.errors import DeltaError
+from shoal.gossip.masking import member as masking
+from shoal.gossip.relay.relay_events import Held
+from shoal.gossip.rule.rule import Expired
+from shoal.gossip.rule.senders import sender_of
+from shoal.node.common.counters import Meters
+from shoal.node.common.errors import DamagedError
+from shoal.node.daemon.driver import Driver
+from shoal.node.daemon.peer_selection import PeerSelection
+from shoal.node.daemon.round import Publisher, RoundFacts
+from shoal.node.daemon.shared_model import SharedModel
+from shoal.node.daemon.worker import perform_here
+from shoal.node.identity.signed_statements import header_statement
+from shoal.node.member import jobs
+from shoal.node.member.events import CountOn, MaySign
+from shoal.node.member.member import Member, restore_replica
+from shoal.node.network.link_messages import Announced
+from shoal.node.network.transfer_messages import Recalled
+from shoal.node.network.transfers import FetchFailed
+from shoal.node.settings.parameters_in_force import ParametersInForce
+from shoal.node.telemetry.run_events import Stages
+from tests.simulation.members.storage import SimulatedDatabase
+from tests.simulation.members.virtual_time import VirtualLoop
+
+# How many transactions the writing of a checkpoint takes.
+WRITE_TIMES = 30
+
+
+class Process:
+    """It is the driver's links and worker, and the member's training."""
+
+    def __init__(self, mesh, machine):
+        self.mesh, self.machine, self.me, self.disk = mesh, machine, machine.id, machine.disk
+        self.is_up, self.is_ready = True, False
+        self.round_s = mesh.plan.round_s
+        self.facts = RoundFacts(sequence=self.disk.meta.get("sequence", 0))
+        # The deltas that it has published and must account for, and those that came back to it.
+        self.published, self.returned = [], set()
+        self.loop = VirtualLoop(
+            mesh.time,
+            rate=1 + mesh.chance.uniform(-1, 1) * mesh.plan.drift,
+            offset=mesh.chance.uniform(0, 1e5),
+            work_s=lambda: mesh.takes(mesh.plan.work_s),
+        )
+        self.loop.create_task(self._run()).add_done_callback(self._ended)
+
+    @property
+    def sequence(self):
+        return self.facts.sequence
+
+    async def _run(self):
+        mesh, identity = self.mesh, self.machine.identity
+        rows = {key: row for key, row in self.disk.rows.items() if row is not None}
+        self.database = SimulatedDatabase(self.disk, self._transact, mesh.auditor.stored)
+        self.replica = restore_replica(mesh.settings, identity, mesh.first_ledger(), rows)
+        self.selection = PeerSelection(
+            self.replica, me=self.me, told=mesh.machines, clock=self.loop.time
+        )
+        newest = self._on_disk(max(self.disk.checkpoints, default=0))
+        self.model = SharedModel(
+            me=self.me,
+            mesh_id=mesh.id,
+            rule=mesh.rule(),
+            mesh=ParametersInForce(mesh.parameters, self.replica).now,
+            committed=newest.anchor.copy(),
+            settled=newest.settled,
+            database=self.database,
+            read_anchor=lambda height: self._on_disk(height).anchor.copy(),
+        )
+        self.member = Member(
+            mesh.settings,
+            identity,
+            replica=self.replica,
+            rows=rows,
+            boot=self.machine.boots,
+            model=self.model,
+            training=self,
+            is_private=mesh.plan.masked,
+            rng=mesh.chance,
+        )
+        self.driver = Driver(
+            self._step, worker=self, database=self.database, links=self, meters=Meters()
+        )
+        secrets = masking.Member(
+            self.me, draw=mesh.chance.randbytes, shared_with=self.machine.shared_with
+        )
+        sender = sender_of(self.model.tally, secrets, self.sequence)
+        self.publisher = Publisher(identity, self.model, sender, self.facts, asyncio.Event())
+        self.model.on_pending.append(lambda header: self.driver.feed(Held(header)))
+        await self.model.restore_pending()
+        self.model.on_anchor_change.append(self._on_change)
+        self.is_ready = True
+        await asyncio.gather(
+            self.driver.run(), self._train(), self.publisher.send_keys(trains=True)
+        )
+
+    def _ended(self, task):
+        error = None if task.cancelled() else task.exception()
+        if error is not None and self.is_up:
+            self.machine.is_gone = True
+            self.mesh.crash(self.machine)
+            if not (isinstance(error, DamagedError) and self.machine.odd == "forgets"):
+                self.mesh.time.errors.append(error)
+
+    def kill(self):
+        self.is_up, self.loop.asleep_until = False, 0.0
+        for task in [*self.loop.tasks]:
+            task.cancel()
+
+    def _survives(self):
+        """Before and after each effect on the world."""
+        if self.is_up and self.mesh.happens(self.mesh.plan.crashes):
+            self.mesh.crash(self.machine)
+        return self.is_up
+
+    def _step(self, now, event):
+        effects = self.member.step(now, event) if self.is_up else []
+        self.mesh.auditor.stepped(self, event, effects)
+        return effects
+
+    # --- training ---------------------------------------------------------------------------------
+
+    async def _train(self):
+        await self.publisher.certain.wait()
+        await self.model.wait_until_member(self.me)
+        while True:
+            await asyncio.sleep(self.round_s * self.mesh.chance.uniform(0.7, 1.3))
+            terms = self.model.terms
+            if not self.mesh.trains or self.me not in terms.members:
+                continue
+            if draft := await self.model.compute(lambda terms=terms: self._speak(terms)):
+                key = (self.me, self.sequence + 1)
+                with suppress(DeltaError):
+                    await self.publisher.publish(draft, Stages())
+                    self.published.append(key)
+                    if self.machine.odd == "equivocates" and self.mesh.happens(0.5):
+                        await self._equivocate(draft)
+
+    def _speak(self, terms):
+        sender, size = self.publisher.sender, self.model.schema.layout.total
+        sender.absorb(torch.tensor([self.mesh.chance.gauss(0, 1e-3) for _ in range(size)]), 1, 10)
+        if draft := sender.speak(terms):
+            self.mesh.auditor.said(self.me, draft.height, sender.residual.error)
+        return draft
+
+    async def _equivocate(self, draft):
+        rival = make_delta(
+            draft.frame,
+            mesh_id=self.mesh.id,
+            sender=self.me,
+            sequence=self.sequence,
+            height=draft.height,
+            steps=draft.steps,
+            tokens=draft.tokens + 1,
+            sign=self.machine.identity.sign,
+        )
+        await self.model.keep(rival)
+        await asyncio.sleep(self.mesh.chance.random())
+        self.send_all(self.mesh.machines, Announced((rival.header.reference,)))
+
+    def _on_change(self, change):
+        self.publisher.sender.hear(change)
+        if isinstance(change, Expired):
+            self.returned.add(change.header.key)
+
+    # --- the disk ---------------------------------------------------------------------------------
+
+    def _on_disk(self, height):
+        return self.disk.checkpoints[height][1] if height else self.mesh.auditor.outcomes[0]
+
+    def _transact(self, work, *, reads=False):
+        def do():
+            result = work() if self._survives() else None
+            self._survives()
+            return result
+
+        return self.loop.in_turn(
+            "database", 1e-4 if reads else self.mesh.takes(self.mesh.plan.disk_s), do
+        )
+
+    async def _write(self, found, outcome, is_kept):
+        self.mesh.auditor.reached(self, found, outcome)
+        if is_kept:
+            await asyncio.sleep(WRITE_TIMES * self.mesh.takes(self.mesh.plan.disk_s))
+            written = {found.height: (found, replace(outcome, anchor=outcome.anchor.copy()))}
+            await self._transact(lambda: self.disk.checkpoints.update(written))
+            self.model.written(found.height)
+
+    # --- links ------------------------------------------------------------------------------------
+
+    def send(self, peer, message):
+        if self._survives():
+            self.mesh.network.send(self, peer, message)
+
+    def send_all(self, peers, message):
+        if self.is_up:
+            self.mesh.auditor.sent(self, message)
+        for peer in peers:
+            self.send(peer, message)
+
+    def record(self, peer):
+        return SimpleNamespace()
+
+    def blame(self, peer, reason):
+        self.mesh.auditor.blamed(self.mesh.machines[peer], reason)
+
+    # --- the worker -------------------------------------------------------------------------------
+
+    def notice(self, what):
+        match what:
+            case MaySign():
+                self.publisher.certain.set()
+            case CountOn(sequence):
+                self.facts.sequence = sequence
+            case Decided():
+                self._survives()
+
+    async def perform(self, job, feed):
+        ask = self.mesh.network.ask
+        match job:
+            case jobs.Download(peer, item):
+                if blob := await ask(self, peer, lambda other: other.disk.blob(*item)):
+                    return self.model.parse(blob)
+                raise FetchFailed("no answer")
+            case jobs.FetchNewest(holders, above):
+                held = {}
+                for peer in holders:
+                    held |= await ask(self, peer, lambda other: other.disk.checkpoints) or {}
+                return held[max(held)] if max(held, default=0) > above else None
+            case jobs.AskWhatIsHeld(peer):
+                return await ask(self, peer, lambda other: other.held_from(self.me))
+            case jobs.CountStart():
+                return None
+            case jobs.Write(found, outcome, is_kept):
+                return await self._write(found, outcome, is_kept)
+        result = await perform_here(job, self.model, self.database)
+        if isinstance(job, jobs.Adopt):
+            # Nothing says which of its deltas are in a state that was fetched whole.
+            self.published.clear()
+        return result
+
+    def held_from(self, member):
+        newest = max((key for key in self.disk.deltas if key[0] == member), default=None)
+        delta = header_statement(self.disk.blob(*newest)[:BLOB_OVERHEAD_BYTES]) if newest else b""
+        return Recalled(votes=self.member.voting.heard.of(member), delta=delta)

@@ -1,0 +1,86 @@
+"""A member's disk, which outlives its processes, behind the methods of `Database`."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+
+@dataclass
+class Disk:
+    rows: dict = field(default_factory=dict)
+    meta: dict = field(default_factory=dict)
+    # (member, sequence, id) -> the delta, and the height that settled it
+    deltas: dict = field(default_factory=dict)
+    cuts: dict = field(default_factory=dict)
+    # height -> the certified checkpoint and its outcome
+    checkpoints: dict = field(default_factory=dict)
+
+    def copy(self):
+        return Disk(*map(dict, vars(self).values()))
+
+    def blob(self, member, sequence, delta_id):
+        fitting = (key for key in self.deltas if key[:2] == (member, sequence))
+        found = self.deltas.get((member, sequence, delta_id) if delta_id else next(fitting, None))
+        return found and found[0].blob
+
+
+class SimulatedDatabase:
+    """transact: does something to the disk in its turn, unless the process has crashed by then."""
+
+    directory = Path("simulated")
+
+    def __init__(self, disk, transact, on_delta):
+        self._disk, self._transact, self._on_delta = disk, transact, on_delta
+        self._noted = {}
+
+    def note(self, key, value):
+        self._noted[key] = value
+
+    async def persist(self, rows):
+        def write():
+            self._disk.meta.update(self._noted)
+            # Deleted ones stay as None, for the auditor.
+            self._disk.rows.update(rows)
+
+        await self._transact(write)
+
+    async def get_meta(self, key):
+        return await self._transact(lambda: self._disk.meta.get(key))
+
+    async def put_meta(self, key, value):
+        self._noted.pop(key, None)
+        await self._transact(lambda: self._disk.meta.update({key: value}))
+
+    async def put_delta(self, delta, *, own=False):
+        def write():
+            self._disk.deltas.setdefault((delta.member, delta.sequence, delta.delta_id), (delta, 0))
+            if own:
+                self._disk.meta["sequence"] = delta.sequence
+            self._on_delta(delta)
+
+        await self._transact(write)
+
+    async def get_delta(self, *reference):
+        return await self._transact(lambda: self._disk.blob(*reference), reads=True)
+
+    async def unsettled_deltas(self):
+        return [delta for _, (delta, settled) in sorted(self._disk.deltas.items()) if not settled]
+
+    async def settle_deltas(self, delta_ids, height, keep_from):
+        def write():
+            for key, (delta, settled) in [*self._disk.deltas.items()]:
+                if delta.delta_id in delta_ids:
+                    self._disk.deltas[key] = (delta, height)
+                elif 0 < settled < keep_from:
+                    del self._disk.deltas[key]
+
+        await self._transact(write)
+
+    async def put_cut(self, height, *stored):
+        await self._transact(lambda: self._disk.cuts.update({height: (height, *stored)}))
+
+    async def cuts(self, first, last):
+        cuts = self._disk.cuts
+        return await self._transact(
+            lambda: [cuts[height] for height in range(first, last + 1) if height in cuts],
+            reads=True,
+        )

@@ -1,0 +1,109 @@
+"""An event loop for each simulated process, all on one heap of virtual time.
+
+So the node's own coroutines run unchanged, and a seed decides how long each thread takes.
+"""
+
+import asyncio
+import contextvars
+import heapq
+import itertools
+
+
+class Call:
+    """Something that is to happen, unless it is cancelled."""
+
+    __slots__ = ("arguments", "callback", "context", "loop")
+
+    def __init__(self, loop, callback, arguments, context):
+        self.loop, self.callback, self.arguments, self.context = loop, callback, arguments, context
+
+    def cancel(self):
+        self.callback = None
+
+
+class Time:
+    """The true time, which no member knows."""
+
+    def __init__(self):
+        self.now = 0.0
+        self.errors = []
+        self._heap, self._order = [], itertools.count()
+
+    def at(self, when, call):
+        heapq.heappush(self._heap, (max(when, self.now), next(self._order), call))
+        return call
+
+    def run_until(self, is_over):
+        try:
+            while not is_over():
+                self.now, _, call = heapq.heappop(self._heap)
+                if call.callback is None:
+                    continue
+                if call.loop.asleep_until > self.now:
+                    self.at(call.loop.asleep_until, call)
+                    continue
+                asyncio._set_running_loop(call.loop)
+                call.context.run(call.callback, *call.arguments)
+        finally:
+            asyncio._set_running_loop(None)
+
+
+class VirtualLoop(asyncio.AbstractEventLoop):
+    """rate, offset: of its clock. work_s: draws how long a thread takes."""
+
+    def __init__(self, time, *, rate=1.0, offset=0.0, work_s=None):
+        self._time, self._rate, self._offset, self._work_s = time, rate, offset, work_s
+        self.asleep_until = 0.0
+        self.tasks = {}
+        self._context = contextvars.Context()
+        self._free_at = {}
+
+    def time(self):
+        return self._offset + self._rate * self._time.now
+
+    def call_soon(self, callback, *arguments, context=None):
+        return self.call_later(0, callback, *arguments, context=context)
+
+    def call_at(self, when, callback, *arguments, context=None):
+        return self.call_later(when - self.time(), callback, *arguments, context=context)
+
+    def call_later(self, delay, callback, *arguments, context=None):
+        call = Call(self, callback, arguments, self._context if context is None else context)
+        return self._time.at(self._time.now + delay / self._rate, call)
+
+    def create_future(self):
+        return asyncio.Future(loop=self)
+
+    def create_task(self, coroutine, **options):
+        task = asyncio.Task(coroutine, loop=self, **options)
+        self.tasks[task] = None
+        task.add_done_callback(self.tasks.pop)
+        return task
+
+    def run_in_executor(self, executor, work, *arguments):
+        return self.in_turn(executor or object(), self._work_s(), lambda: work(*arguments))
+
+    def in_turn(self, thread, seconds, work):
+        """Do something after all that this thread was given before; returns a future."""
+        future = self.create_future()
+
+        def finish():
+            if future.cancelled():
+                return
+            try:
+                result = work()
+            except Exception as error:
+                future.set_exception(error)
+            else:
+                if not future.cancelled():
+                    future.set_result(result)
+
+        self._free_at[thread] = max(self.time(), self._free_at.get(thread, 0)) + seconds
+        self.call_at(self._free_at[thread], finish)
+        return future
+
+    def get_debug(self):
+        return False
+
+    def call_exception_handler(self, context):
+        self._time.errors.append(context.get("exception") or AssertionError(context["message"]))
