@@ -200,10 +200,11 @@ class MaskedTally:
                 spoke.add(header.sender)
         enough = max(MEMBERS_MIN, needed(len(self.terms.members)))
         speakers = {member for member, plan in plans.items() if plan is Plan.SPEAK}
+        speakers -= set(away) - spoke
         if len(plans) < enough:
             return ""
         if speakers:
-            if spoke and not speakers - spoke - set(away):
+            if spoke and not speakers - spoke:
                 return f"{len(spoke)} of {len(plans)} members had an update"
             # Nobody speaks while a sum is closed. One that cannot be opened is given up.
             stuck = self._step is None and any(each.counts for each in self.opening)

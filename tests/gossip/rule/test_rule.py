@@ -122,3 +122,15 @@ def test_so_is_a_sum():
     mesh.commit(empty=True)
     assert mesh.roots() == {mesh.committed.root()}
     torch.testing.assert_close(error, before)
+
+
+def test_nobody_waits_for_the_only_speaker_once_it_is_dead():
+    mesh = Mesh(MaskedRule)
+    mesh.run(1)
+    for me in IDS[1:]:
+        # They have started again, without the secrets of the round that has begun.
+        member = Member(me, draw=random.Random(0).randbytes, shared_with=partial(common_secret, me))
+        mesh.senders[me] = sender_of(mesh.tallies[me], member, 0)
+    mesh.keys()
+    why_due = partial(mesh.tallies[IDS[1]].why_due, PARAMETERS, IDS, 3)
+    assert not why_due((), None) and why_due(IDS[:1], None)

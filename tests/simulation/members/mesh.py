@@ -2,6 +2,7 @@
 learn together again; then the end of the training, after which all must hold the same."""
 
 import asyncio
+import math
 import random
 from collections import Counter
 from dataclasses import replace
@@ -193,7 +194,7 @@ class Mesh:
         while True:
             now = self.time.now
             self._disturb()
-            if self.is_calm or now >= self._healed_at:
+            if now >= self._healed_at:
                 self.network.cut_off = set()
             for each in self.machines.values():
                 if not each.process and not each.is_gone and (self.is_calm or now >= each.back_at):
@@ -228,6 +229,9 @@ class Mesh:
         auditor, odd = self.auditor, self.founders[-1]
         await asyncio.sleep(self.plan.chaos_s)
         self.is_calm = True
+        if len(self.machines) == len(self.founders) == 4 and not self.leaver:
+            await self._without_quorum()
+        self._healed_at = 0.0
         staying = await self._until_all("members change", self._has_changed)
         made, height = {each: each.sequence for each in staying}, auditor.height
 
@@ -240,10 +244,12 @@ class Mesh:
         await self._until_all("each member's training counts", is_heard)
         self.trains = False
         await self._until_all("all hold the same", self._is_settled)
-        gone = {odd.id} if odd.is_gone else set()
         await self._until_all(
             "the dead are known",
-            lambda each: each.member.liveness.dead == gone & each.replica.ledger.members.keys(),
+            lambda each: (
+                each.member.liveness.dead
+                == {key for key in each.replica.ledger.members if self.machines[key].is_gone}
+            ),
         )
         await self._until_all(
             "evidence evicts",
@@ -256,6 +262,21 @@ class Mesh:
             assert odd.odd or not each.replica.ledger.evictions(), "an honest member is evicted"
             if not self.plan.masked:
                 auditor.account_for_deltas(each)
+
+    async def _without_quorum(self):
+        """Two members exchange all their deltas even while no cut can name them."""
+        two = self.founders[:2]
+        self.network.cut_off, self._healed_at = {each.id for each in two}, math.inf
+        self.trains = False
+
+        def are_alike(_):
+            if not all(each.process in self.processes() for each in two):
+                return False
+            one, other = (each.process.model.index for each in two)
+            return one.height != other.height or one.summary() == other.summary()
+
+        await self._until_all("deltas spread without cuts", are_alike)
+        self.trains = True
 
     def _has_changed(self, process):
         replica = process.replica

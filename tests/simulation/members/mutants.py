@@ -96,7 +96,7 @@ MUTANTS = (
         DRIVER,
         "self.feed(relay.SummaryReceived(peer, members))",
         "pass",
-        {"masked": True, "loss": 0.2},
+        {"joins": False, "loss": 0.2},
     ),
     Mutant(
         "votes without its rows",

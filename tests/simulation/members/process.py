@@ -226,6 +226,7 @@ class Process:
             case MaySign():
                 self.publisher.certain.set()
             case CountOn(sequence):
+                self.mesh.auditor.require(self.machine.odd == "forgets", "it forgot its deltas")
                 self.facts.sequence = sequence
             case Decided():
                 self._survives()
