@@ -105,17 +105,22 @@ keep_whole = 1000
 
 
 def mesh(
-    place: Path, model: Path, nodes: int, settings: str, *changes: str, lora: bool = True
+    place: Path,
+    model: Path,
+    nodes: int,
+    settings: str,
+    *changes: str,
+    options: Sequence[str] = ("--lora",),
 ) -> list[Path]:
     """Found a mesh on notes{index}.jsonl and run it to its end; returns the nodes.
 
-    settings: a preset. changes: of it, like "train.batch=4". lora: tune adapters of the model.
+    settings: a preset. changes: of it, like "train.batch=4". options: of `shoal init`.
     """
     (place / "preset.toml").write_text(settings)
     shoal(
         "init", place / "mesh", "--nodes", nodes, "--port", free_ports(nodes)[0],
         "--model", model, "--data", place / "notes{index}.jsonl", "--preset", place / "preset.toml",
-        *["--lora"] * lora, *chain.from_iterable(("--set", change) for change in changes),
+        *options, *chain.from_iterable(("--set", change) for change in changes),
     )  # fmt: skip
     directories = [place / "mesh" / f"node{index}" for index in range(nodes)]
     with ExitStack() as stack:

@@ -1,11 +1,14 @@
 """What others can find out about the records of a mesh, with and without a promise of privacy.
 
-    python -m benchmarks.privacy_audit [--epsilons none 2 50] [--seeds 0]
+    python -m benchmarks.privacy_audit [--epsilons none 2 50] [--seeds 0] [--adapters]
 
 Four nodes train a tiny model in real processes, each on canaries of its own (testing/canaries.py),
 which are among its records or not by the toss of a coin. Then an auditor guesses the coins, and the
 number of right guesses gives the least epsilon that the mesh can have (testing/one_run_audit.py):
 once from the last certified model alone, once as a member that kept what each of the others sent.
+
+With --adapters the model is a base, and `shoal init` plans the run: the last layer learns, over
+remembered states.
 
 An epsilon far above the promise to be checked plants a mistake: the noise is too small by the
 factor that `noise` shows. One JSON line a run and auditor.
@@ -34,8 +37,8 @@ from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_ch
 from shoal.node.storage.checkpoints import read_list
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.privacy.budget import noise_for
-from shoal.training.privacy.privacy import Privacy, coarse
-from testing.canaries import SEQUENCE, Canaries, learned, plant, write_model
+from shoal.training.privacy.privacy import coarse
+from testing.canaries import SEQUENCE, Canaries, learned, plant, write_base, write_model
 from testing.one_run_audit import audit
 
 WORDS = 500
@@ -63,11 +66,11 @@ def sent_by_each(nodes: Iterable[Path], schema: ModelSchema) -> dict[bytes, torc
     return sums
 
 
-def run(epsilon: str, seed: int) -> Iterator[dict[str, Any]]:
+def run(epsilon: str, seed: int, *, adapters: bool = False) -> Iterator[dict[str, Any]]:
     """Train a mesh, and audit it."""
     with tempfile.TemporaryDirectory(prefix="shoal-audit-") as scratch:
         place, began = Path(scratch), time.monotonic()
-        write_model(place / "model", NODES * WORDS)
+        (write_base if adapters else write_model)(place / "model", NODES * WORDS)
         coins = np.random.default_rng(seed)
         planted = [
             plant(
@@ -78,21 +81,20 @@ def run(epsilon: str, seed: int) -> Iterator[dict[str, Any]]:
             )
             for index in range(NODES)
         ]
+        settings = preset(epsilon, lot=LOT, steps=STEPS, seed=seed)
+        changes = [f"train.sequence={SEQUENCE}", f"mesh.budget={budget_for(EVERY_VALUE, NODES)}"]
+        if adapters and epsilon != NONE:
+            settings = f"[privacy]\nepsilon = {epsilon}\n[retention]\nkeep_whole = 1000"
+        else:
+            changes.append(f"mesh.learning_rate={LEARNING_RATE}")
         nodes = mesh(
-            place,
-            place / "model",
-            NODES,
-            preset(epsilon, lot=LOT, steps=STEPS, seed=seed),
-            f"mesh.learning_rate={LEARNING_RATE}",
-            f"mesh.budget={budget_for(EVERY_VALUE, NODES)}",
-            f"train.sequence={SEQUENCE}",
-            lora=False,
+            place, place / "model", NODES, settings, *changes, options=["--lora"] * adapters
         )
         about = {
             "benchmark": "privacy_audit",
             "promise": epsilon,
             "seed": seed,
-            "noise": None if epsilon == NONE else _noise(float(epsilon), planted[0]),
+            "noise": None if epsilon == NONE else _noise(nodes[0], planted[0]),
             "seconds": round(time.monotonic() - began),
         }
         for auditor, scores in _scores(nodes, planted).items():
@@ -100,9 +102,10 @@ def run(epsilon: str, seed: int) -> Iterator[dict[str, Any]]:
             yield {**about, "auditor": auditor, "canaries": len(scores), **found._asdict()}
 
 
-def _noise(epsilon: float, canaries: Canaries) -> float:
-    privacy = Privacy(epsilon=epsilon, delta=DELTA, lot=LOT, steps=STEPS)
-    return round(noise_for(privacy, LOT / coarse(int(canaries.included.sum()))), 2)
+def _noise(node: Path, canaries: Canaries) -> float:
+    privacy = load_genesis(node / "genesis")[0].budget
+    assert privacy is not None
+    return round(noise_for(privacy, privacy.lot / coarse(int(canaries.included.sum()))), 2)
 
 
 def _scores(nodes: list[Path], planted: list[Canaries]) -> dict[str, Any]:
@@ -126,10 +129,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--epsilons", nargs="+", default=[NONE, "2", "50"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
+    parser.add_argument("--adapters", action="store_true")
     given = parser.parse_args()
     for seed in given.seeds:
         for epsilon in given.epsilons:
-            for found in run(epsilon, seed):
+            for found in run(epsilon, seed, adapters=given.adapters):
                 print(json.dumps(found), flush=True)
 
 

@@ -17,11 +17,12 @@ from torch.nn import functional
 
 from shoal.training.data import load
 from shoal.training.flat_model import FlatModel
+from shoal.training.model import build_model
 from shoal.training.tokenizer import TOKENIZER_FILE, load_tokenizer
 
 # Tokens of a canary that a step shows.
 SEQUENCE = 2
-WIDTH = 16
+WIDTH, BASE_WIDTH = 16, 256
 
 Words = npt.NDArray[np.int64]
 
@@ -66,6 +67,16 @@ def write_model(place: Path, words: int) -> None:
     }
     (place / "config.json").write_text(json.dumps(config))
     (place / TOKENIZER_FILE).write_text(json.dumps(tokenizer))
+
+
+def write_base(place: Path, words: int) -> None:
+    """The same with weights, for adapters: wide enough that they can tell the words apart, and with
+    a layer below theirs."""
+    write_model(place, words)
+    config = json.loads((place / "config.json").read_text())
+    config |= {"hidden_size": BASE_WIDTH, "intermediate_size": BASE_WIDTH, "num_hidden_layers": 2}
+    module: Any = build_model(config, 0)
+    module.save_pretrained(place)
 
 
 def plant(path: Path, model: Path, words: Words, coins: np.random.Generator) -> Canaries:

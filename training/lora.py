@@ -97,9 +97,9 @@ def _require_layers(layers: object) -> None:
         raise TrainingError("layers must be in ascending order")
 
 
-def last_layers(count: int) -> list[int]:
+def last_layers(count: int, share: float = LAST_SHARE) -> list[int]:
     """Return the numbers of the layers that get adapters by default, for a model of `count`."""
-    return [*range(count - max(1, round(LAST_SHARE * count)), count)]
+    return [*range(count - max(1, round(share * count)), count)]
 
 
 def base_files(directory: Path) -> dict[str, str]:

@@ -35,6 +35,11 @@ class Optimiser:
         if rest:
             self.adamw = torch.optim.AdamW(rest, betas=BETAS, weight_decay=weight_decay, fused=True)
 
+    def shorten_momentum(self, steps: float) -> None:
+        """Have AdamW average gradients over at most so many steps."""
+        if self.adamw is not None:
+            self.adamw.param_groups[0]["betas"] = (min(BETAS[0], 1 - 1 / steps), BETAS[1])
+
     def step(self, learning_rate: float) -> None:
         """Update the parameters by their gradients."""
         if self.adamw is not None:

@@ -45,7 +45,7 @@ class RememberedText:
         directory: Path,
     ) -> None:
         """at_once: sequences to compute together. directory: for the file. Raises OSError."""
-        self._tokens, self._lower = tokens, lower
+        self._tokens, self.lower = tokens, lower
         self._at_once = at_once
         documents = np.union1d(0, np.flatnonzero(marks & FIRST))
         parts = -(-np.diff(documents, append=len(tokens)) // sequence)
@@ -66,7 +66,7 @@ class RememberedText:
 
     def giving(self, places: torch.Tensor) -> AbstractContextManager[None]:
         """`Packed.remembered` of this text."""
-        return self._lower.giving(self.states(places))
+        return self.lower.giving(self.states(places))
 
     def states(self, places: torch.Tensor) -> torch.Tensor:
         """Return the states of the tokens there, int64 [n, length]: float32 [n, length, width]."""
@@ -82,8 +82,8 @@ class RememberedText:
         begins, ends = self._begins[parts], self._ends[parts]
         # What follows a shorter one does not change it.
         places = begins[:, None] + np.arange((ends - begins).max())
-        tokens = self._tokens[np.minimum(places, len(self._tokens) - 1)].astype(np.int64)
-        found = self._lower.states(torch.from_numpy(tokens)).cpu().numpy()
+        tokens = self._tokens[np.minimum(places, ends[:, None] - 1)].astype(np.int64)
+        found = self.lower.states(torch.from_numpy(tokens)).cpu().numpy()
         for begin, end, states in zip(begins, ends, found, strict=True):
             self._states[begin:end] = states[: end - begin]
         self._is_known[parts] = True

@@ -364,15 +364,16 @@ class TrainingSession:
         self._progress = Progress(self.model.flat)
         self._leader: Leader | None = None
         self._moved = False
+        # Each example of a task counts as one token.
+        sequence = config.sequence if isinstance(self._source, Corpus) else 1
         if config.privacy is not None:
-            assert isinstance(self._source, Corpus), "a task has no records"
             self._trainer: LocalTrainer = PrivateTrainer(
                 self.model,
                 self._source,
                 schedule,
                 privacy=Privacy.from_json(config.privacy),
                 spent=[Steps(*each) for each in config.spent or ()],
-                sequence=config.sequence,
+                sequence=sequence,
                 weight_decay=config.weight_decay,
                 muon_scale=config.muon_scale,
                 at_once=config.micro_batch,
@@ -385,8 +386,7 @@ class TrainingSession:
             self._source,
             schedule,
             batch=config.batch,
-            # Each example of a task counts as one token.
-            sequence=config.sequence if isinstance(self._source, Corpus) else 1,
+            sequence=sequence,
             # A task's batches cannot be divided.
             micro_batch=config.micro_batch if isinstance(self._source, Corpus) else 0,
             weight_decay=config.weight_decay,
@@ -464,8 +464,8 @@ class TrainingSession:
         layers = None if config.lora is None else Lora.from_json(config.lora).layers
         if layers is None or layers[0] == 0:
             return ""
-        if config.compile or config.shard_base or config.privacy is not None:
-            why = "compile, shard_base and privacy need them"
+        if config.compile or config.shard_base:
+            why = "compile and shard_base need them"
         elif not isinstance(source, Corpus) or source.marks is None:
             why = "the text is one stream"
         elif (lower := LowerLayers.of(self.model)) is None:

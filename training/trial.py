@@ -3,31 +3,37 @@ shows which layers are worth their time."""
 
 import time
 from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import cast
 
 import numpy as np
 import torch
 
+from shoal.training.data import Corpus, Source
+from shoal.training.encoding import FIRST, LEARNED
 from shoal.training.errors import TrainingError
 from shoal.training.flat_model import FlatModel
+from shoal.training.kinds.tables import Pair
 from shoal.training.lower_layers import LowerLayers
-from shoal.training.privacy.record_gradients import RecordGradients
-from shoal.training.privacy.records import Rows
+from shoal.training.privacy.record_gradients import record_gradients
+from shoal.training.remembered_text import remembering
+from shoal.training.task_training import Examples
 
 # Tokens needed to detect whether a model sees later ones.
 SHORT = 8
 # Tokens of a step that is timed, and how often; the shortest time counts.
 TIMED_TOKENS = 64
 TIMED = 2
+TIMED_RECORDS = 4
 # Tolerated difference between equal logits from two computations, relative to the largest.
 ROUNDING = 1e-5
 
 
-def require_learning(model: FlatModel, sequence: int, *, by_record: bool = False) -> None:
+def require_learning(model: FlatModel, sequence: int) -> None:
     """Raise TrainingError unless the model returns a loss and a gradient for `sequence` tokens,
     and, if it is causal, cannot see the token that it predicts.
 
-    by_record: privacy needs the gradients of single records, which some models cannot compute. The
-    weights are preserved.
+    The weights are preserved.
     """
     name = type(model.module).__name__
     generator = torch.Generator().manual_seed(0)
@@ -42,9 +48,6 @@ def require_learning(model: FlatModel, sequence: int, *, by_record: bool = False
             _require_causal(model, window[:, :SHORT], name)
         loss = model.loss(window, np.random.default_rng(0))
         loss.backward()  # type: ignore[no-untyped-call]
-        if by_record:
-            pair = window[:, : SHORT + 1].expand(2, -1)
-            RecordGradients(model, clip=1.0).add(Rows(pair[:, :-1], pair[:, 1:]))
     except TrainingError:
         raise
     except Exception as error:  # Any exception of the model's code.
@@ -79,6 +82,40 @@ def share_of_step(model: FlatModel) -> float | None:
     finally:
         model.gradient.zero_()
     return few / all_layers
+
+
+def seconds_a_record(model: FlatModel, source: Source, sequence: int) -> float:
+    """Return the processor time of a record's gradient; raises TrainingError if the model cannot
+    compute that. Text is made up, as what follows from the time is no secret."""
+    tokens = min(sequence, TIMED_TOKENS)
+    if isinstance(source, Corpus):
+        marks = np.tile(np.array([FIRST, *[LEARNED] * tokens], np.uint8), TIMED_RECORDS)
+        text = np.zeros(len(marks), source.train.dtype)
+        owners = np.arange(TIMED_RECORDS, dtype=np.uint64)
+        source = Corpus("a trial", text, text, marks=(marks, marks), owners=owners)
+        if (lower := LowerLayers.of(model)) is not None:
+            source = remembering(
+                source, lower, sequence=tokens, at_once=TIMED_RECORDS, directory=None
+            )
+    else:
+        assert isinstance(source, Examples)
+        example = cast(list[Pair], source.train)[0]._replace(record="")
+        if isinstance(example.given, str):
+            example = example._replace(given="a " * tokens)
+        source = replace(source, train=[example] * TIMED_RECORDS)
+    gradients = record_gradients(model, source, 1.0, sequence=tokens)
+    groups = [*gradients.groups(np.arange(TIMED_RECORDS))]
+
+    def seconds() -> float:
+        began = time.process_time()
+        for group in groups:
+            gradients.add(group)
+        return time.process_time() - began
+
+    try:
+        return min(seconds() for _ in range(TIMED)) / TIMED_RECORDS
+    finally:
+        model.gradient.zero_()
 
 
 def _require_causal(model: FlatModel, window: torch.Tensor, name: str) -> None:

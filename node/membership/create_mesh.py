@@ -2,11 +2,10 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-import numpy as np
 import torch
 
 from shoal.gossip.anchor import Anchor
@@ -19,11 +18,13 @@ from shoal.node.common.progress import tell
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.adapted_layers import with_worthwhile_layers
 from shoal.node.membership.plan_kind import Plan, kind_settings
+from shoal.node.membership.plan_privacy import plan_privacy
 from shoal.node.membership.sequence_length import USUAL, fitting_sequence, sequence_setting
 from shoal.node.membership.training_memory import Fit, fit_sequence
 from shoal.node.membership.training_threads import threads_setting
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import CONFIG_NAME, document_settings
+from shoal.node.settings.presets import Preset
 from shoal.node.storage.checkpoints import ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import (
     Founder,
@@ -54,7 +55,6 @@ from shoal.training.model import (
 )
 from shoal.training.model_config import KIND, default_config, is_masked_lm
 from shoal.training.model_files import as_trained, model_files
-from shoal.training.privacy.budget import require_records
 from shoal.training.privacy.privacy import SHARD_TOKENS, Privacy, require_private
 from shoal.training.shared_text import PRIVATE
 from shoal.training.summary import Summary
@@ -196,6 +196,8 @@ class CreatedMesh(NamedTuple):
     fit: Fit
     # Which layers get adapters, and why; "" if that was said or there are none.
     layers: str
+    # How a budget of privacy is spent, and what that gains; () without one.
+    spending: tuple[str, ...]
 
 
 def create_mesh(
@@ -221,6 +223,7 @@ def create_mesh(
     learned: Path | None = None,
     rate_of_all: float | None = None,
     plan: Plan | None = None,
+    said: Preset | None = None,
 ) -> CreatedMesh:
     """Create `directory/NAME` for each founder, with a key, a node.toml and the genesis.
 
@@ -229,7 +232,8 @@ def create_mesh(
     on all addresses of the machine, not on the one in the genesis alone; layers_are_open: whether
     all layers may get adapters instead of those of `lora` (adapted_layers.py); rate_of_all: the
     learning rate in that case, None for the same; learned: as in `Start`; plan: in place of the
-    model. Raises UserError for an invalid model or data, before writing anything.
+    model; said: what the founder has chosen of `parameters` and `privacy`, None for all. Raises
+    UserError for an invalid model or data, before writing anything.
     """
     addresses = node_addresses(host, ports)
     sources = node_sources(data, nodes)
@@ -265,7 +269,18 @@ def create_mesh(
                 parameters = replace(parameters, learning_rate=rate_of_all)
         anchor = first_anchor(model)
         tokens, summary = _read_sources(sources, start, model, sequence, privacy)
-        if start.task is None and not start.by_record:
+        spending: tuple[str, ...] = ()
+        if privacy is not None and privacy.has_budget:
+            privacy, parameters, spending = plan_privacy(
+                privacy,
+                parameters,
+                said or Preset(asdict(parameters), {}, privacy=privacy.to_json()),
+                model,
+                [*map(start.read, sources)],
+                sequence=sequence,
+                has_adapters=lora is not None,
+            )
+        elif start.task is None:
             sequence = fitting_sequence(settings or {}, model.context_length, summary)
     except TrainingError as error:
         raise UserError(str(error)) from None
@@ -304,7 +319,7 @@ def create_mesh(
     about: tuple[str, ...] = summary.lines(sequence) if summary.documents else ()
     if plan is not None:
         about = described([*plan.task.sources.values()])
-    return CreatedMesh(genesis.mesh_id, about, fit, layers)
+    return CreatedMesh(genesis.mesh_id, about, fit, layers, spending)
 
 
 def write_founders(
@@ -372,7 +387,7 @@ def _tried_sequence(start: Start, model: FlatModel, settings: Mapping[str, Any])
         except ValueError as error:
             raise TrainingError(str(error)) from None
     sequence = fitting_sequence(settings, model.context_length)
-    require_learning(model, sequence, by_record=start.by_record)
+    require_learning(model, sequence)
     return sequence
 
 
@@ -400,9 +415,6 @@ def _read_sources(
             counts[source] //= sources.count(source)
         if privacy is not None:
             counts[source] = SHARD_TOKENS
-            if privacy.has_budget:
-                assert isinstance(found, Corpus) and found.owners is not None
-                require_records(privacy, len(np.unique(found.owners)))
     return counts, summary
 
 

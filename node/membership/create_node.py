@@ -21,6 +21,7 @@ from shoal.node.common.free_ports import free_address
 from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.common.own_address import own_address
 from shoal.node.identity.identity import Identity
+from shoal.node.membership import plan_privacy
 from shoal.node.membership.create_mesh import Start, create_mesh, node_sources
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.membership.link_budget import meaning, meaning_masked, measure_work, with_budget
@@ -47,6 +48,7 @@ from shoal.training.lora import USUAL_ADAPTERS, Lora, base_files, last_layers, r
 from shoal.training.model import count_parameters, hidden_layers, layer_count
 from shoal.training.model_config import is_masked_lm
 from shoal.training.model_files import as_trained, has_tokenizer
+from shoal.training.privacy.plan import is_planned
 from shoal.training.privacy.privacy import Privacy
 
 _NAMED_BASE = "as base under [train] in the node.toml of the node that has the checkpoint"
@@ -92,6 +94,8 @@ class MadeMesh:
     threads: int
     # What is promised for each record; "" for nothing.
     privacy: str
+    # How its budget is spent, and what that gains; () without one.
+    spending: tuple[str, ...]
     # When the run ends; "" for never.
     end: str
     # Which layers get adapters, and why; "" if that was said or there are none.
@@ -106,6 +110,7 @@ class MadeMesh:
             f"where:  {self._where()}",
             f"budget: {self.says}",
             *([f"privacy: {self.privacy}"] if self.privacy else []),
+            *map("{}:   {}".format, ("plan", "gain"), self.spending),
             *([f"end:    {self.end}"] if self.end else []),
             *([f"layers: {self.layers}"] if self.layers else []),
             f"memory: a node needs about {gib(self.memory_bytes)}{self._savings()}",
@@ -140,7 +145,7 @@ class MadeMesh:
         ]
         facts = {"budget": self.says, "data": self.data, "memory_bytes": self.memory_bytes}
         facts |= {"threads": self.threads, "privacy": self.privacy, "end": self.end}
-        facts |= {"layers": self.layers}
+        facts |= {"layers": self.layers, "spending": self.spending}
         return {"mesh_id": self.mesh_id, "nodes": nodes, **facts}
 
 
@@ -186,6 +191,8 @@ def make_mesh(
     if task not in KINDS:
         _require_own_module(task, model, chosen)
     config = read_model_config(config_file)
+    said, privacy = chosen, chosen_privacy(chosen, where)
+    is_private = privacy is not None and privacy.has_budget
     plan, layers_are_open, rate_of_all = None, False, None
     if kind := wanted_kind(config, base, node_sources(source, nodes)[0], task):
         if learned is not None:
@@ -194,7 +201,8 @@ def make_mesh(
             )
         asked = chosen.lora if adapters or chosen.lora else None
         try:
-            plan = plan_kind(kind, node_sources(source, nodes), wishes or Wishes(), asked)
+            sources = node_sources(source, nodes)
+            plan = plan_kind(kind, sources, wishes or Wishes(), asked, is_private=is_private)
         except TrainingError as error:
             raise UserError(str(error)) from None
         chosen, lora = dataclasses.replace(chosen, mesh=plan.mesh | {**chosen.mesh}), plan.task.lora
@@ -204,13 +212,15 @@ def make_mesh(
             f"--model, say what it is to learn with --task: {', '.join(KINDS)}"
         )
     else:
+        # A whole model drowns in the noise, unless its founder has a plan for that.
+        adapters |= is_private and base is not None and not is_planned(chosen.privacy)
         if adapters and not chosen.lora:
-            usual = _usual_adapters(config, base, has_privacy=bool(chosen.privacy))
-            chosen, layers_are_open = dataclasses.replace(chosen, lora=usual), "layers" in usual
+            usual = _usual_adapters(config, base, is_private=is_private)
+            chosen = dataclasses.replace(chosen, lora=usual)
+            layers_are_open = "layers" in usual and not is_private
         if base is not None:
             chosen, rate_of_all = _for_tuning(chosen, config or {})
         lora = chosen_adapters(chosen, str(preset), base)
-    privacy = chosen_privacy(chosen, where)
     planned = planned_settings(preset, flags)
     ends = privacy is None and _ends(chosen, planned, tunes=base is not None)
     chosen = dataclasses.replace(chosen, mesh={"ends": ends, **chosen.mesh})
@@ -254,11 +264,13 @@ def make_mesh(
         learned=learned,
         rate_of_all=rate_of_all,
         plan=plan,
+        said=said,
     )
     for node in made:
         apply_preset(chosen, node, flags)
     ids = [Identity.load(node / "identity.key").node_id.hex() for node in made]
     genesis = parse_document((made[0] / "genesis" / "genesis.json").read_bytes())
+    parameters, privacy = genesis.parameters, genesis.privacy
     memory = needed_bytes(genesis.schema.layout.total) + created.fit.step_bytes
     says = (
         meaning_masked(parameters, nodes, genesis.schema)
@@ -281,6 +293,7 @@ def make_mesh(
         addresses=[each.node.advertised for each in settings],
         threads=settings[0].train.threads,
         privacy=promise,
+        spending=created.spending,
         end=end_of(parameters, sum(founder.shard_tokens for founder in genesis.founders)),
         layers=created.layers,
     )
@@ -504,16 +517,23 @@ def _shared_by_all(preset: Preset, flags: Mapping[str, object]) -> tuple[Preset,
 
 
 def _usual_adapters(
-    config: Mapping[str, Any] | None, base: Path | None, *, has_privacy: bool
+    config: Mapping[str, Any] | None, base: Path | None, *, is_private: bool
 ) -> dict[str, Any]:
     """The [lora] of a preset for the last hidden layers; raises UserError."""
     if base is None or config is None:
         raise UserError("--lora adapts a pretrained model; name its directory with --model")
     modules = _fact_of_base(hidden_layers, config)
     usual = {**USUAL_ADAPTERS, "target_modules": modules}
-    if is_masked_lm(config) or has_privacy:
+    if is_masked_lm(config):
         return usual
-    return {**usual, "layers": last_layers(_fact_of_base(layer_count, config))}
+    count = _fact_of_base(layer_count, config)
+    if is_private:
+        return {
+            **usual,
+            **plan_privacy.ADAPTERS,
+            "layers": last_layers(count, plan_privacy.LAST_SHARE),
+        }
+    return {**usual, "layers": last_layers(count)}
 
 
 def _for_tuning(preset: Preset, config: Mapping[str, Any]) -> tuple[Preset, float | None]:

@@ -12,6 +12,7 @@ import torch
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import tell
+from shoal.node.membership import plan_privacy
 from shoal.node.membership.training_threads import LARGE_PARAMETERS, threads_setting
 from shoal.node.settings.hub import local_data, model_name
 from shoal.node.settings.run_length import WARMUP_SHARE
@@ -34,6 +35,7 @@ from shoal.training.kinds.writers import LANGUAGE, SpeechToText
 from shoal.training.lora import USUAL_ADAPTERS, Lora, base_files
 from shoal.training.model_config import BY_PROGRAMS, KIND
 from shoal.training.model_files import as_trained
+from shoal.training.privacy.privacy import require_private
 from shoal.training.sharded_base import layers_of
 
 LABELS_MAX = 4096
@@ -88,9 +90,22 @@ def wanted_kind(
 
 
 def plan_kind(
-    kind: Kind, sources: Sequence[str], wishes: Wishes, adapters: Mapping[str, Any] | None
+    kind: Kind,
+    sources: Sequence[str],
+    wishes: Wishes,
+    adapters: Mapping[str, Any] | None,
+    *,
+    is_private: bool = False,
 ) -> Plan:
     """adapters: the [lora] of a preset, {} for the usual. Raises TrainingError or UserError."""
+    if is_private:
+        require_private(kind.config, {})
+        adapters = {**plan_privacy.ADAPTERS, **(adapters or {})}
+        if not wishes.labels:
+            raise UserError(
+                "with [privacy], name the labels with --labels A,B,C: one that is read from the "
+                "data could give away the only record that has it"
+            )
     if wishes.labels:
         kind = _with_labels(kind, wishes.labels)
     tell("reading the examples")
@@ -127,6 +142,8 @@ def plan_kind(
         base = {"base": model_name(kind.files), "base_files": base_files(kind.files)}
         lora = Lora.from_json({**usual, **base, **adapters})
         mesh |= {"learning_rate": RATE_OF_ADAPTERS, "budget": 8.0}
+        if is_private:
+            more[KEPT_TENSORS] = _inner_weights(module, head)
     else:
         if count < total:
             module.requires_grad_(False)
@@ -153,6 +170,16 @@ def kind_settings(
         {} if "train.batch" in chosen else {"train.batch": KINDS.get(str(config[KIND]), Kind).batch}
     )
     return {**batch, **threads_setting(chosen, LARGE_PARAMETERS, nodes)}
+
+
+def _inner_weights(module: Any, head: Sequence[str]) -> list[str]:
+    """Those of a head before its last layer: so many that their noise would outweigh their use."""
+    return [
+        name
+        for part in head
+        for name, each in module.get_submodule(part).named_parameters(prefix=part)
+        if len(each) != module.config.num_labels
+    ]
 
 
 def _with_labels(kind: Kind, labels: Sequence[str]) -> Kind:

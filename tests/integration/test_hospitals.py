@@ -19,6 +19,7 @@ def test_three_hospitals_and_a_ward(tmp_path: Path) -> None:
     model, place = tmp_path / "model", tmp_path / "run"
     write_base(model, {**SMALL, "architectures": ["LlamaForCausalLM"]})
     command = [sys.executable, SCRIPT, model, "--directory", place, "--rounds", "3", "--lot", "8"]
+    command += ["--questions", "9"]
     found = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=280)
     facts = json.loads(found.stdout)
     assert facts["behind_firewalls"] == 2, "the others' connections to them are carried"
@@ -29,4 +30,4 @@ def test_three_hospitals_and_a_ward(tmp_path: Path) -> None:
     assert facts["exported_bytes"] > 0
     notes = (place / "notes0.csv").read_text()
     logs = "".join(log.read_text() for log in place.glob("*.log"))
-    assert "honey and rest" in notes and "honey" not in logs
+    assert "heartburn" in notes and "heartburn" not in logs

@@ -66,13 +66,18 @@ class KindTask(Task):
     @contextmanager
     def computed(self, module: Any, batch: Batch) -> Iterator[Any]:
         """Yield what the module returns; further calls with this batch are as cheap."""
+        lower = self.prepared(module)
+        with lower.passing(lower.states(*batch)):
+            yield module(**batch.tensors)
+
+    def prepared(self, module: Any) -> RememberedStates:
+        """Keep what does not learn from changing; returns what its frozen layers give."""
         for each in module.modules():
             # Members cannot add up running statistics, so these stay as they came.
             if each.training and (isinstance(each, _BatchNorm) or is_frozen(each)):
                 each.eval()
         self._remembered = self._remembered or RememberedStates(module)
-        with self._remembered.giving(*batch):
-            yield module(**batch.tensors)
+        return self._remembered
 
 
 class KindModel(TaskModel):

@@ -4,8 +4,8 @@ As for language models (lower_layers.py), the model is called as always while th
 what is remembered, and whether that works is tried on the model itself.
 """
 
-from collections.abc import Hashable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Hashable, Sequence
+from contextlib import ExitStack, suppress
 from itertools import takewhile
 from typing import Any
 
@@ -41,13 +41,11 @@ class RememberedStates:
         self._works: bool | None = None
         self._gives_tuples = False
 
-    @contextmanager
-    def giving(self, keys: Sequence[Hashable], tensors: Tensors) -> Iterator[None]:
-        """Have the frozen layers compute nothing for these inputs, where that is possible."""
+    def states(self, keys: Sequence[Hashable], tensors: Tensors) -> torch.Tensor | None:
+        """What the frozen layers give for these inputs; None if the model needs them."""
         if self._works is None:
             self._works = bool(self._lower) and self._try(keys, tensors)
-        with self._passing(self._of(keys, tensors)) if self._works else ExitStack():
-            yield
+        return self._of(keys, tensors) if self._works else None
 
     def _of(self, keys: Sequence[Hashable], tensors: Tensors) -> torch.Tensor:
         frozen = (each for each in self._module.parameters() if not each.requires_grad)
@@ -80,9 +78,10 @@ class RememberedStates:
         lengths = [None] * len(found) if mask is None else mask.sum(1).tolist()
         return [row[:end].to("cpu", copy=True) for row, end in zip(found, lengths, strict=True)]
 
-    def _passing(self, states: torch.Tensor) -> ExitStack:
+    def passing(self, states: torch.Tensor | None) -> ExitStack:
+        """Have the frozen layers give these, and compute nothing."""
         given, stack = (states,) if self._gives_tuples else states, ExitStack()
-        for layer in self._lower:
+        for layer in () if states is None else self._lower:
             stack.enter_context(acting_as(layer, lambda *_, **__: given))
         return stack
 
@@ -96,7 +95,7 @@ class RememberedStates:
         try:
             with torch.no_grad():
                 usual = self._module.eval()(**one).logits
-                with self._passing(self._of([keys[row]], one)):
+                with self.passing(self._of([keys[row]], one)):
                     return are_alike(self._module(**one).logits, usual)
         except Exception:  # Any exception of the model's code.
             return False

@@ -14,6 +14,8 @@ from shoal.training.task_name import TaskName
 
 EXAMPLES, NONE = "examples", "none"
 CLEAR, MASKED = "clear", "masked"
+# Of training/kinds: those whose loss is that of each example by itself, with few values to train.
+KINDS = ("text-classification", "image-classification")
 # What each member says of the amount of its text, since the real one depends on its records. So all
 # have the same weight.
 SHARD_TOKENS = 1 << 20
@@ -108,8 +110,8 @@ def require_private(model: Mapping[str, Any], settings: Mapping[str, Any]) -> No
     """
     for is_set, what in (
         (TaskName.of(model) is not None, "a task"),
-        (KIND in model, model.get(KIND)),
-        (is_masked_lm(model), "a masked model"),
+        (model.get(KIND) not in (None, *KINDS), model.get(KIND)),
+        (KIND not in model and is_masked_lm(model), "a masked model"),
         (settings.get("train.processes", 1) != 1, "processes under [train]"),
         (settings.get("train.activation_checkpointing"), "activation_checkpointing under [train]"),
         (settings.get("train.compile"), "compile under [train]"),

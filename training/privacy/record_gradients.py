@@ -7,56 +7,72 @@ Source: Abadi et al., Deep Learning with Differential Privacy (2016).
 """
 
 import warnings
-from typing import Any
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
+from typing import Any, cast
 
 import torch
 from torch.func import functional_call, grad_and_value, vmap
 from torch.nn import functional
 
+from shoal.training.data import Corpus, Source
 from shoal.training.errors import TrainingError
-from shoal.training.flat_model import FlatModel, asked_places
+from shoal.training.flat_model import FlatModel
+from shoal.training.kinds.kind import Tensors
+from shoal.training.kinds.kind_task import KindModel
+from shoal.training.kinds.tables import Pair
 from shoal.training.masking import NOT_ASKED
-from shoal.training.privacy.records import Rows
-from shoal.training.run_ahead import sent
+from shoal.training.privacy.records import Numbers, Records, Rows, by_record
+from shoal.training.privacy.secret_numbers import SecretNumbers
+from shoal.training.task_training import moved
 
 # Of the records that are computed at once: memory for their gradients, and tokens.
 GRADIENT_BYTES = 96 << 20
 TOKENS = 4096
+# Among the tensors of a record: what the layers below the trained ones give.
+STATES = "remembered states"
 
 
-class RecordGradients:
-    """Adds up clipped gradients in `model.gradient`."""
+class RecordGradients(ABC):
+    """Adds up the clipped gradients of a member's records in `model.gradient`."""
 
-    def __init__(
-        self, model: FlatModel, clip: float, *, sequence: int = 1, at_once: int = 0
-    ) -> None:
-        """sequence: tokens of a record. at_once: records to compute together; 0: as many as are
-        fast."""
+    # How many it has.
+    count: int
+
+    def __init__(self, model: FlatModel, clip: float, at_once: int, usual: int) -> None:
+        """at_once: records to compute together; 0: the usual number, if there is room."""
         fitting = GRADIENT_BYTES // (4 * len(model.gradient))
-        self.at_once = at_once or max(1, min(TOKENS // sequence, fitting))
+        self.at_once = at_once or max(1, min(usual, fitting))
         self._model, self._clip = model, clip
+        self._numbers = SecretNumbers()
         trained = {id(each) for each in model.trained()}
         self._parameters = {
             name: each for name, each in model.module.named_parameters() if id(each) in trained
         }
         self._gradients = vmap(
-            grad_and_value(self._loss), in_dims=(None, 0, 0, None), randomness="different"
+            grad_and_value(self._loss), in_dims=(None, 0), randomness="different"
         )
 
-    def add(self, rows: Rows) -> torch.Tensor:
+    @abstractmethod
+    def groups(self, records: Numbers) -> Iterator[Tensors]:
+        """What `add` takes for these records, each of which is one row of one group."""
+
+    @abstractmethod
+    def _loss(self, values: Tensors, record: Tensors) -> torch.Tensor:
+        """The loss of one row with these trained weights."""
+
+    def add(self, group: Tensors) -> torch.Tensor:
         """Add the gradients of some records; returns the sum of their losses, a scalar.
 
         Raises TrainingError if the model cannot compute them.
         """
-        device = self._model.device
         # torch computes attention for one record after the other, which is fast enough.
         warnings.filterwarnings("ignore", message="There is a performance drop")
         values = {name: each.detach() for name, each in self._parameters.items()}
-        shown, asked = rows
-        places = asked_places(asked) if self._model.picks_logits else torch.arange(asked.shape[1])
-        given = (sent(each, device) for each in (shown, asked[:, places], places))
         try:
-            gradients, losses = self._gradients(values, *given)
+            gradients, losses = self._gradients(values, moved(group, self._model.device))
         except RuntimeError as error:
             if isinstance(error, torch.OutOfMemoryError):
                 raise
@@ -80,22 +96,91 @@ class RecordGradients:
         total_loss: torch.Tensor = losses.nan_to_num(0.0, 0.0, 0.0).sum()
         return total_loss
 
-    def _loss(
-        self,
-        values: dict[str, torch.Tensor],
-        shown: torch.Tensor,
-        asked: torch.Tensor,
-        places: torch.Tensor,
-    ) -> torch.Tensor:
-        """The mean loss of one record's tokens. asked: what follows those at `places`."""
-        further: dict[str, Any] = {"use_cache": False} if self._model.may_cache else {}
-        if self._model.picks_logits:
-            further["logits_to_keep"] = places
+    def _output(self, values: Tensors, **given: Any) -> Any:
         with torch.autocast("cuda", torch.bfloat16, enabled=self._model.device.type == "cuda"):
-            output = functional_call(
-                self._model.module, values, kwargs={"input_ids": shown[None], **further}
-            )
+            return functional_call(self._model.module, values, kwargs=given)
+
+
+class TextGradients(RecordGradients):
+    """Of a causal language model: the mean loss of a record's tokens."""
+
+    def __init__(
+        self, model: FlatModel, corpus: Corpus, clip: float, sequence: int, at_once: int
+    ) -> None:
+        super().__init__(model, clip, at_once, TOKENS // sequence)
+        self.records, self._sequence = Records(corpus, self._numbers), sequence
+        self.count = len(self.records)
+        self._remembered = corpus.remembered and corpus.remembered[0]
+
+    def groups(self, records: Numbers) -> Iterator[Tensors]:
+        return map(self.group, self.records.rows(records, self._sequence, self.at_once))
+
+    def group(self, rows: Rows) -> Tensors:
+        """The same of some rows. The output layer works only where something is learned."""
+        is_idle = rows.asked == NOT_ASKED
+        where = is_idle.argsort(dim=1, stable=True)[:, : max(1, int((~is_idle).sum(1).max()))]
+        group = {"shown": rows.shown, "where": where, "asked": rows.asked.gather(1, where)}
+        if self._remembered is not None:
+            group[STATES] = self._remembered.states(rows.places)
+        return group
+
+    def _loss(self, values: Tensors, record: Tensors) -> torch.Tensor:
+        model, text, asked = self._model, self._remembered, record["asked"]
+        further: dict[str, Any] = {"use_cache": False} if model.may_cache else {}
+        if model.picks_logits:
+            further["logits_to_keep"] = record["where"]
+        with nullcontext() if text is None else text.lower.giving(record[STATES]):
+            logits = self._output(values, input_ids=record["shown"][None], **further).logits[0]
+        if not model.picks_logits:
+            logits = logits[record["where"]]
         total = functional.cross_entropy(
-            output.logits[0].float(), asked, ignore_index=NOT_ASKED, reduction="sum"
+            logits.float(), asked, ignore_index=NOT_ASKED, reduction="sum"
         )
         return total / (asked != NOT_ASKED).sum().clamp(min=1)
+
+
+class ExampleGradients(RecordGradients):
+    """Of a classifier: the loss of one of a record's examples."""
+
+    def __init__(
+        self, model: KindModel, examples: Sequence[Pair], clip: float, at_once: int
+    ) -> None:
+        super().__init__(model, clip, at_once, model.task.kind.batch)
+        self._task, self._records = model.task, by_record(examples)
+        self.count = len(self._records)
+
+    def groups(self, records: Numbers) -> Iterator[Tensors]:
+        # Texts of one length need no mask, at which transformers looks in ways that vmap refuses.
+        by_length = defaultdict[int, list[Pair]](list)
+        for record, chance in zip(records, self._numbers.uniform(len(records)), strict=True):
+            example = self._records[record][int(chance * len(self._records[record]))]
+            by_length[self._length(example)].append(example)
+        self._lower = self._task.prepared(self._model.module)
+        for alike in by_length.values():
+            for first in range(0, len(alike), self.at_once):
+                given, group = self._task.collate(alike[first : first + self.at_once])
+                group.pop("attention_mask", None)
+                states = self._lower.states(given, moved(group, self._model.device))
+                yield group if states is None else group | {STATES: states}
+
+    def _length(self, example: Pair) -> int:
+        if not isinstance(example.given, str):
+            return 0
+        return int(self._task.kind.tokenized([example.given])["input_ids"].numel())
+
+    def _loss(self, values: Tensors, record: Tensors) -> torch.Tensor:
+        tensors = {name: each[None] for name, each in record.items()}
+        with self._lower.passing(tensors.pop(STATES, None)):
+            return self._task.kind.loss(self._output(values, **tensors), tensors)
+
+
+def record_gradients(
+    model: FlatModel, source: Source, clip: float, *, sequence: int, at_once: int = 0
+) -> RecordGradients:
+    """Those of a model and its data. sequence: tokens of a record in a step.
+
+    Raises TrainingError if the records are unknown."""
+    if isinstance(source, Corpus):
+        return TextGradients(model, source, clip, sequence, at_once)
+    assert isinstance(model, KindModel), "other tasks have no records"
+    return ExampleGradients(model, cast(Sequence[Pair], source.train), clip, at_once)

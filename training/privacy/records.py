@@ -5,6 +5,8 @@ takes each record with the same small probability, whatever it took before, and 
 of each: so a record cannot count more than once in a step, however long it is.
 """
 
+from collections import defaultdict
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import numpy as np
@@ -14,16 +16,21 @@ import torch
 from shoal.training.data import Corpus
 from shoal.training.encoding import FIRST, LEARNED
 from shoal.training.errors import TrainingError
+from shoal.training.kinds.tables import Pair
 from shoal.training.masking import NOT_ASKED
 from shoal.training.privacy.secret_numbers import SecretNumbers
 
+Numbers = npt.NDArray[np.int64]
+
 
 class Rows(NamedTuple):
-    """One sequence of each of some records; both int64 [n, length]."""
+    """One sequence of each of some records; all int64 [n, length]."""
 
     shown: torch.Tensor
     # The next token, or NOT_ASKED where it is not learned.
     asked: torch.Tensor
+    # Where the shown ones are in the text.
+    places: torch.Tensor
 
 
 class Records:
@@ -35,6 +42,7 @@ class Records:
             raise TrainingError(f"{corpus.source}: has no separate records, which privacy needs")
         self._numbers = numbers
         self._tokens, self._marks = corpus.train, corpus.marks[0]
+        self._remembered = corpus.remembered and corpus.remembered[0]
         starts = np.flatnonzero(self._marks & FIRST)
         assert len(starts) == len(corpus.owners), "each document has one owner"
         # Documents in the order of their records, and where each record begins in it.
@@ -48,50 +56,52 @@ class Records:
     def __len__(self) -> int:
         return len(self._records) - 1
 
-    def draw(self, rate: float) -> npt.NDArray[np.int64]:
-        """Return records, each taken with probability `rate`."""
-        return np.flatnonzero(self._numbers.uniform(len(self)) < rate)
-
-    def rows(self, records: npt.NDArray[np.int64], sequence: int, at_once: int) -> list[Rows]:
+    def rows(self, records: Numbers, sequence: int, at_once: int) -> list[Rows]:
         """Return a sequence of each record, in groups of similar length.
 
         sequence: tokens to show at most. at_once: records in a group.
         """
-        parts = [self._part(int(record), sequence + 1) for record in records]
-        parts.sort(key=lambda part: len(part[0]))
-        return [_padded(parts[at : at + at_once]) for at in range(0, len(parts), at_once)]
+        parts = sorted((self._part(int(record), sequence + 1) for record in records), key=len)
+        return [self._padded(parts[at : at + at_once]) for at in range(0, len(parts), at_once)]
 
-    def _part(
-        self, record: int, length: int
-    ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-        """Return up to `length` tokens of a record and what is learned: its documents in random
-        order, and of a longer one a random part."""
+    def _part(self, record: int, length: int) -> Numbers:
+        """Return the places of up to `length` tokens of a record: its documents in random order,
+        and of a longer one a random part."""
         first, end = self._records[record : record + 2]
         chances = self._numbers.uniform(end - first + 1)
-        tokens: list[npt.NDArray[np.int64]] = []
-        asked: list[npt.NDArray[np.int64]] = []
+        places: list[Numbers] = []
         room = length
         for document in first + np.argsort(chances[1:]):
             begin, stop = int(self._begins[document]), int(self._ends[document])
-            if not tokens and stop - begin > room:
+            if self._remembered is not None:
+                # States are those of one document, or of a fixed part of it, by itself.
+                wanted = begin + 1 + int(chances[0] * (stop - begin - 1))
+                begin = int(self._remembered.starts(np.array(wanted)))
+                return np.arange(begin, min(stop, begin + room))
+            if not places and stop - begin > room:
                 begin += int(chances[0] * (stop - begin - room + 1))
-            stop = min(stop, begin + room)
-            found = self._tokens[begin:stop].astype(np.int64)
-            tokens.append(found)
-            # The first token of a document does not follow from the one before.
-            asked.append(np.where(self._marks[begin:stop] == LEARNED, found, NOT_ASKED))
-            room -= stop - begin
+            places.append(np.arange(begin, min(stop, begin + room)))
+            room -= len(places[-1])
             if not room:
                 break
-        return np.concatenate(tokens), np.concatenate(asked)
+        return np.concatenate(places)
+
+    def _padded(self, parts: list[Numbers]) -> Rows:
+        """Return parts as one matrix. Each is filled with its own first token, which is neither
+        asked nor seen there: nothing of another record gets into a row."""
+        lengths = np.array([*map(len, parts)])
+        is_own = np.arange(max(2, lengths.max())) < lengths[:, None]
+        places = np.array([each[0] for each in parts])[:, None].repeat(is_own.shape[1], 1)
+        places[is_own] = np.concatenate(parts)
+        tokens = self._tokens[places].astype(np.int64)
+        # The first token of a document does not follow from the one before.
+        asked = np.where(is_own & (self._marks[places] == LEARNED), tokens, NOT_ASKED)
+        return Rows(*map(torch.from_numpy, (tokens[:, :-1], asked[:, 1:], places[:, :-1])))
 
 
-def _padded(parts: list[tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]]) -> Rows:
-    """Return parts as one matrix. What is added at their ends is neither asked nor seen."""
-    length = max(2, *(len(tokens) for tokens, _ in parts))
-    shown = np.zeros((len(parts), length), np.int64)
-    asked = np.full((len(parts), length), NOT_ASKED, np.int64)
-    for row, (tokens, wanted) in enumerate(parts):
-        shown[row, : len(tokens)] = tokens
-        asked[row, : len(tokens)] = wanted
-    return Rows(torch.from_numpy(shown[:, :-1]), torch.from_numpy(asked[:, 1:]))
+def by_record(examples: Iterable[Pair]) -> list[list[Pair]]:
+    """The examples of each record; one without an owner is a record by itself."""
+    found = defaultdict[str | int, list[Pair]](list)
+    for number, each in enumerate(examples):
+        found[each.record or number].append(each)
+    return [*found.values()]

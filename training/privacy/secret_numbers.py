@@ -48,3 +48,7 @@ class SecretNumbers:
             part[:half] = length * np.cos(angle)
             part[half:] = (length * np.sin(angle))[: len(part) - half]
         return found
+
+    def draw(self, count: int, rate: float) -> npt.NDArray[np.int64]:
+        """Return numbers below `count`, each taken with probability `rate`."""
+        return np.flatnonzero(self.uniform(count) < rate)

@@ -105,7 +105,7 @@ def exposure(planted, *, private=True, mistake=lambda trainer: None):
     common = {"sequence": SEQUENCE, "weight_decay": 0.0}
     if private:
         trainer = PrivateTrainer(model, corpus, schedule, privacy=PROMISE, spent=[], **common)
-        trainer._numbers = trainer._records._numbers = Seeded(7)
+        trainer._numbers = trainer._gradients.records._numbers = Seeded(7)
         mistake(trainer)
     else:
         trainer = LocalTrainer(model, corpus, schedule, batch=LOT, seed=7, **common)

@@ -46,7 +46,7 @@ def gradient(trainer):
 def one_by_one(trainer):
     """The sum of clipped gradients, from one record after the other."""
     total = torch.zeros_like(trainer._model.gradient)
-    records = trainer._records
+    records = trainer._gradients.records
     for rows in records.rows(np.arange(len(records)), 40, at_once=1):
         logits = trainer._model.module(input_ids=rows.shown).logits[0]
         torch.nn.functional.cross_entropy(logits, rows.asked[0], ignore_index=NOT_ASKED).backward()
@@ -92,7 +92,7 @@ def no_clip(trainer):
 
 
 def mean_of_those_drawn(trainer):
-    trainer._privacy = replace(trainer._privacy, lot=len(trainer._records))
+    trainer._privacy = replace(trainer._privacy, lot=trainer._gradients.count)
 
 
 @pytest.mark.parametrize(
@@ -107,25 +107,25 @@ def test_a_planted_mistake_is_seen(trainer, mistake) -> None:
 
 def test_a_record_whose_gradient_is_not_finite_does_not_count(trainer) -> None:
     trainer.budget.rate, trainer.budget.noise = 1.1, 0.0
-    rows = trainer._records.rows(np.arange(8), 40, at_once=8)[0]
-    trainer._gradients.add(rows)
+    rows = trainer._gradients.records.rows(np.arange(8), 40, at_once=8)[0]
+    trainer._gradients.add(trainer._gradients.group(rows))
     whole = trainer._model.gradient.clone()
     assert bool(whole.isfinite().all()) and float(whole.norm()) > 0
     trainer._model.flat[:] = float("nan")
     trainer._model.gradient.zero_()
-    trainer._gradients.add(rows)
+    trainer._gradients.add(trainer._gradients.group(rows))
     assert float(trainer._model.gradient.norm()) == 0.0
 
 
 def test_the_output_layer_works_for_answers_alone(trainer) -> None:
-    rows = trainer._records.rows(np.arange(6), 40, at_once=6)[0]
+    rows = trainer._gradients.records.rows(np.arange(6), 40, at_once=6)[0]
     rows.asked[:, :-5] = NOT_ASKED
     gradients, lengths = [], []
     head = trainer._model.module.get_output_embeddings()
     head.register_forward_hook(lambda _, given, logits: lengths.append(logits.shape[1]))
     for picks in (True, False):
         trainer._model.picks_logits = picks
-        trainer._gradients.add(rows)
+        trainer._gradients.add(trainer._gradients.group(rows))
         gradients.append(trainer._model.gradient.clone())
         trainer._model.gradient.zero_()
     assert lengths == [5, rows.shown.shape[1]]

@@ -78,7 +78,7 @@ def test_each_record_is_drawn_with_the_same_probability(tmp_path) -> None:
 
     taken = np.zeros((draws, len(records)), bool)
     for row in taken:
-        row[records.draw(rate)] = True
+        row[SecretNumbers().draw(len(records), rate)] = True
 
     deviation = (rate * (1 - rate) / draws) ** 0.5
     assert np.abs(taken.mean(0) - rate).max() < 5 * deviation

@@ -1,0 +1,99 @@
+"""What a promise of privacy costs a classifier: DistilBERT in a mesh of four.
+
+    python -m benchmarks.private_classifier [--epsilons 8 none] [--wordnet /usr/share/wordnet]
+
+Each member has 2,000 definitions of nouns, to sort into five of WordNet's classes (WordNet 3.0,
+Princeton University; Debian's package wordnet-base). `shoal init` chooses all but the promise.
+One JSON line a run, with the accuracy of the last checkpoint on definitions that nobody has.
+"""
+
+import argparse
+import json
+import random
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from benchmarks.privacy import NODES, NONE, mesh
+from shoal.node.daemon.daemon import worker_configuration
+from shoal.node.settings.node_settings import load_settings
+from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+from shoal.node.storage.checkpoints import model_file
+from shoal.node.storage.genesis import load_genesis
+from shoal.training.kinds.kind_task import KindModel
+from shoal.training.kinds.tables import Pair
+from shoal.training.session import SessionConfig, fresh_model
+from shoal.training.weights_file import read_weights
+
+MODEL = Path("hub:distilbert/distilbert-base-uncased")
+# By the numbers of WordNet's files.
+CLASSES = {"04": "act", "05": "animal", "06": "artifact", "10": "communication", "20": "plant"}
+RECORDS, NEW, BATCH, WORDS_MAX = 2000, 1000, 50, 12
+
+
+def definitions(wordnet: Path) -> list[Pair]:
+    """Equally many short ones of each class, shuffled."""
+    path, chance = wordnet / "data.noun", random.Random(0)
+    labels = {}
+    for line in path.read_text().splitlines():
+        text = line.partition(" | ")[2].partition(";")[0].strip()
+        if 0 < len(text.split()) <= WORDS_MAX:
+            labels[text] = CLASSES.get(line.split()[1])
+    found = []
+    for label in CLASSES.values():
+        pairs = [Pair(text, label, path) for text, each in labels.items() if each == label]
+        found += chance.sample(pairs, (NODES * RECORDS + NEW) // len(CLASSES))
+    return chance.sample(found, len(found))
+
+
+def accuracies(node: Path, new: Sequence[Pair]) -> dict[str, float]:
+    """Of a mesh's first weights, and of its last."""
+    genesis, anchor, _ = load_genesis(node / "genesis")
+    model = fresh_model(
+        SessionConfig.from_json(worker_configuration(load_settings(node), genesis)), 0
+    )
+    assert isinstance(model, KindModel)
+    batches = [model.task.collate(new[at : at + BATCH]) for at in range(0, len(new), BATCH)]
+
+    def accuracy(weights: torch.Tensor) -> float:
+        with model.holding(weights), torch.no_grad():
+            return model.task.evaluate(model.module, batches)["accuracy"]
+
+    last = read_weights(model_file(newest_checkpoint(node)), model)
+    return {"before": accuracy(anchor.to_weights()), "accuracy": accuracy(last)}
+
+
+def run(epsilon: str, pairs: Sequence[Pair]) -> dict[str, Any]:
+    """Train a mesh, and measure it."""
+    with tempfile.TemporaryDirectory(prefix="shoal-privacy-") as scratch:
+        place, began = Path(scratch), time.monotonic()
+        for index in range(NODES):
+            rows = (
+                {"text": each.given, "label": each.wanted} for each in pairs[NEW + index :: NODES]
+            )
+            (place / f"notes{index}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+        promise = "" if epsilon == NONE else f"[privacy]\nepsilon = {epsilon}"
+        nodes = mesh(
+            place, MODEL, NODES, promise, options=("--lora", "--labels", ",".join(CLASSES.values()))
+        )
+        line = {"epsilon": epsilon, "seconds": round(time.monotonic() - began)}
+        new = sorted(pairs[:NEW], key=lambda each: len(each.given))
+        return {"benchmark": "private_classifier", **line, **accuracies(nodes[0], new)}
+
+
+def main() -> None:
+    """See the top of this file."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--epsilons", nargs="+", default=["8", NONE])
+    parser.add_argument("--wordnet", type=Path, default=Path("/usr/share/wordnet"))
+    given = parser.parse_args()
+    for epsilon in given.epsilons:
+        print(json.dumps(run(epsilon, definitions(given.wordnet))), flush=True)
+
+
+if __name__ == "__main__":
+    main()
