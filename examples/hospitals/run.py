@@ -53,6 +53,11 @@ def shoal(*words: object) -> str:
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
+def status(node: Path) -> Any:
+    """What a running node says of itself."""
+    return json.loads(shoal("status", node, "--json"))
+
+
 @contextmanager
 def running(log: Path, *words: object) -> Iterator[subprocess.Popen[bytes]]:
     """A command that goes on until it is interrupted."""
@@ -108,11 +113,14 @@ def train(place: Path, model: Path, given: argparse.Namespace) -> dict[str, Any]
         for log in logs:
             until(log, "training.finished", *processes)
         time.sleep(QUIET_S)
-        statuses = [json.loads(shoal("status", node, "--json")) for node in nodes]
+        # With masked sums, keys for a further round stay pending.
+        while (given.alone or not given.epsilon) and status(nodes[0])["gossip"]["pending_deltas"]:
+            time.sleep(QUIET_S)
+        statuses = [*map(status, nodes)]
         newest = int(newest_checkpoint(nodes[0]).name)
         while not (ward / "checkpoints" / str(newest)).exists():
             time.sleep(0.5)
-    carried = [status for status in statuses if status.get("reached_through")]
+    carried = [each for each in statuses if each.get("reached_through")]
     return {
         "checkpoints": newest,
         "behind_firewalls": len(carried),

@@ -52,9 +52,12 @@ class Dissemination:
         case = state.cases[peer]
         own = [self.suspicion(case)] if case.own is not None else []
         about = [*own, *case.accusers.values()][:2]
-        subject = state.cases.get(message.member) if message.kind is Kind.ANSWER else None
+        subject = (
+            state.cases.get(message.member) if message.kind in (Kind.ASK, Kind.ANSWER) else None
+        )
         if subject is not None and subject.own is not None:
-            # Whoever asks may have been cut off while this went round, and needs it for a verdict.
+            # The peer may have been cut off while this went round. A verdict takes suspicions
+            # of one incarnation, so both need to know the other's.
             about.append(self.suspicion(subject))
         further = self._rumours.take(peer, RUMOURS_MAX - len(about))
         rumours = (*about, *(rumour for rumour in further if rumour not in about))

@@ -108,9 +108,9 @@ class MemberState:
 
     def has_room_for(self, suspicion: Suspicion) -> bool:
         """Whether this suspicion adds anything to those already stored."""
-        if suspicion.incarnation < self.incarnation or suspicion.accuser in self.accusers:
-            return False
-        return suspicion.incarnation > self.incarnation or len(self.accusers) < ACCUSERS_MAX
+        if suspicion.incarnation != self.incarnation:
+            return suspicion.incarnation > self.incarnation
+        return suspicion.accuser not in self.accusers and len(self.accusers) < ACCUSERS_MAX
 
     def link_ended(self, awake: float) -> None:
         """Its link closed. Lines break too, so this proves nothing, but shortens the wait."""

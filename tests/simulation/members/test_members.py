@@ -10,8 +10,12 @@ from tests.simulation.members.mesh import simulate
 from tests.simulation.members.mutants import MUTANTS, NODE
 from tests.simulation.members.plan import draw_plan
 
+# In the first, members suspect different incarnations of a dead one after a partition. In the
+# second, the only member that can send a masked update dies.
+FOUND = (300, 397)
 
-@pytest.mark.parametrize("seed", range(1, 41))
+
+@pytest.mark.parametrize("seed", [*range(1, 41), *FOUND])
 def test_a_schedule_is_safe_and_live(seed):
     assert simulate(draw_plan(seed), raises=True).counts["heights"] > 0
 
