@@ -5,6 +5,7 @@ from typing import Any, Literal
 
 import torch
 
+from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.membership.create_mesh import anchor_of, node_addresses, write_founders
 from shoal.node.membership.create_node import (
@@ -23,7 +24,10 @@ from shoal.training.privacy.privacy import SHARD_TOKENS
 
 PORT = 7400
 # A model of up to so many values is sent whole, in a megabyte: nothing waits in residuals then.
-SMALL, WHOLE = 4_000_000, {"budget": 8.0}
+SMALL, WHOLE = 4_000_000, 8.0
+# Longer rounds send more, up to so many times the usual: what waits in a residual when a program
+# ends is in no checkpoint.
+LONGEST = 4
 
 
 def found_mesh(
@@ -66,7 +70,7 @@ def found_mesh(
         tensors = _shared(own.tensors, statistics)
         flat = torch.cat([each.detach().float().cpu().flatten() for each in tensors.values()])
         preset = Preset(
-            mesh=(WHOLE if len(flat) <= SMALL else {}) | parameters,
+            mesh={"budget": _budget(len(flat), parameters.get("local_steps"))} | parameters,
             privacy={"mode": "none", "aggregation": "masked"} if masked_sums else {},
             settings={},
         )
@@ -90,6 +94,14 @@ def found_mesh(
     except (UserError, PeerError, TrainingError) as error:
         raise ValueError(str(error)) from None
     return [place / name for name in names]
+
+
+def _budget(size: int, local_steps: object) -> float:
+    """The bytes for each value that a member sends in a round, unless the founder names them."""
+    if size <= SMALL:
+        return WHOLE
+    longer = local_steps / USUAL_STEPS if isinstance(local_steps, int) else 1
+    return MeshParameters().budget * min(max(longer, 1), LONGEST)
 
 
 def _shared(tensors: dict[str, torch.Tensor], statistics: str | None) -> dict[str, torch.Tensor]:
