@@ -4,7 +4,8 @@
 
 Each member has 2,000 definitions of nouns, to sort into five of WordNet's classes (WordNet 3.0,
 Princeton University; Debian's package wordnet-base). `shoal init` chooses all but the promise.
-One JSON line a run, with the accuracy of the last checkpoint on definitions that nobody has.
+One JSON line a run, with the accuracy on definitions that nobody has: that of the newest checkpoint
+when the training ends, which may lack its last rounds.
 """
 
 import argparse

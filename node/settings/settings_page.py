@@ -65,7 +65,8 @@ PRIVACY = """\
 
 What the mesh promises for each record ([privacy](privacy.md)); without any of these, nothing. They
 are set by `shoal init --set privacy.KEY=VALUE` or in `[privacy]` of a `--preset`, are part of the
-genesis, and never change.
+genesis, and never change. `shoal init` replaces the defaults of `lot`, `steps` and `delta` by what
+suits the founders' records.
 """
 
 

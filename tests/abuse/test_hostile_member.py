@@ -4,7 +4,7 @@ go on committing."""
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -83,10 +83,13 @@ def test_every_attempt_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
         async with besieged(found_mesh(tmp_path)) as (nodes, evil, me):
             victim = nodes[0]
             for attempt, reasons in ATTEMPTS.values():
-                evil.height = victim.height
-                seen = _refused(victim, reasons)
-                attempt(evil, me)
-                await until(partial(_more_refused, victim, reasons, seen), nodes)
+                is_refused = partial(_more_refused, victim, reasons, _refused(victim, reasons))
+                # A pull may fail, and this member sends no summaries that would cause another.
+                while not is_refused():
+                    evil.height = victim.height
+                    attempt(evil, me)
+                    with suppress(TimeoutError):
+                        await until(is_refused, nodes, seconds=10)
             await until_rebuilt(nodes, victim.height + 1)
 
     asyncio.run(story())

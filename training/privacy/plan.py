@@ -21,7 +21,7 @@ STEPS, RECORDS = 40, 1024
 ROUNDS, ROUND_STEPS_MAX = 20, 10
 # How often a record is drawn: the most that take no more than so many seconds, or else the fewest.
 PASSES, SECONDS = (4, 8, 16), 240
-# The ratio of signal to noise from which a pattern is learned (docs/privacy.md).
+# The ratio of signal to noise from which a pattern can be learned: a rule of thumb.
 LEARNED_FROM = 60
 # The learning rate of adapters as a multiple of the usual one.
 RATE_TIMES = 3

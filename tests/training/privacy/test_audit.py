@@ -14,6 +14,7 @@ from shoal.training.model import build_model
 from shoal.training.privacy.budget import noise_for
 from shoal.training.privacy.privacy import Privacy, coarse
 from shoal.training.privacy.private_steps import PrivateTrainer
+from shoal.training.privacy.secret_numbers import SecretNumbers
 from shoal.training.tokenizer import load_tokenizer
 from testing.canaries import SEQUENCE, learned, plant, write_model
 from testing.one_run_audit import DOUBT, audit, chance, least_epsilon
@@ -73,7 +74,7 @@ def test_the_budget_holds_where_nothing_hides_a_record_but_its_noise() -> None:
     assert min(exposures(noise / 5)) > privacy.epsilon
 
 
-class Seeded:
+class Seeded(SecretNumbers):
     """Numbers as SecretNumbers has them, that repeat."""
 
     def __init__(self, seed: int) -> None:
