@@ -112,7 +112,8 @@ def _scores(nodes: list[Path], planted: list[Canaries]) -> dict[str, Any]:
     """How much better each canary is known after the training than before it."""
     genesis, anchor, _ = load_genesis(nodes[0] / "genesis")
     before = anchor.to_weights()
-    model, _ = open_model(newest_checkpoint(nodes[0]))
+    base = load_settings(nodes[0]).train.base
+    model, _ = open_model(newest_checkpoint(nodes[0]), Path(base) if base else None)
     after = model.flat.clone()
     ids = {founder.address: founder.node_id for founder in genesis.founders}
     sent = sent_by_each(nodes, genesis.schema)
