@@ -20,7 +20,7 @@ from shoal.compression.frame import (
     pack_frame,
     parse_frame,
 )
-from shoal.compression.layout import PIECE, Layout, Positions, spans
+from shoal.compression.layout import Layout, Positions, pieces, spans
 from shoal.compression.streams import (
     bytes_to_gaps,
     codes_to_planes,
@@ -80,8 +80,7 @@ class SparseDelta:
 
     def _pieces(self, table: NDArray[Any]) -> Iterator[tuple[slice, NDArray[Any]]]:
         for row, (start, end) in zip(table, spans(self.counts.sum(axis=1)), strict=True):
-            for at in range(start, end, PIECE):
-                piece = slice(at, min(at + PIECE, end))
+            for piece in pieces(start, end):
                 yield piece, row.take(self.codes[piece])
 
     def scaled(self, scales: NDArray[np.float64]) -> NDArray[np.float32]:
@@ -147,13 +146,11 @@ def count_codes(codes: NDArray[np.uint8], per_tensor: NDArray[np.int64]) -> NDAr
 
     codes: uint8 [K], in the order of the tensors; per_tensor: int64 [T], how many each has.
     """
-    # Of bools, as numpy counts those many times faster than it sorts numbers into bins.
-    odd, upper = (codes & 1).view(np.bool_), (codes >> 1).view(np.bool_)
-    both = odd & upper
-    counts = np.empty((per_tensor.size, 4), dtype=np.int64)
-    for tensor, (start, end) in enumerate(spans(per_tensor)):
-        ones, twos, threes = (np.count_nonzero(each[start:end]) for each in (odd, upper, both))
-        counts[tensor] = end - start - ones - twos + threes, ones - threes, twos - threes, threes
+    counts = np.zeros((per_tensor.size, 4), dtype=np.int64)
+    for row, span in zip(counts, spans(per_tensor), strict=True):
+        for piece in pieces(*span):
+            # Of bools, as numpy counts those many times faster than it sorts numbers into bins.
+            row += [np.count_nonzero(codes[piece] == code) for code in range(4)]
     return counts
 
 

@@ -40,6 +40,11 @@ def spans(sizes: NDArray[np.int64]) -> Iterator[tuple[int, int]]:
     return pairwise([0, *np.cumsum(sizes).tolist()])
 
 
+def pieces(start: int, end: int) -> list[slice]:
+    """A span of kept values in parts of at most PIECE."""
+    return [slice(at, min(at + PIECE, end)) for at in range(start, end, PIECE)]
+
+
 class Run(NamedTuple):
     """Neighbouring chunks of one size: a contiguous matrix [rows, size] inside the flat vector."""
 

@@ -15,6 +15,8 @@ Source: chunked top-k with error feedback as in SparseLoCo (Sarfi et al., 2025);
 mean magnitude as in EF-signSGD (Karimireddy et al., 2019, arXiv:1901.09847).
 """
 
+import math
+
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -26,6 +28,7 @@ from shoal.compression.layout import (
     Positions,
     Run,
     kept_of_chunk,
+    pieces,
     position_type,
     spans,
 )
@@ -68,9 +71,6 @@ def select(error: torch.Tensor, layout: Layout, kept_per_chunk: int) -> SparseDe
             pick(block, indices[filled:end].reshape(rows, row_kept), values[filled:end])
             filled = end
     assert filled == kept, "every chunk keeps what the layout says"
-    # NaN and infinity have the largest magnitudes, so if there are any, they were selected.
-    if not np.isfinite(values).all():
-        raise NonFiniteError("the error vector holds NaN or infinity")
     split = kept_per_chunk > ONE_MAGNITUDE_MAX
     codes, centroids, counts = _quantise(values, kept_per_tensor, split=split)
     return SparseDelta(layout, kept_per_chunk, indices, codes, centroids, counts)
@@ -132,34 +132,43 @@ def _quantise(
 ) -> tuple[NDArray[np.uint8], NDArray[np.float32], NDArray[np.int64]]:
     """Codes uint8 [K], centroids float32 [T, 4] and counts int64 [T, 4] of the kept values.
 
-    values: float32 [K] in tensor order, overwritten. With `split` the mean magnitude of each tensor
-    splits its values; hi is the mean magnitude of those at or above it, lo of those below. Without,
-    all are lo, and hi is the same. Sums are fp64 in a fixed order.
+    values: float32 [K] in tensor order. With `split` the mean magnitude of each tensor splits its
+    values; hi is the mean magnitude of those at or above it, lo of those below. Without, all are
+    lo, and hi is the same. Sums are fp64 in a fixed order. Raises NonFiniteError.
     """
-    positive = ~np.signbit(values)
-    magnitudes = np.abs(values, out=values)
-    if split:
-        means = _sums(magnitudes, kept_per_tensor) / kept_per_tensor
-        large = magnitudes >= np.repeat(means.astype(np.float32), kept_per_tensor)
-        codes = (large == positive).view(np.uint8)
-        codes |= positive.view(np.uint8) << 1
-        parts = [magnitudes * side for side in (~large, large)]
-    else:
-        # 1 is -lo, 2 is +lo. The one column below stands for both sides.
-        codes = positive.view(np.uint8)
-        codes += 1
-        parts = [magnitudes]
+    codes = np.empty(values.size, dtype=np.uint8)
+    side_sums = np.array(
+        [_code(values[a:b], codes[a:b], split=split) for a, b in spans(kept_per_tensor)]
+    )
     counts = count_codes(codes, kept_per_tensor)
     # Columns 1 and 2 are lo, 0 and 3 are hi. An empty side takes the other's value: no code
     # refers to it, and the order lo <= hi holds.
     sides = np.stack((counts[:, 1] + counts[:, 2], counts[:, 0] + counts[:, 3]), axis=1)
-    side_sums = np.stack([_sums(part, kept_per_tensor) for part in parts], axis=1)
     pair = (side_sums / np.maximum(sides, 1)).astype(np.float32)
     pair = np.where(sides > 0, pair, pair[:, ::-1])
     centroids = np.concatenate((-pair[:, ::-1], pair), axis=1)
     return codes, centroids, counts
 
 
-def _sums(values: NDArray[np.float32], per_tensor: NDArray[np.int64]) -> NDArray[np.float64]:
-    """The sum of each tensor's values, in fp64; per_tensor: how many each has."""
-    return np.array([values[a:b].sum(dtype=np.float64) for a, b in spans(per_tensor)])
+def _code(values: NDArray[np.float32], codes: NDArray[np.uint8], *, split: bool) -> list[float]:
+    """Write the codes of a tensor's kept values; returns the sums of lo and hi magnitudes.
+
+    Piece by piece: fresh memory for arrays as long as all values takes longer than the arithmetic.
+    """
+    parts = pieces(0, values.size)
+    total = sum(float(np.abs(values[part]).sum(dtype=np.float64)) for part in parts)
+    # NaN and infinity have the largest magnitudes, so if there are any, they were selected.
+    if not math.isfinite(total):
+        raise NonFiniteError("the error vector holds NaN or infinity")
+    if not split:
+        # 1 is -lo, 2 is +lo.
+        np.subtract(2, np.signbit(values).view(np.uint8), out=codes)
+        return [total, 0.0]
+    mean, sums = np.float32(total / values.size), [0.0, 0.0]
+    for part in parts:
+        positive, magnitudes = ~np.signbit(values[part]), np.abs(values[part])
+        large = magnitudes >= mean
+        codes[part] = (large == positive).view(np.uint8) | 2 * positive.view(np.uint8)
+        for side, is_there in enumerate((~large, large)):
+            sums[side] += float((magnitudes * is_there).sum(dtype=np.float64))
+    return sums

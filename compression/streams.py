@@ -13,7 +13,7 @@ import zstandard
 from numpy.typing import NDArray
 
 from shoal.compression.frame import FrameError
-from shoal.compression.layout import PIECE, Positions, position_type
+from shoal.compression.layout import PIECE, Positions, pieces, position_type
 
 # Matches found in noise cost more than they save. The fastest strategy with the largest minimum
 # match length finds the fewest, and compresses at least as well as level 3 at every density (ADR
@@ -30,8 +30,9 @@ def gaps_to_bytes(indices: Positions) -> bytes:
     stream, last = [], -1
     for start in range(0, indices.size, PIECE):
         piece = indices[start : start + PIECE]
-        gaps = np.diff(piece, prepend=last)
-        gaps -= 1
+        gaps = piece - 1
+        gaps[0] -= last
+        gaps[1:] -= piece[:-1]
         last = int(piece[-1])
         # Few gaps are wide, so only those are divided.
         wide = np.flatnonzero(gaps >= ESCAPE)
@@ -61,7 +62,8 @@ def bytes_to_gaps(stream: bytes, kept: int, total: int) -> Positions:
         way = raw[start : start + PIECE].astype(np.int32)
         way += ends
         np.cumsum(way, out=way)
-        here, end = way[ends], last + int(way[-1])
+        # Where many values are kept, most pieces have no escape.
+        here, end = way if ends.all() else way[ends], last + int(way[-1])
         if end >= total:
             raise FrameError("index-out-of-range", f"position {end} of {total}")
         part = positions[filled : filled + here.size]
@@ -76,23 +78,22 @@ def codes_to_planes(codes: NDArray[np.uint8]) -> tuple[bytes, bytes]:
 
     A bit of the magnitude plane is 1 for hi, a bit of the sign plane is 1 for plus.
     """
-    signs = codes >> 1
-    large = (codes & 1) ^ signs ^ 1
-    return (
-        np.packbits(large, bitorder="little").tobytes(),
-        np.packbits(signs, bitorder="little").tobytes(),
-    )
+    large, signs = [], []
+    for piece in pieces(0, codes.size):
+        part = codes[piece]
+        large.append(np.packbits((part == 0) | (part == 3), bitorder="little").tobytes())
+        signs.append(np.packbits(part >= 2, bitorder="little").tobytes())
+    return b"".join(large), b"".join(signs)
 
 
 def planes_to_codes(magnitude_plane: bytes, sign_plane: bytes, kept: int) -> NDArray[np.uint8]:
     """Inverse of `codes_to_planes`: uint8 [kept]; raises FrameError("bad-padding")."""
     if kept % 8 and (magnitude_plane[-1] | sign_plane[-1]) >> kept % 8:
         raise FrameError("bad-padding", "a bit behind the last value is set")
-    large = _unpack(magnitude_plane, kept)
-    signs = _unpack(sign_plane, kept)
-    codes = large ^ signs
-    codes ^= 1
-    codes |= signs << 1
+    codes = np.empty(kept, dtype=np.uint8)
+    for piece in pieces(0, kept):
+        large, signs = (_unpack(plane, piece) for plane in (magnitude_plane, sign_plane))
+        codes[piece] = (large ^ signs ^ 1) | 2 * signs
     return codes
 
 
@@ -128,5 +129,6 @@ def decompress(data: bytes, *, at_least: int, at_most: int) -> bytes:
     return stream
 
 
-def _unpack(plane: bytes, kept: int) -> NDArray[np.uint8]:
-    return np.unpackbits(np.frombuffer(plane, dtype=np.uint8), count=kept, bitorder="little")
+def _unpack(plane: bytes, piece: slice) -> NDArray[np.uint8]:
+    packed = np.frombuffer(plane, dtype=np.uint8, offset=piece.start // 8)
+    return np.unpackbits(packed, count=piece.stop - piece.start, bitorder="little")
