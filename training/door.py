@@ -75,17 +75,22 @@ class Door:
             self._changed.wait_for(lambda: self._program is not None, LOOK_S)
 
     def ask(
-        self, word: str, meanwhile: Callable[[], None] = lambda: None, **values: Any
+        self,
+        word: str,
+        then: Callable[[], object] = lambda: None,
+        meanwhile: Callable[[], None] = lambda: None,
+        **values: Any,
     ) -> dict[str, Any] | None:
         """Say something and wait for the answer; None if nobody is there any more.
 
-        meanwhile: is called again and again until then."""
+        then: is called once it has been said; meanwhile: again and again after that."""
         program = self._program
         if program is None:
             return None
         answer = None
         with suppress(OSError):
             program.say({"word": word, **values})
+            then()
             while program.is_silent_for(LOOK_S):
                 meanwhile()
             answer = program.hear()

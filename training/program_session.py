@@ -5,6 +5,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
@@ -103,9 +104,11 @@ class ProgramSession:
                     self._door.wait()
             self._tell(True)
             listen()
-            self._shared.copy_(delta.copy_(self._progress.x))
+            self._shared.copy_(self._progress.x)
             began, self.is_training = time.perf_counter(), True
-            answer = self._door.ask("train", listen, steps=steps)
+            # The program need not wait for the copy that its result is compared with.
+            keep = partial(delta.copy_, self._progress.x)
+            answer = self._door.ask("train", keep, listen, steps=steps)
             seconds, self.is_training = time.perf_counter() - began, False
             if answer is None:
                 continue
