@@ -1,6 +1,6 @@
 """How soon the dead are noticed, and how often the living are called dead: JSON lines.
 
-    python -m benchmarks.detector deaths      the real detector on a simulated network, up to 100
+    python -m benchmarks.detector deaths      whole members on a simulated network, up to 100
     python -m benchmarks.detector troubles    the same, where nobody dies
     python -m benchmarks.detector real        four real processes on this machine: kill -9 and
                                               SIGSTOP again and again, then five minutes with one
@@ -21,11 +21,13 @@ from statistics import median, quantiles
 from typing import Any
 
 from shoal.gossip.liveness.messages import State
-from testing.simulated_detectors import Sky, Weather
 from testing.watching import WatchedMesh
+from tests.simulation.members.verdicts import LAN, IdleMesh
 
 SIZES = (2, 3, 4, 8, 16, 31, 60, 100)
-WAN = Weather(loss=0.02, latency_s=(0.02, 0.15))
+# Fields of a simulated mesh's plan.
+Links = dict[str, float]
+WAN = {"loss": 0.02, "least_delay_s": 0.02, "delay_s": 0.15}
 STALL_S, STALL_EVERY_S = 2.0, 10.0
 
 
@@ -41,75 +43,77 @@ def spread(times: list[float]) -> dict[str, float]:
     }
 
 
-def deaths(size: int, how: str, weather: Weather, seeds: int) -> dict[str, Any]:
+def deaths(size: int, how: str, links: Links, seeds: int) -> dict[str, Any]:
     """One member dies; how long until each of the others knows, over all seeds."""
     times: list[float] = []
     missed = false = 0
     rate = 0.0
     for seed in range(seeds):
-        sky = Sky(size, seed, weather=weather)
-        sky.run(20)
-        # In large meshes the first ones vote, so everybody has a link to them; the last do not.
-        victim = sky.names[seed % size if seed % 2 else -1 - seed % size]
-        since = sky.now
-        rate += sky.messages / sky.now / size / seeds
-        getattr(sky, how)(victim)
-        sky.run(15)
-        found = sky.took_for_dead(victim, since=since)
-        found.pop(victim, None)
-        times += [at - since for at in found.values()]
-        missed += size - 1 - len(found)
-        false += sum(
-            verdict.state is State.DEAD and victim not in (verdict.subject, verdict.judge)
-            for verdict in sky.verdicts
-        )
+        with IdleMesh(size, seed, links=links) as mesh:
+            mesh.run(20)
+            # In large meshes the first ones vote, so everybody has a link to them; the last do not.
+            victim = mesh.founders[seed % size if seed % 2 else -1 - seed % size]
+            since = mesh.time.now
+            rate += mesh.counts["messages of detectors"] / since / size / seeds
+            false += len(mesh.false_deaths())
+            mesh.lines.clear()
+            if how == "kill":
+                mesh.kill(victim)
+            else:
+                mesh.network.cut_off([victim])
+            mesh.run(15)
+            found = mesh.took_for_dead(victim)
+            times += [at - since for at in found.values()]
+            missed += size - 1 - len(found)
+            false += sum(victim not in (each.subject, each.judge) for each in mesh.false_deaths())
     return {"messages_per_s": round(rate, 1), **spread(times), "missed": missed, "false": false}
 
 
-def _stall_one(sky: Sky) -> None:
-    sky.stall_often(sky.names[1], seconds=STALL_S, every_s=STALL_EVERY_S)
+def _stall_one(mesh: IdleMesh) -> None:
+    mesh.stall_often(mesh.founders[1], seconds=STALL_S, every_s=STALL_EVERY_S)
 
 
-def _stall_all(sky: Sky) -> None:
-    for name in sky.names:
-        sky.stall_often(name, seconds=STALL_S, every_s=STALL_EVERY_S)
+def _stall_all(mesh: IdleMesh) -> None:
+    for each in mesh.founders:
+        mesh.stall_often(each, seconds=STALL_S, every_s=STALL_EVERY_S)
 
 
-def _lie(sky: Sky) -> None:
-    for name in sky.names[: (len(sky.names) - 1) // 3]:
-        sky.hosts[name].liar = True
+def _lie(mesh: IdleMesh) -> None:
+    for each in mesh.founders[: (len(mesh.founders) - 1) // 3]:
+        each.odd = "slanders"
 
 
-def _one_way(sky: Sky) -> None:
-    sky.block(sky.names[:1], sky.names[1:2])
-    sky.block(sky.names[2:3], sky.names[3:4])
+def _one_way(mesh: IdleMesh) -> None:
+    mesh.network.block(mesh.founders[:1], mesh.founders[1:2])
+    mesh.network.block(mesh.founders[2:3], mesh.founders[3:4])
 
 
-TROUBLES: dict[str, tuple[Weather, tuple[Callable[[Sky], None], ...]]] = {
-    "quiet": (Weather(), ()),
-    "one stalls 2 s every 10 s": (Weather(), (_stall_one,)),
-    "all stall 2 s every 10 s": (Weather(), (_stall_all,)),
-    "f liars accuse everybody": (Weather(), (_lie,)),
-    "two lines broken one way": (Weather(), (_one_way,)),
-    "liars, a staller, broken lines": (Weather(), (_lie, _stall_one, _one_way)),
-    "10 % loss, 20 to 300 ms": (Weather(0.1, (0.01, 0.15)), ()),
-    "20 % loss, 20 to 300 ms": (Weather(0.2, (0.01, 0.15)), ()),
+SLOW = {"least_delay_s": 0.01, "delay_s": 0.15}
+TROUBLES: dict[str, tuple[Links, tuple[Callable[[IdleMesh], None], ...]]] = {
+    "quiet": (LAN, ()),
+    "one stalls 2 s every 10 s": (LAN, (_stall_one,)),
+    "all stall 2 s every 10 s": (LAN, (_stall_all,)),
+    "f liars accuse everybody": (LAN, (_lie,)),
+    "two lines broken one way": (LAN, (_one_way,)),
+    "liars, a staller, broken lines": (LAN, (_lie, _stall_one, _one_way)),
+    "10 % loss, 20 to 300 ms": (SLOW | {"loss": 0.1}, ()),
+    "20 % loss, 20 to 300 ms": (SLOW | {"loss": 0.2}, ()),
 }
 
 
 def life(size: int, name: str, seconds: float, seeds: int) -> dict[str, Any]:
     """Nobody dies; how often somebody is suspected, and called dead."""
-    weather, troubles = TROUBLES[name]
+    links, troubles = TROUBLES[name]
     suspicions = false = 0
     for seed in range(seeds):
-        sky = Sky(size, seed, weather=weather)
-        sky.run(8)
-        sky.verdicts.clear()
-        for trouble in troubles:
-            trouble(sky)
-        sky.run(seconds)
-        suspicions += sum(verdict.state is State.SUSPECT for verdict in sky.verdicts)
-        false += len(sky.false_deaths())
+        with IdleMesh(size, seed, links=links) as mesh:
+            mesh.run(8)
+            mesh.lines.clear()
+            for trouble in troubles:
+                trouble(mesh)
+            mesh.run(seconds)
+            suspicions += sum(each.state is State.SUSPECT for each in mesh.verdicts())
+            false += len(mesh.false_deaths())
     return {
         "hours": round(size * seconds * seeds / 3600, 1),
         "suspicions": suspicions,
@@ -119,11 +123,11 @@ def life(size: int, name: str, seconds: float, seeds: int) -> dict[str, Any]:
 
 def all_deaths(seeds: int) -> Iterator[dict[str, Any]]:
     """Every size and kind of death."""
-    for where, weather in (("lan", Weather()), ("wan", WAN)):
+    for where, links in (("lan", LAN), ("wan", WAN)):
         for size in SIZES:
             runs = seeds if size < 60 else max(1, seeds // 4)
             for how in ("kill", "cut_off"):
-                yield {"net": where, "n": size, "how": how, **deaths(size, how, weather, runs)}
+                yield {"net": where, "n": size, "how": how, **deaths(size, how, links, runs)}
 
 
 def all_troubles(seeds: int) -> Iterator[dict[str, Any]]:

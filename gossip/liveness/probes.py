@@ -33,6 +33,9 @@ class Probes:
         self._relayed: dict[tuple[bytes, bytes, int], float] = {}
         self._order: list[bytes] = []
         self._next_at = 0.0
+        # Those who have probed this node since its last turn, and whether it took that turn.
+        self._probed_by: set[bytes] = set()
+        self._has_probed = False
         self._handlers: dict[Kind, Callable[[bytes, Message], None]] = {
             Kind.PROBE: self._on_probe,
             Kind.ACK: self._on_ack,
@@ -65,7 +68,12 @@ class Probes:
             # Jitter, so that nodes that start together do not keep probing in step.
             pause_s = state.settings.interval_s / state.settings.probes
             self._next_at = state.awake + pause_s * state.rng.uniform(0.8, 1.2)
-            self._probe_next()
+            # Two members take turns: each message wakes a core that is training. Both must ask,
+            # to learn their deadlines.
+            self._has_probed = not (self._has_probed and self._probed_by.issuperset(state.cases))
+            if self._has_probed:
+                self._probe_next()
+            self._probed_by.clear()
 
     def _probe_next(self) -> None:
         """Probe each member once per round, in a new random order each time (SWIM 4.3)."""
@@ -144,6 +152,7 @@ class Probes:
 
     def _on_probe(self, peer: bytes, message: Message) -> None:
         signature, asker = b"", message.member
+        self._probed_by.add(peer)
         if asker:
             signed = answer_bytes(self._state.mesh_id, asker, message.nonce)
             signature = self._state.sign(signed)

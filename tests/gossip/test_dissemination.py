@@ -1,5 +1,6 @@
 """What a hostile neighbour can send to a detector, and what it cannot achieve."""
 
+import hashlib
 import random
 from collections.abc import Iterable
 
@@ -26,7 +27,21 @@ from shoal.gossip.liveness.messages import (
     first_incarnation,
 )
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
-from testing.simulated_detectors import MESH, name_of, sign_as, verify
+
+MESH = b"mesh" * 8
+
+
+def name_of(index: int) -> bytes:
+    return index.to_bytes(2, "big") * 16
+
+
+def sign_as(member: bytes, data: bytes) -> bytes:
+    return hashlib.sha512(member + data).digest()
+
+
+def verify(member: bytes, data: bytes, signature: bytes) -> bool:
+    return signature == sign_as(member, data)
+
 
 ME, A, B, C, D = (name_of(index) for index in range(5))
 EVERYBODY = frozenset((ME, A, B, C, D))
@@ -164,6 +179,23 @@ def test_an_accusation_of_an_older_number_counts_for_nothing() -> None:
     bench.hear(A, alive(A, FIRST + 1))
     bench.hear(B, accusation(B, A, FIRST))
     assert not bench.detector.opinions()[A].accusers
+
+
+def test_an_accuser_may_go_on_to_a_later_number() -> None:
+    bench = Bench()
+    bench.hear(B, accusation(B, A, FIRST))
+    bench.hear(B, accusation(B, A, FIRST + 1))
+    opinion = bench.detector.opinions()[A]
+    assert (opinion.incarnation, opinion.accusers) == (FIRST + 1, (B,))
+
+
+def test_who_asks_for_a_probe_or_is_asked_learns_of_the_own_suspicion() -> None:
+    bench = Bench()
+    bench.wait(30, answering=(B, C, D))
+    effects = bench.give(Heard(B, Message(Kind.ASK, 7, A))) + bench.wait(20, answering=(B, C, D))
+    about = [e.message for e in effects if isinstance(e, Tell) and e.message.member == A]
+    assert {each.kind for each in about} == {Kind.ASK, Kind.ANSWER}
+    assert all(accusation(ME, A, 0) in each.rumours for each in about)
 
 
 def test_being_accused_is_answered_but_not_as_often_as_a_liar_likes() -> None:

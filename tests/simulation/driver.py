@@ -62,9 +62,7 @@ class Driver:
         network: Network,
         checker: Checker,
         liars: dict[int, Liar],
-        node: Callable[..., SimulatedNode] = SimulatedNode,
     ) -> None:
-        """node: makes a node, as SimulatedNode does."""
         self.plan = plan
         self.cluster = cluster
         self.rng = rng
@@ -72,7 +70,6 @@ class Driver:
         self.network = network
         self.checker = checker
         self.liars = liars
-        self._node = node
         self.chaos = True
         # Whether nodes propose checkpoints and check those of others.
         self.trains = True
@@ -98,7 +95,7 @@ class Driver:
             error_rate=self.plan.disk_error_rate,
             planted=self.plan.planted if honest else (),
         )
-        return self._node(
+        return SimulatedNode(
             index,
             process,
             self.cluster.identities[index],

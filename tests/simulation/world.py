@@ -26,7 +26,6 @@ from tests.simulation.decoded import shared_decoding
 from tests.simulation.driver import Driver
 from tests.simulation.invariants import Checker, Violation
 from tests.simulation.network import Network
-from tests.simulation.node import SimulatedNode
 from tests.simulation.plan import TIMEOUT_MS, Plan
 from tests.simulation.repertoire import REPERTOIRE
 from tests.simulation.replica_state import KEPT_WINDOWS
@@ -59,8 +58,7 @@ class Outcome:
 class World:
     """Runs one plan. Raises Violation, or AssertionError from the core, when something breaks."""
 
-    def __init__(self, plan: Plan, node: Callable[..., SimulatedNode] = SimulatedNode) -> None:
-        """node: makes a node, as SimulatedNode does."""
+    def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.rng = random.Random(f"world/{plan.mode}/{plan.seed}")
         self.work = Clockwork(self.rng)
@@ -85,7 +83,6 @@ class World:
             network=self.network,
             checker=self.checker,
             liars=liars,
-            node=node,
         )
         self.nodes = self.driver.nodes
         self.changes = Changes(self.cluster, self.book, self.driver, rng=self.rng, work=self.work)
@@ -342,13 +339,13 @@ class World:
         self.driver.submit(self.nodes[index], operation_bytes(operation))
 
 
-def simulate(plan: Plan, world: Callable[[Plan], World] = World) -> Outcome:
+def simulate(plan: Plan) -> Outcome:
     """Run the plan; any failure becomes a Violation with the command that repeats it."""
     collects = gc.isenabled()
     gc.disable()
     try:
         with shared_decoding():
-            return world(plan).run()
+            return World(plan).run()
     except Violation as violation:
         raise Violation(f"{violation}\nrepeat: {plan.command()}") from violation
     except Exception as error:

@@ -16,6 +16,7 @@ from shoal.gossip.masking.member import Member
 from shoal.gossip.masking.messages import frame_bytes_max, parse_message
 from shoal.gossip.masking.ring import Said, pack, unpack, width_for
 from shoal.gossip.masking.round import (
+    Heard,
     NotOpened,
     Round,
     Sum,
@@ -29,6 +30,7 @@ from shoal.gossip.masking.shares import PRIME, combine, split
 from shoal.gossip.masking.step import HALF_LEVEL, apply, say, step_of, take_out
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import GAIN
+from tests.gossip.builders import header
 
 SCHEMA = ModelSchema((TensorSchema("a", (7,), 24), TensorSchema("b", (3, 4), 22)))
 P, T = SCHEMA.layout.total, len(SCHEMA.tensors)
@@ -277,3 +279,12 @@ def test_a_sum_moves_the_anchor_by_what_its_members_say() -> None:
 
 
 assert width_for(GROUP_MAX) == 6
+
+
+def test_what_was_said_for_an_earlier_round_does_not_count() -> None:
+    story = Story(3, random.Random(1))
+    said = [
+        (header(each, 1, height=height), story.members[each].keys(height, story.group, None))
+        for each, height in zip(story.group, (3, 4, 5), strict=True)
+    ]
+    assert Heard.of(5, said).keys.keys() == {story.group[1]}

@@ -13,8 +13,8 @@ from multiprocessing import get_context
 
 import torch
 
-from tests.simulation.members.mesh import simulate
 from tests.simulation.members.plan import draw_plan
+from tests.simulation.members.schedule import simulate
 
 
 def main():

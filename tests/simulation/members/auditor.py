@@ -9,6 +9,9 @@ from shoal.consensus.pbft.effects import Decided, Persist
 from shoal.consensus.pbft.messages import Candidate, decode
 from shoal.gossip.delta import Delta
 from shoal.gossip.masking import step as sums
+from shoal.gossip.masking.messages import is_update, parse_message
+from shoal.gossip.masking.ring import Said
+from shoal.gossip.masking.round import Sum, print_of
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.node.member.voting import checkpoint_of
 from shoal.node.network.link_messages import ConsensusMessages
@@ -24,13 +27,10 @@ class Auditor:
         self.outcomes, self._cuts, self._records = {0: first}, {}, {}
         # The keys of the deltas in all cuts.
         self.included = set()
-        self._deltas, self._numbers, self._votes, self._levels, self._candidates = (
-            {},
-            {},
-            {},
-            {},
-            {},
-        )
+        self._deltas, self._numbers, self._votes, self._candidates = {}, {}, {}, {}
+        # Of masked sums: what each member said in each round; by the print of a share, the mask
+        # key of its deal and which secret it is of; the secret that is told of each deal.
+        self._said, self._shares, self._told = {}, {}, {}
 
     @property
     def height(self):
@@ -85,15 +85,29 @@ class Auditor:
 
     def stored(self, stored):
         if stored.delta_id not in self._deltas:
-            self._deltas[stored.delta_id] = Delta.from_bytes(stored.blob, frame_bytes_max=1 << 20)
+            delta = Delta.from_bytes(stored.blob, frame_bytes_max=1 << 20)
+            self._deltas[stored.delta_id] = delta
             first = self._numbers.setdefault((stored.member, stored.sequence), stored.delta_id)
             is_odd = self._mesh.machines[stored.member].odd in ("forgets", "equivocates")
             self.require(first == stored.delta_id or is_odd, "two deltas with one number")
+            if self._mesh.plan.masked and not is_update(delta.frame):
+                self._keys(parse_message(delta.frame, self._rule.schema))
+
+    def _keys(self, keys):
+        self.require(keys.mask_key not in self._told, "a mask key is used twice")
+        self._told[keys.mask_key] = set()
+        for each in keys.dealt:
+            self._shares[each.of_key] = keys.mask_key, "key"
+            self._shares[each.of_seed] = keys.mask_key, "seed"
+        for share in keys.told.values():
+            deal, secret = self._shares[print_of(share)]
+            self._told[deal].add(secret)
+            self.require(len(self._told[deal]) == 1, "both secrets of a member are told")
 
     def said(self, member, height, residual):
         if self._mesh.plan.masked:
-            self.require((member, height) not in self._levels, "two updates under one mask")
-            self._levels[member, height] = sums.say(residual, self._rule.schema).levels
+            self.require((member, height) not in self._said, "two updates under one mask")
+            self._said[member, height] = sums.say(residual, self._rule.schema)
 
     def _decided(self, found):
         height = found.height
@@ -112,9 +126,18 @@ class Auditor:
         self.outcomes[height] = outcome
         self.require(outcome.root == found.record.anchor_root, "a wrong root is certified")
         if outcome.step is not None:
-            said = [self._levels[each, height - 2].astype(int) for each in outcome.step.members]
-            total = 2 * sum(said) - 3 * len(said)
-            self.require(np.array_equal(outcome.step.votes, total), "a sum is not what was said")
+            self._summed(outcome.step, height - 2, base.terms(height - 1).clip)
+
+    def _summed(self, step, height, limits):
+        self._mesh.counts["sums"] += 1
+        size = len(self.outcomes[height - 1].settled.recent_terms[-1].members)
+        enough = max(3, size - (size - 1) // 3)
+        self.require(len(step.members) >= enough, "a sum of too few members is opened")
+        said = [self._said[each, height] for each in step.members]
+        total = Said(*(np.sum(parts, axis=0) for parts in zip(*said, strict=True)))
+        right = sums.step_of([Sum(tuple(step.members), total)], limits, self._rule.schema)
+        is_right = np.array_equal(step.votes, right.votes) and step.magnitudes == right.magnitudes
+        self.require(is_right, "a sum is not what was said")
 
     def reached(self, process, found, outcome):
         self.require(outcome.anchor.root() == found.record.anchor_root, "a member has another root")

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from tests.simulation.members.plan import draw_plan
 
-NODE = Path(__file__).parents[3] / "node"
+ROOT = Path(__file__).parents[3]
 SCHEDULES = 100
-USUAL = {"founders": 4, "masked": False, "leaves": False, "odd": ""}
+USUAL = {"founders": 4, "masked": False, "staleness": 2, "leaves": False, "odd": ""}
 MISCOUNTS, DIES, EQUIVOCATES = ({"odd": each} for each in ("miscounts", "dies", "equivocates"))
 JOINS = {"joins": True, "work_s": 0.2}
 FAR_BEHIND = {
@@ -42,11 +42,19 @@ class Mutant(NamedTuple):
 
     @property
     def path(self):
-        return NODE / f"{self.file}.py"
+        return ROOT / f"{self.file}.py"
 
 
-CHECKPOINTER, DRIVER, VOTING = "member/checkpointer", "daemon/driver", "member/voting"
-EXCHANGE, TRIGGER, MODEL = "member/exchange", "member/cut_trigger", "daemon/shared_model"
+CHECKPOINTER, DRIVER, VOTING = (
+    "node/member/checkpointer",
+    "node/daemon/driver",
+    "node/member/voting",
+)
+EXCHANGE, TRIGGER, MODEL = (
+    "node/member/exchange",
+    "node/member/cut_trigger",
+    "node/daemon/shared_model",
+)
 MUTANTS = (
     Mutant(
         "attests any root", CHECKPOINTER, "outcome.root == record.anchor_root", "True", MISCOUNTS
@@ -127,12 +135,12 @@ MUTANTS = (
     ),
     Mutant(
         "holds its new votes against itself",
-        "member/recalling",
+        "node/member/recalling",
         "held is not None and not self._is_certain",
         "held is not None",
         {"delay_s": 1.0, "power_cuts": 0.2, "chaos_s": 25},
     ),
-    Mutant("asks only once", "member/recalling", "self._asked.remove(peer)", "pass"),
+    Mutant("asks only once", "node/member/recalling", "self._asked.remove(peer)", "pass"),
     Mutant("keeps evidence to itself", EXCHANGE, "if first is not None:", "if False:", EQUIVOCATES),
     Mutant(
         "blames who answers a summary",
@@ -142,7 +150,10 @@ MUTANTS = (
     ),
     Mutant("leaves the last deltas pending", TRIGGER, "now - since > quiet_s", "False"),
     Mutant(
-        "holds the returned for dead", "member/liveness", "self._dead_since.pop(peer, None)", "pass"
+        "holds the returned for dead",
+        "node/member/liveness",
+        "self._dead_since.pop(peer, None)",
+        "pass",
     ),
     Mutant(
         "forgets its last number",
@@ -163,7 +174,7 @@ MUTANTS = (
 
 def first_failure(mutant, seeds):
     """The first of these schedules that fails, and why; None if none does."""
-    from tests.simulation.members.mesh import simulate
+    from tests.simulation.members.schedule import simulate
 
     for seed in seeds:
         if failure := simulate(replace(draw_plan(seed), **USUAL | mutant.aim)).failure:
@@ -180,7 +191,7 @@ def hunt(mutant):
                 mutant.path.read_text().replace(mutant.right, mutant.wrong), self.path
             )
 
-    name = f"shoal.node.{mutant.file.replace('/', '.')}"
+    name = f"shoal.{mutant.file.replace('/', '.')}"
     assert name not in sys.modules
     loader = Planting(name, str(mutant.path))
     sys.modules[name] = module_from_spec(spec_from_loader(name, loader))

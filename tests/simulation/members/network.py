@@ -1,35 +1,53 @@
-"""Simulated links: they delay, lose and reorder messages, fall silent, and end."""
+"""Simulated links: they delay, lose, repeat and reorder messages, fall silent, and end."""
 
 import asyncio
-from itertools import combinations
+from itertools import product
 
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
 
 TIMEOUT_S = 1.0
-# The chance at each dialling that a silent link is given up.
-NOTICED = 0.1
 
 
 class Network:
     def __init__(self, mesh):
         self._mesh = mesh
-        # Those on one side of a partition.
-        self.cut_off = set()
+        # (sender's id, receiver's id) -> since when nothing gets through
+        self._blocked = {}
         # (process, id of its peer) -> the peer's process
         self._links = {}
 
+    def block(self, senders, receivers):
+        """Let nothing through from some machines to others. Their links stay open for a while."""
+        for one, other in product(senders, receivers):
+            self._blocked.setdefault((one.id, other.id), self._mesh.time.now)
+
+    def cut_off(self, machines):
+        """Part some machines from all others."""
+        others = [each for each in self._mesh.machines.values() if each not in machines]
+        self.block(machines, others)
+        self.block(others, machines)
+
+    def heal(self):
+        self._blocked.clear()
+
     def dial(self):
-        """Link those that can reach each other and let each other in, and part the rest."""
-        ready = {each: each.selection.admitted() for each in self._mesh.processes()}
-        for one, other in combinations(ready, 2):
-            is_admitted = one.me in ready[other] and other.me in ready[one]
-            if (one, other.me) not in self._links:
-                if is_admitted and self._reaches(one, other):
-                    for here, there in ((one, other), (other, one)):
+        """Link those that want it, can reach each other and let each other in; part the rest."""
+        now = self._mesh.time.now
+        admitted = {each: each.selection.admitted() for each in self._mesh.processes()}
+        for (one, peer), other in [*self._links.items()]:
+            is_silent = now - self._blocked.get((one.me, peer), now) >= self._mesh.plan.silent_s
+            if (one, peer) in self._links and (is_silent or peer not in admitted[one]):
+                self._part(one, other)
+        awake = {each.me: each for each in admitted if each.loop.asleep_until <= now}
+        for one in awake.values():
+            for peer in one.dials():
+                if (one, peer) in self._links or not (other := awake.get(peer)):
+                    continue
+                ways = ((one, other), (other, one))
+                if all(b.me in admitted[a] and (a.me, b.me) not in self._blocked for a, b in ways):
+                    for here, there in ways:
                         self._links[here, there.me] = there
                         here.loop.call_soon(here.driver.feed, LinkUp(there.me))
-            elif not is_admitted or (not self._reaches(one, other) and self._mesh.happens(NOTICED)):
-                self._part(one, other)
 
     def hang_up(self, process):
         for (here, _), there in [*self._links.items()]:
@@ -38,13 +56,15 @@ class Network:
 
     def send(self, sender, peer, message):
         if other := self._through(sender, peer):
-            other.loop.call_later(self._delay(), self._arrive, sender, other, message)
+            for _ in range(1 + self._mesh.happens(self._mesh.plan.duplication)):
+                other.loop.call_later(self._delay(), self._arrive, sender, other, message)
 
     async def ask(self, sender, peer, question):
         """A call to another process; None if it fails."""
         await asyncio.sleep(self._delay())
         other = self._through(sender, peer)
-        if other is None or other.loop.asleep_until > self._mesh.time.now:
+        answers = other and other.loop.asleep_until <= self._mesh.time.now
+        if not answers or (peer, sender.me) in self._blocked:
             return await asyncio.sleep(TIMEOUT_S if (sender, peer) in self._links else 0)
         return await asyncio.sleep(self._delay(), question(other))
 
@@ -58,12 +78,9 @@ class Network:
             other.driver.received(sender.me, message)
 
     def _through(self, sender, peer):
-        other = self._links.get((sender, peer))
-        is_lost = self._mesh.happens(self._mesh.plan.loss)
-        return other if other and self._reaches(sender, other) and not is_lost else None
-
-    def _reaches(self, one, other):
-        return (one.me in self.cut_off) == (other.me in self.cut_off)
+        is_lost = (sender.me, peer) in self._blocked or self._mesh.happens(self._mesh.plan.loss)
+        return None if is_lost else self._links.get((sender, peer))
 
     def _delay(self):
-        return self._mesh.takes(self._mesh.plan.delay_s)
+        plan = self._mesh.plan
+        return self._mesh.takes(plan.delay_s, plan.least_delay_s)

@@ -4,34 +4,40 @@ import random
 from dataclasses import dataclass
 
 # What one member does beyond crashing: its disk loses the newest writes; it signs two deltas with
-# one number; its memory flips a bit; it never comes back.
-ODD = ("forgets", "equivocates", "miscounts", "dies")
+# one number; its memory flips a bit; it never comes back; it accuses the living.
+ODD = ("forgets", "equivocates", "miscounts", "dies", "slanders")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """Rates are per second of the whole mesh, but for `loss` of a message and `crashes` at an
-    effect. Times are the longest, in seconds."""
+    """Without faults, unless they are named. Rates are per second of the whole mesh, but for `loss`
+    and `duplication` of a message and `crashes` at an effect. Times are the longest, in seconds."""
 
     seed: int
     founders: int
-    masked: bool
-    chaos_s: float
-    round_s: float
-    loss: float
-    delay_s: float
-    disk_s: float
-    work_s: float
-    drift: float
-    crashes: float
-    away_s: float
-    torn: bool
-    power_cuts: float
-    partitions: float
-    sleeps: float
-    joins: bool
-    leaves: bool
-    odd: str
+    masked: bool = False
+    staleness: int = 2
+    chaos_s: float = 0.0
+    round_s: float = 1.0
+    loss: float = 0.0
+    duplication: float = 0.0
+    least_delay_s: float = 1e-4
+    delay_s: float = 0.01
+    # Until a link is given up on which nothing arrives.
+    silent_s: float = 12.0
+    disk_s: float = 0.005
+    work_s: float = 0.005
+    drift: float = 0.0
+    crashes: float = 0.0
+    away_s: float = 1.0
+    torn: bool = False
+    power_cuts: float = 0.0
+    partitions: float = 0.0
+    broken_lines: float = 0.0
+    sleeps: float = 0.0
+    joins: bool = False
+    leaves: bool = False
+    odd: str = ""
 
 
 def draw_plan(seed):
@@ -42,14 +48,14 @@ def draw_plan(seed):
 
     masked = chance.random() < 0.25
     founders = chance.choice((3, 4, 4, 5) if masked else (1, 2, 3, 4, 4, 4, 4, 5))
-    odd = chance.choice(("", "", *(("dies",) if masked else ODD))) if founders > 3 else ""
+    odd = chance.choice(("", "", *(ODD[-2:] if masked else ODD))) if founders > 3 else ""
     return Plan(
         seed=seed,
         founders=founders,
         masked=masked,
         chaos_s=chance.choice((5, 10, 10, 25)),
         round_s=chance.choice((1.0, 2.0)),
-        loss=sometimes(0.2),
+        loss=sometimes(0.3),
         delay_s=0.02 + sometimes(0.2),
         disk_s=0.005 + sometimes(0.05),
         work_s=0.005 + sometimes(0.05),
@@ -63,4 +69,8 @@ def draw_plan(seed):
         joins=chance.random() < 0.3,
         leaves=founders > 3 and not odd and chance.random() < 0.5,
         odd=odd,
+        duplication=sometimes(0.3),
+        broken_lines=sometimes(0.5),
+        silent_s=chance.choice((0.5, 3.0, 12.0)),
+        staleness=2 if masked else chance.choice((0, 1, 2, 2, 2, 2)),
     )

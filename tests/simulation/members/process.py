@@ -14,12 +14,15 @@ import torch
 from shoal.consensus.pbft.effects import Decided
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, make_delta
 from shoal.gossip.errors import DeltaError
+from shoal.gossip.liveness.detector import TICK_S
+from shoal.gossip.liveness.messages import Alive, Heard, Kind, Message, Suspicion
 from shoal.gossip.masking import member as masking
-from shoal.gossip.relay.relay_events import Held
+from shoal.gossip.relay.relay_events import Held, Tick
 from shoal.gossip.rule.rule import Expired
 from shoal.gossip.rule.senders import sender_of
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import DamagedError
+from shoal.node.daemon.dialling import targets
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.peer_selection import PeerSelection
 from shoal.node.daemon.round import Publisher, RoundFacts
@@ -51,6 +54,8 @@ class Process:
         self.facts = RoundFacts(sequence=self.disk.meta.get("sequence", 0))
         # The deltas that it has published and must account for, and those that came back to it.
         self.published, self.returned = [], set()
+        # The newest word of each member; what decides whom it dials, and those members.
+        self._alive, self._dialled = {}, (None, [])
         self.loop = VirtualLoop(
             mesh.time,
             rate=1 + mesh.chance.uniform(-1, 1) * mesh.plan.drift,
@@ -65,6 +70,7 @@ class Process:
 
     async def _run(self):
         mesh, identity = self.mesh, self.machine.identity
+        await asyncio.sleep(mesh.chance.uniform(0, TICK_S))
         rows = {key: row for key, row in self.disk.rows.items() if row is not None}
         self.database = SimulatedDatabase(self.disk, self._transact, mesh.auditor.stored)
         self.replica = restore_replica(mesh.settings, identity, mesh.first_ledger(), rows)
@@ -112,8 +118,7 @@ class Process:
     def _ended(self, task):
         error = None if task.cancelled() else task.exception()
         if error is not None and self.is_up:
-            self.machine.is_gone = True
-            self.mesh.crash(self.machine)
+            self.mesh.kill(self.machine)
             if not (isinstance(error, DamagedError) and self.machine.odd == "forgets"):
                 self.mesh.time.errors.append(error)
 
@@ -129,9 +134,27 @@ class Process:
         return self.is_up
 
     def _step(self, now, event):
+        mesh, logged = self.mesh, len(self.mesh.lines)
         effects = self.member.step(now, event) if self.is_up else []
-        self.mesh.auditor.stepped(self, event, effects)
+        for line in mesh.lines[logged:]:
+            line.update(at=mesh.time.now, by=self.machine)
+        mesh.auditor.stepped(self, event, effects)
+        if self.machine.odd == "slanders" and not mesh.is_calm:
+            self._slander(event)
         return effects
+
+    def _slander(self, event):
+        """Accuse the living at each tick, under the newest numbers that they have signed."""
+        if isinstance(event, Heard):
+            for each in event.message.rumours:
+                if isinstance(each, Alive) and each.member != self.me:
+                    self._alive[each.member] = max(each, self._alive.get(each.member, each))
+        elif isinstance(event, Tick) and self._alive:
+            lie = Suspicion(self.me, *self.mesh.chance.choice([*self._alive.values()]))
+            lie = lie._replace(signature=self.machine.identity.sign(lie.signed_bytes(self.mesh.id)))
+            self.mesh.counts["slanders"] += 1
+            for peer in self.mesh.machines:
+                self.mesh.network.send(self, peer, Message(Kind.NEWS, rumours=(lie,)))
 
     # --- training ---------------------------------------------------------------------------------
 
@@ -177,6 +200,7 @@ class Process:
         self.publisher.sender.hear(change)
         if isinstance(change, Expired):
             self.returned.add(change.header.key)
+            self.mesh.counts["expired deltas"] += 1
 
     # --- the disk ---------------------------------------------------------------------------------
 
@@ -203,7 +227,22 @@ class Process:
 
     # --- links ------------------------------------------------------------------------------------
 
+    def dials(self):
+        ledger, validators = self.replica.ledger, self.replica.validators.keys
+        known = (set(ledger.members), validators, self.member.liveness.dead)
+        if known != self._dialled[0]:
+            degree = self.mesh.settings.gossip.degree
+            found = targets(
+                ledger.members, *known[1:], me=self.me, mesh_id=self.mesh.id, degree=degree
+            )
+            self._dialled = known, [*found.values()]
+        return self._dialled[1]
+
     def send(self, peer, message):
+        if isinstance(message, Message):
+            self.mesh.counts["messages of detectors"] += 1
+            if self.machine.odd == "slanders" and message.kind is Kind.ANSWER:
+                message = message._replace(signature=b"")
         if self._survives():
             self.mesh.network.send(self, peer, message)
 

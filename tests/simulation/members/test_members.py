@@ -3,27 +3,31 @@
 import os
 import subprocess
 import sys
+from collections import Counter
 
 import pytest
 
-from tests.simulation.members.mesh import simulate
-from tests.simulation.members.mutants import MUTANTS, NODE
+from tests.simulation.members.mutants import MUTANTS, ROOT
 from tests.simulation.members.plan import draw_plan
+from tests.simulation.members.schedule import simulate
 
-# In the first, members suspect different incarnations of a dead one after a partition. In the
-# second, the only member that can send a masked update dies.
-FOUND = (300, 397)
+FAULTS = ("crashes", "power cuts", "partitions", "broken lines", "sleeps", "torn checkpoints")
 
 
-@pytest.mark.parametrize("seed", [*range(1, 41), *FOUND])
-def test_a_schedule_is_safe_and_live(seed):
-    assert simulate(draw_plan(seed), raises=True).counts["heights"] > 0
+def test_schedules_are_safe_and_live_and_hard_enough():
+    counts = Counter()
+    for seed in range(1, 41):
+        found = simulate(draw_plan(seed), raises=True).counts
+        assert found["heights"] > 0
+        counts += found
+    for what in (*FAULTS, "slanders", "evidence", "expired deltas", "sums"):
+        assert counts[what], what
 
 
 def test_a_seed_gives_the_same_run_in_another_process():
     command = [sys.executable, "-m", "tests.simulation.members", "--replay", "7"]
     other = os.environ | {"PYTHONHASHSEED": "1"}
-    trace = subprocess.check_output(command, cwd=NODE.parent, env=other, text=True).strip()
+    trace = subprocess.check_output(command, cwd=ROOT, env=other, text=True).strip()
     assert trace == simulate(draw_plan(7)).trace != simulate(draw_plan(8)).trace
 
 

@@ -1,23 +1,28 @@
 """Masked sums under faults, and planted mistakes that the simulator must see."""
 
 import sys
+from dataclasses import replace
 
 import pytest
 
 from shoal.gossip.masking import groups, member, ring
 from shoal.gossip.masking import round as rounds
 from shoal.gossip.masking.shares import SHARE_BYTES
-from tests.simulation.invariants import Violation
-from tests.simulation.masked import run_masked
+from tests.simulation.members.plan import draw_plan
+from tests.simulation.members.schedule import simulate
 
-BATCHES = [range(first, first + 10) for first in range(0, 40, 10)]
-# Short schedules that show every planted mistake.
-SEEDS = (12, 22, 25)
+# Seeds and founders of short schedules that show every planted mistake.
+SCHEDULES = ((1, 5), (1, 4), (2, 4), (3, 4))
 
 
-@pytest.mark.parametrize("seeds", BATCHES, ids=lambda seeds: str(seeds[0]))
-def test_no_sum_is_wrong_and_none_is_lost(seeds) -> None:
-    assert sum(run_masked("heal" if seed % 2 else "core", seed) for seed in seeds) >= 10
+def masked(seed, founders):
+    changes = {"masked": True, "staleness": 2, "odd": "dies" * (seed % 2), "leaves": False}
+    return replace(draw_plan(seed), founders=founders, **changes)
+
+
+@pytest.mark.parametrize(("seed", "founders"), [*SCHEDULES, (4, 3), (5, 7), (6, 7), (7, 10)])
+def test_no_sum_is_wrong_and_sums_are_opened_again(seed, founders) -> None:
+    assert simulate(masked(seed, founders), raises=True).counts["sums"]
 
 
 def everywhere(patch, module, name, value) -> None:
@@ -54,24 +59,6 @@ def reuses_masks(patch) -> None:
     patch.setattr(member.Member, "__init__", wrong)
 
 
-def counts_late_updates(patch) -> None:
-    heard = rounds.Heard.of.__func__
-
-    def wrong(cls, height, messages):
-        return heard(cls, 0, [(_Any(header), message) for header, message in messages])
-
-    patch.setattr(rounds.Heard, "of", classmethod(wrong))
-
-
-class _Any:
-    """A header of whatever height."""
-
-    height = -1
-
-    def __init__(self, header) -> None:
-        self.key, self.sender = header.key, header.sender
-
-
 def ignores_the_absent(patch) -> None:
     def wrong(self):
         known = [place for place, each in enumerate(self.group) if each in self.keys]
@@ -83,7 +70,6 @@ def ignores_the_absent(patch) -> None:
 MISTAKES = {
     "both secrets of a member are told": tells_both,
     "one mask hides two updates": reuses_masks,
-    "an update of an earlier round counts": counts_late_updates,
     "masks with those who left stay in the sum": ignores_the_absent,
     "the ring is too small": lambda patch: everywhere(
         patch, ring, "width_for", lambda members: members.bit_length()
@@ -102,15 +88,5 @@ MISTAKES = {
 
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_planted_mistakes_are_seen(mistake, monkeypatch) -> None:
-    for seed in SEEDS:
-        run_masked("heal", seed)
     MISTAKES[mistake](monkeypatch)
-    assert any(map(fails, SEEDS))
-
-
-def fails(seed) -> bool:
-    try:
-        run_masked("heal", seed)
-    except Violation:
-        return True
-    return False
+    assert any(simulate(masked(*each)).failure for each in SCHEDULES)

@@ -1,0 +1,225 @@
+"""A schedule: chaos, in which only safety is required; then calm, in which all must learn together
+again; then the end of the training, after which all must hold the same."""
+
+import asyncio
+from collections import Counter
+from dataclasses import replace
+from typing import NamedTuple
+
+from shoal.consensus.ledger.changes import Change, ChangeKind
+from shoal.consensus.ledger.records import Join, Leave, operation_bytes
+from shoal.node.membership.membership import approval
+from tests.simulation.guests import Inviter
+from tests.simulation.members.mesh import LOOK_S, Mesh
+
+# For each thing that must happen after the last fault.
+PATIENCE_S = 120.0
+IMPATIENT = {
+    "gossip.summary_interval_s": 2.0,
+    "consensus.base_timeout_s": 1.0,
+    "consensus.candidate_timeout_s": 2.0,
+}
+
+
+class Result(NamedTuple):
+    """failure: "" for none. counts: of faults and log lines."""
+
+    failure: str
+    trace: str
+    counts: Counter
+
+
+class Schedule(Mesh):
+    """A mesh to which happens what its plan says."""
+
+    def __init__(self, plan):
+        super().__init__(plan, IMPATIENT)
+        self.leaver = self.founders[-1] if plan.leaves else None
+        self._healed_at = 0.0
+
+    # --- faults -----------------------------------------------------------------------------------
+
+    def _disturb(self):
+        plan, machines, now = self.plan, [*self.machines.values()], self.time.now
+        if now >= self._healed_at:
+            self.network.heal()
+        if self.happens(LOOK_S * plan.power_cuts):
+            self.counts["power cuts"] += 1
+            for each in machines:
+                self.crash(each)
+                each.back_at = now + self.chance.random()
+        if self.happens(LOOK_S * plan.partitions):
+            self.counts["partitions"] += 1
+            self.network.heal()
+            self.network.cut_off(self.chance.choices(machines, k=self.chance.randint(1, 2)))
+            self._healed_at = self.later()
+        if len(machines) > 1 and self.happens(LOOK_S * plan.broken_lines):
+            self.counts["broken lines"] += 1
+            sender, receiver = self.chance.sample(machines, 2)
+            self.network.block([sender], [receiver])
+            self._healed_at = self.later()
+        if self.happens(LOOK_S * plan.sleeps):
+            self.stall(self.chance.choice(machines), min(self.later(), plan.chaos_s) - now)
+        odd = self.founders[-1]
+        if odd.process in self.processes() and self.happens(LOOK_S * 2 / plan.chaos_s):
+            self._misbehave(odd)
+
+    def _misbehave(self, odd):
+        match odd.odd:
+            case "miscounts":
+                odd.process.model.live.array[0] += 1
+            case "forgets" if self.happens(0.5):
+                odd.backup = odd.disk.copy()
+            case "forgets":
+                self.crash(odd)
+                odd.disk = odd.backup.copy()
+            case "dies":
+                self.kill(odd)
+
+    # --- people -----------------------------------------------------------------------------------
+
+    def _wishes(self, process):
+        """The operations that this member's ledger still lacks."""
+        ledger, epoch = process.replica.ledger, process.replica.validators.epoch
+        if self.leaver and self.leaver.id in ledger.members:
+            yield self._signed(self.leaver, Leave(member=self.leaver.id, time_ms=1))
+        if (new := self.newcomer) is None:
+            return
+        if new.id not in ledger.members:
+            host = Inviter(self.founders[0].id, self.founders[0].identity.sign)
+            join = Join(
+                member=new.id,
+                address=new.address,
+                shard_tokens=500,
+                share_permille=1000,
+                time_ms=1,
+                validates=True,
+                invitation=host.invite(self.id, 1),
+            )
+            yield self._signed(new, join)
+        elif new.id not in ledger.coming_validators():
+            yield approval(
+                process.machine.identity, self.id, epoch, Change(ChangeKind.PROMOTE, new.id)
+            )
+
+    def _signed(self, machine, unsigned):
+        signature = machine.identity.sign(unsigned.signed_bytes(self.id))
+        return operation_bytes(replace(unsigned, signature=signature))
+
+    async def _change_members(self):
+        await asyncio.sleep(self.chance.uniform(0, self.plan.chaos_s))
+        while True:
+            for process in self.processes():
+                for operation in self._wishes(process):
+                    process.loop.call_soon(process.driver.submit, operation)
+            await asyncio.sleep(1)
+
+    # --- the story --------------------------------------------------------------------------------
+
+    async def _until_all(self, what, holds):
+        """Wait until something holds for all honest members that stay; returns their processes."""
+        deadline = self.time.now + PATIENCE_S
+        while True:
+            staying = [
+                each.process
+                for each in self.machines.values()
+                if not each.is_gone
+                and each is not self.leaver
+                and each.odd not in ("forgets", "equivocates")
+            ]
+            if all(each and each.is_ready and holds(each) for each in staying):
+                return staying
+            assert self.time.now < deadline, f"no progress: {what}"
+            await asyncio.sleep(LOOK_S)
+
+    async def story(self):
+        auditor, odd = self.auditor, self.founders[-1]
+        self.start(self._change_members())
+        while self.time.now < self.plan.chaos_s:
+            self._disturb()
+            await asyncio.sleep(LOOK_S)
+        self.is_calm = True
+        self.network.heal()
+        if len(self.machines) == len(self.founders) == 4 and not self.leaver:
+            await self._without_quorum()
+        staying = await self._until_all("members change", self._has_changed)
+        made, height = {each: each.sequence for each in staying}, auditor.height
+
+        def is_heard(each):
+            if self.plan.masked:
+                steps = (found.step for at, found in auditor.outcomes.items() if at > height)
+                return any(step and each.me in step.members for step in steps)
+            return any(key[0] == each.me and key[1] > made[each] for key in auditor.included)
+
+        await self._until_all("each member's training counts", is_heard)
+        self.trains = False
+        await self._until_all("all hold the same", self._is_settled)
+        await self._until_all(
+            "the dead are known",
+            lambda each: (
+                each.member.liveness.dead
+                == {key for key in each.replica.ledger.members if self.machines[key].is_gone}
+            ),
+        )
+        await self._until_all(
+            "evidence evicts",
+            lambda each: (
+                not each.member.exchange.refused["equivocation"]
+                or each.replica.ledger.is_evicted(odd.id)
+            ),
+        )
+        for each in await self._until_all("all hold the same", self._is_settled):
+            assert odd.odd or not each.replica.ledger.evictions(), "an honest member is evicted"
+            if not self.plan.masked:
+                auditor.account_for_deltas(each)
+
+    async def _without_quorum(self):
+        """Two members exchange all their deltas even while no cut can name them."""
+        two = self.founders[:2]
+        self.network.cut_off(two)
+        self.trains = False
+
+        def are_alike(_):
+            if not all(each.process in self.processes() for each in two):
+                return False
+            one, other = (each.process.model.index for each in two)
+            return one.height != other.height or one.summary() == other.summary()
+
+        await self._until_all("deltas spread without cuts", are_alike)
+        self.network.heal()
+        self.trains = True
+
+    def _has_changed(self, process):
+        replica = process.replica
+        return not any(self._wishes(process)) and set(replica.validators.keys) == set(
+            replica.ledger.coming_validators()
+        )
+
+    def _is_settled(self, process):
+        height, model = self.auditor.height, process.model
+        if model.height != height or height not in process.disk.checkpoints:
+            return False
+        # Keys for the next round stay pending.
+        return self.plan.masked or (
+            not model.index.pending() and model.live.root() == self.auditor.outcomes[height].root
+        )
+
+
+def simulate(plan, *, raises=False):
+    """Run one schedule."""
+    failure = ""
+    with Schedule(plan) as mesh:
+        try:
+            mesh.follow(mesh.story())
+            for line in mesh.lines:
+                if "exc_info" in line:
+                    raise line["exc_info"]
+                assert line["log_level"] != "error" or plan.odd == "miscounts", line["event"]
+        except Exception as error:
+            if raises:
+                print(*mesh.lines, plan, sep="\n")
+                raise
+            failure = f"{type(error).__name__}: {error}"
+        counts = mesh.counts + Counter(line["event"] for line in mesh.lines)
+        counts.update(heights=mesh.auditor.height, seconds=round(mesh.time.now))
+    return Result(failure, mesh.auditor.trace.hexdigest()[:16], counts)
