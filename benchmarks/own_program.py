@@ -8,6 +8,11 @@ it at once, each with a thread, text of its own, and a network namespace whose c
 sent (network.py). A line for each system: how many lines of the program are new, seconds a step
 with all that is between two steps, bytes, and the loss on text that neither has: of the common
 model where there is one, else the mean of both members'. rivals/install.sh installs the others.
+
+A machine's speed drifts between two runs by more than a system costs. So `of_a_step_alone` measures
+each run against itself: all its seconds, over the processor seconds of the program's own forward,
+backward and optimiser steps; and that over the same of the program alone. With a core for each
+member, whatever nodes, servers and exchanges take is in the first and not in the second.
 """
 
 import argparse
@@ -176,18 +181,15 @@ def measure(system: str, base: Path, steps: int, local_steps: int) -> dict[str, 
                     error.add_note(f"{log.name}: {log.read_text()[-LOG_SHOWN:]}")
                 raise
             sent = [star.sent_bytes(index) for index in range(MEMBERS + 1)]
-        times = [
-            [*map(float, (directory / f"member{index}" / "times").read_text().split())]
-            for index in range(MEMBERS)
-        ]
-        took = np.diff(times)
+        clocks = [np.loadtxt(directory / f"member{index}" / "times") for index in range(MEMBERS)]
+        took_s = fmean(each[-1, 0] - each[0, 0] for each in clocks)
+        own_s = fmean(each[:, 1].sum() for each in clocks)
         return {
             "benchmark": "own_program",
             "system": system,
             "new_lines": new_lines(system),
-            "seconds_a_step": round(float(took.mean()), 3),
-            # The same against this run's own steps, as a machine's speed varies between runs.
-            "of_its_median_step": round(float(np.mean(took.mean(1) / np.median(took, 1))), 3),
+            "seconds_a_step": round(took_s / steps, 3),
+            "of_its_own_work": round(took_s / own_s, 4),
             "sent_mb": round(sum(sent) / 1e6, 1),
             "loss": round(loss(directory, models), 4),
             "loss_before": round(loss(directory, [directory / "model"]), 4),
@@ -207,12 +209,12 @@ def main() -> None:
     # The members' network has no hub.
     os.environ["HF_HUB_OFFLINE"] = "1"
     enter("benchmarks.own_program")
-    a_step_s = {}
+    costs = {}
     for system in given.systems:
         line = measure(system, base, given.steps, given.local_steps)
-        a_step_s[system] = line["seconds_a_step"]
-        if "alone" in a_step_s:
-            line["of_a_step_alone"] = round(a_step_s[system] / a_step_s["alone"], 3)
+        costs[system] = line["of_its_own_work"]
+        if "alone" in costs:
+            line["of_a_step_alone"] = round(costs[system] / costs["alone"], 3)
         print(json.dumps(line), flush=True)
 
 

@@ -3,6 +3,7 @@ a clock."""
 
 import json
 import sys
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -10,6 +11,10 @@ from typing import Any, Self
 
 import numpy as np
 import torch
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from benchmarks.network import Star
 
@@ -23,6 +28,24 @@ POLL_S = 0.1
 def text_name(index: int) -> str:
     """The file of a member's tokens, uint16."""
     return f"text{index}.u16"
+
+
+class OwnWork:
+    """The processor seconds of a step's forward and backward pass in this thread, and of the
+    optimiser in any: hivemind has one for it."""
+
+    def __init__(self) -> None:
+        self._thread = time.pthread_getcpuclockid(threading.get_ident())
+        self.seconds = 0.0
+
+    def begin(self) -> None:
+        self.seconds = -time.clock_gettime(self._thread)
+
+    def before_optimiser(self, *_: object) -> None:
+        self.seconds += time.clock_gettime(self._thread) - time.thread_time()
+
+    def after_optimiser(self, *_: object) -> None:
+        self.seconds += time.thread_time()
 
 
 class Work:
@@ -49,17 +72,22 @@ class Work:
         return AutoModelForCausalLM.from_pretrained(self.directory / "model", dtype=torch.float32)
 
     def batches(self, begin: int = 0, end: int | None = None) -> Iterator[torch.Tensor]:
-        """Text for the steps from `begin` to `end`, int64 [BATCH, SEQUENCE]; notes when each is
-        asked for."""
+        """Text for the steps from `begin` to `end`, int64 [BATCH, SEQUENCE]. Notes when each is
+        asked for, and the own work of the step before."""
         text = np.fromfile(self.directory / text_name(self.index), np.uint16)
-        with (self.out / "times").open("a") as times:
+        clock = OwnWork()
+        with (
+            (self.out / "times").open("a") as times,
+            register_optimizer_step_pre_hook(clock.before_optimiser),
+            register_optimizer_step_post_hook(clock.after_optimiser),
+        ):
             for step in range(begin, end or self.steps):
-                print(time.time(), file=times, flush=True)
+                print(time.time(), clock.seconds, file=times, flush=True)
+                clock.begin()
                 starts = np.random.default_rng(step).integers(len(text) - SEQUENCE, size=BATCH)
                 places = starts[:, None] + np.arange(SEQUENCE)
                 yield torch.from_numpy(text[places].astype(np.int64))
-            if end in (None, self.steps):
-                print(time.time(), file=times, flush=True)
+            print(time.time(), clock.seconds, file=times, flush=True)
 
     def swarm_address(self) -> str:
         """Where this member listens, as hivemind writes it."""
