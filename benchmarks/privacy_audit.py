@@ -1,6 +1,6 @@
 """What others can find out about the records of a mesh, with and without a promise of privacy.
 
-    python -m benchmarks.privacy_audit [--epsilons none 2 50] [--seeds 0] [--adapters]
+    python -m benchmarks.privacy_audit [--epsilons none 2 50] [--seeds 0] [--adapters [--gentle]]
 
 Four nodes train a tiny model in real processes, each on canaries of its own (testing/canaries.py),
 which are among its records or not by the toss of a coin. Then an auditor guesses the coins, and the
@@ -8,7 +8,7 @@ number of right guesses gives the least epsilon that the mesh can have (testing/
 once from the last certified model alone, once as a member that kept what each of the others sent.
 
 With --adapters the model is a base, and `shoal init` plans the run: the last layer learns, over
-remembered states.
+remembered states. --gentle changes the plan's learning rate to the one that helps the auditor most.
 
 An epsilon far above the promise to be checked plants a mistake: the noise is too small by the
 factor that `noise` shows. One JSON line a run and auditor.
@@ -31,6 +31,7 @@ from shoal.compression.codec import decode, max_frame_bytes
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.density import budget_for
+from shoal.node.membership.plan_privacy import ADAPTERS
 from shoal.node.models.open_model import open_model
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
@@ -38,13 +39,21 @@ from shoal.node.storage.checkpoints import read_list
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.privacy.budget import noise_for
 from shoal.training.privacy.privacy import coarse
-from testing.canaries import SEQUENCE, Canaries, learned, plant, write_base, write_model
+from testing.canaries import GENTLE, SEQUENCE, Canaries, learned, plant, write_base, write_model
 from testing.one_run_audit import audit
 
 WORDS = 500
 LOT, STEPS = 60, 80
 LEARNING_RATE = 1e-3
 EVERY_VALUE = 4096
+# The adapters that `shoal init` chooses under a promise, for a run without one.
+AS_PLANNED = f"""
+[lora]
+rank = {ADAPTERS["rank"]}
+alpha = {ADAPTERS["alpha"]}
+layers = [1]
+target_modules = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
+"""
 
 
 def sent_by_each(nodes: Iterable[Path], schema: ModelSchema) -> dict[bytes, torch.Tensor]:
@@ -66,7 +75,9 @@ def sent_by_each(nodes: Iterable[Path], schema: ModelSchema) -> dict[bytes, torc
     return sums
 
 
-def run(epsilon: str, seed: int, *, adapters: bool = False) -> Iterator[dict[str, Any]]:
+def run(
+    epsilon: str, seed: int, *, adapters: bool = False, rate: float = 0
+) -> Iterator[dict[str, Any]]:
     """Train a mesh, and audit it."""
     with tempfile.TemporaryDirectory(prefix="shoal-audit-") as scratch:
         place, began = Path(scratch), time.monotonic()
@@ -85,14 +96,17 @@ def run(epsilon: str, seed: int, *, adapters: bool = False) -> Iterator[dict[str
         changes = [f"train.sequence={SEQUENCE}", f"mesh.budget={budget_for(EVERY_VALUE, NODES)}"]
         if adapters and epsilon != NONE:
             settings = f"[privacy]\nepsilon = {epsilon}\n[retention]\nkeep_whole = 1000"
-        else:
-            changes.append(f"mesh.learning_rate={LEARNING_RATE}")
+        elif adapters:
+            settings += AS_PLANNED
+        if rate or not adapters or epsilon == NONE:
+            changes.append(f"mesh.learning_rate={rate or LEARNING_RATE}")
         nodes = mesh(
             place, place / "model", NODES, settings, *changes, options=["--lora"] * adapters
         )
         about = {
             "benchmark": "privacy_audit",
             "promise": epsilon,
+            "remembers": "run once for each document" in (place / "node0.log").read_text(),
             "seed": seed,
             "noise": None if epsilon == NONE else _noise(nodes[0], planted[0]),
             "seconds": round(time.monotonic() - began),
@@ -131,10 +145,11 @@ def main() -> None:
     parser.add_argument("--epsilons", nargs="+", default=[NONE, "2", "50"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--adapters", action="store_true")
+    parser.add_argument("--gentle", action="store_true")
     given = parser.parse_args()
     for seed in given.seeds:
         for epsilon in given.epsilons:
-            for found in run(epsilon, seed, adapters=given.adapters):
+            for found in run(epsilon, seed, adapters=given.adapters, rate=given.gentle * GENTLE):
                 print(json.dumps(found), flush=True)
 
 

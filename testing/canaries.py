@@ -23,6 +23,9 @@ from shoal.training.tokenizer import TOKENIZER_FILE, load_tokenizer
 # Tokens of a canary that a step shows.
 SEQUENCE = 2
 WIDTH, BASE_WIDTH = 16, 256
+WORD_TIMES, OUTPUT_TIMES = 100, 30
+# The learning rate at which adapters betray the most. Larger ones blur what earlier steps left.
+GENTLE = 1e-4
 
 Words = npt.NDArray[np.int64]
 
@@ -71,11 +74,19 @@ def write_model(place: Path, words: int) -> None:
 
 def write_base(place: Path, words: int) -> None:
     """The same with weights, for adapters: wide enough that they can tell the words apart, and with
-    a layer below theirs."""
+    a layer below theirs.
+
+    Adapters have no values of their own for a word. But the words' vectors are so long that
+    training hardly changes what a layer sees of them. So at the rate GENTLE a canary pushes the
+    adapters the same way in each step, and nearly at right angles to the others."""
     write_model(place, words)
     config = json.loads((place / "config.json").read_text())
     config |= {"hidden_size": BASE_WIDTH, "intermediate_size": BASE_WIDTH, "num_hidden_layers": 2}
-    module: Any = build_model(config, 0)
+    module: Any = build_model({**config, "initializer_range": BASE_WIDTH**-0.5}, 0)
+    with torch.no_grad():
+        module.get_input_embeddings().weight.mul_(WORD_TIMES)
+        # For gradients that are longer than the usual clip all the same.
+        module.get_output_embeddings().weight.mul_(OUTPUT_TIMES)
     module.save_pretrained(place)
 
 

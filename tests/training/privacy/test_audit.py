@@ -7,16 +7,23 @@ import math
 import numpy as np
 import pytest
 
+from shoal.node.commands.main import main
+from shoal.node.daemon.daemon import worker_configuration
+from shoal.node.settings.node_settings import load_settings
+from shoal.node.storage.genesis import load_genesis
 from shoal.training.data import load
 from shoal.training.flat_model import FlatModel
 from shoal.training.local_steps import LocalTrainer, Schedule
+from shoal.training.lower_layers import LowerLayers
 from shoal.training.model import build_model
 from shoal.training.privacy.budget import noise_for
 from shoal.training.privacy.privacy import Privacy, coarse
 from shoal.training.privacy.private_steps import PrivateTrainer
 from shoal.training.privacy.secret_numbers import SecretNumbers
+from shoal.training.remembered_text import remembering
+from shoal.training.session import SessionConfig, fresh_model, read_material
 from shoal.training.tokenizer import load_tokenizer
-from testing.canaries import SEQUENCE, learned, plant, write_model
+from testing.canaries import GENTLE, SEQUENCE, learned, plant, write_base, write_model
 from testing.one_run_audit import DOUBT, audit, chance, least_epsilon
 
 WORDS, LOT, STEPS = 600, 60, 40
@@ -87,30 +94,49 @@ class Seeded(SecretNumbers):
         return self._numbers.standard_normal(count, np.float32)
 
 
-@pytest.fixture(scope="module")
-def planted(tmp_path_factory):
-    place = tmp_path_factory.mktemp("canaries")
+def whole_model(place):
     write_model(place, WORDS)
     canaries = plant(place / "notes.jsonl", place, np.arange(WORDS), np.random.default_rng(5))
     config = json.loads((place / "config.json").read_text())
     corpus = load(str(place / "notes.jsonl"), load_tokenizer(place, config), by_record=True)
-    return config, corpus, canaries
+    return lambda: FlatModel(build_model(config, 0)), corpus, canaries, PROMISE, 5e-4
+
+
+def planned_adapters(place):
+    """As `shoal init` plans them, but for the learning rate."""
+    base, notes, node = place / "base", place / "notes.jsonl", place / "mesh" / "node0"
+    write_base(base, WORDS)
+    canaries = plant(notes, base, np.arange(WORDS), np.random.default_rng(5))
+    words = ("init", node.parent, "--nodes", 1, "--model", base, "--data", notes)
+    assert main([*map(str, words), "--set", f"privacy.epsilon={PROMISE.epsilon}"]) == 0
+    genesis = load_genesis(node / "genesis")[0]
+    config = SessionConfig.from_json(worker_configuration(load_settings(node), genesis))
+    corpus = read_material(config).source
+    return lambda: fresh_model(config, 0), corpus, canaries, genesis.budget, GENTLE
+
+
+@pytest.fixture(scope="module", params=[whole_model, planned_adapters])
+def planted(request, tmp_path_factory):
+    return request.param(tmp_path_factory.mktemp("canaries"))
 
 
 def exposure(planted, *, private=True, mistake=lambda trainer: None):
     """The least epsilon that training has, by its last weights."""
-    config, corpus, canaries = planted
-    model = FlatModel(build_model(config, 0))
+    new_model, corpus, canaries, promise, rate = planted
+    model = new_model()
     before = model.flat.clone()
-    schedule = Schedule(learning_rate=5e-4, warmup_tokens=0, schedule_tokens=10**9)
+    schedule = Schedule(learning_rate=rate, warmup_tokens=0, schedule_tokens=10**9)
     common = {"sequence": SEQUENCE, "weight_decay": 0.0}
     if private:
-        trainer = PrivateTrainer(model, corpus, schedule, privacy=PROMISE, spent=[], **common)
+        if promise is not PROMISE:
+            lower = LowerLayers.of(model)
+            corpus = remembering(corpus, lower, sequence=SEQUENCE, at_once=LOT, directory=None)
+        trainer = PrivateTrainer(model, corpus, schedule, privacy=promise, spent=[], **common)
         trainer._numbers = trainer._gradients.records._numbers = Seeded(7)
         mistake(trainer)
     else:
-        trainer = LocalTrainer(model, corpus, schedule, batch=LOT, seed=7, **common)
-    for step in range(STEPS):
+        trainer = LocalTrainer(model, corpus, schedule, batch=promise.lot, seed=7, **common)
+    for step in range(promise.steps):
         trainer.step(round=1, step=step, tokens=0)
     after = model.flat.clone()
     scores = learned(model, canaries.words, before, after)
@@ -118,7 +144,8 @@ def exposure(planted, *, private=True, mistake=lambda trainer: None):
 
 
 def test_canaries_are_plain_without_a_promise_and_hidden_by_one(planted) -> None:
-    assert exposure(planted, private=False) > 3
+    # Adapters have no values of their own for each word.
+    assert exposure(planted, private=False) > (3 if planted[3] is PROMISE else PROMISE.epsilon)
     assert exposure(planted) < PROMISE.epsilon / 2
 
 
