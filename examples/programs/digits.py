@@ -13,7 +13,7 @@ from sklearn.datasets import load_digits
 import shoal
 
 PIXELS, DIGITS, SHADES = 64, 10, 16
-BATCH = 32
+BATCH, RATE = 32, 0.03
 
 
 def images(digits: range, *, new: bool = False) -> tuple[np.ndarray, np.ndarray]:
@@ -24,9 +24,11 @@ def images(digits: range, *, new: bool = False) -> tuple[np.ndarray, np.ndarray]
 
 
 def found(directory: Path, **mesh: Any) -> list[Path]:
-    """Found the mesh. Steps of so small a model take no time, so a round has many."""
+    """Found the mesh. Steps of so small a model take no time, so a round has many, and a
+    checkpoint many rounds."""
     weights = {"weight": np.zeros((DIGITS, PIXELS)), "bias": np.zeros(DIGITS)}
-    return shoal.found_mesh(directory, weights, examples=1_000_000, local_steps=50, **mesh)
+    mesh |= {"examples": 1_000_000, "local_steps": 100, "rounds_per_checkpoint": 16}
+    return shoal.found_mesh(directory, weights, **mesh)
 
 
 def train(node: Path, member: int) -> None:
@@ -42,8 +44,8 @@ def train(node: Path, member: int) -> None:
                 chances = scores / scores.sum(1, keepdims=True)
                 loss -= float(np.log(chances[range(BATCH), labels[batch]]).mean()) / mesh.steps
                 chances[range(BATCH), labels[batch]] -= 1
-                weights["weight"] -= 0.1 * chances.T @ pixels[batch] / BATCH
-                weights["bias"] -= 0.1 * chances.mean(0)
+                weights["weight"] -= RATE * chances.T @ pixels[batch] / BATCH
+                weights["bias"] -= RATE * chances.mean(0)
             mesh.send(weights, steps=mesh.steps, examples=BATCH * mesh.steps, loss=loss)
 
 
