@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +14,7 @@ import psutil
 
 from shoal.proto.inspect_pb2 import StatusReply, StatusRequest
 from shoal.proto.inspect_pb2_grpc import InspectStub
+from testing.forks.python import PYTHON, pid_of, send_signal
 
 QUICK = (
     "train.batch=2",
@@ -28,12 +28,12 @@ QUICK = (
 
 
 # The command line, as Python runs it.
-SHOAL = ("-m", "shoal.node")
+SHOAL = (PYTHON, "-m", "shoal.node")
 
 
 def command(*words: str | Path, program: tuple[str, ...] = SHOAL) -> list[str]:
     """The shoal command line, as this Python runs it."""
-    return [sys.executable, *program, *map(str, words)]
+    return [*program, *map(str, words)]
 
 
 class Process:
@@ -59,7 +59,7 @@ class Process:
 
     @property
     def pid(self) -> int:
-        return self._process.pid
+        return pid_of(self._process)
 
     @property
     def alive(self) -> bool:
@@ -70,7 +70,7 @@ class Process:
 
     def kill(self) -> None:
         """Kill -9 of exactly this process."""
-        self._process.kill()
+        send_signal(self._process, signal.SIGKILL)
         self._process.wait()
 
     def stop(self) -> int:

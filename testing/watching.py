@@ -6,12 +6,12 @@ Times are of the processes' own log lines, so looking costs them nothing.
 import os
 import signal
 import subprocess
-import sys
 import time
 from datetime import datetime
 from pathlib import Path
 
 from shoal.node.settings.node_settings import load_settings
+from testing.forks.python import PYTHON
 from testing.mesh import found_mesh
 from testing.processes import Process, run_node, status, wait_until
 
@@ -130,7 +130,7 @@ class StallingProcess(Process):
         words = [str(directory), str(seconds), str(every_s), *extra]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.integration.stalling_node", *words],
+                [PYTHON, "-m", "tests.integration.stalling_node", *words],
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env={**os.environ, "SHOAL_LOG__FORMAT": "json"},

@@ -7,7 +7,7 @@ import os
 import re
 import sys
 import tomllib
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -107,6 +107,24 @@ def relative(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
+def for_each(paths: Iterable[Path]) -> Callable[[Callable[[Path], None]], Callable[[], None]]:
+    """One test of a rule for all files: thousands would take longer to collect than to run."""
+
+    def test_of(rule: Callable[[Path], None]) -> Callable[[], None]:
+        def test() -> None:
+            broken = []
+            for path in paths:
+                try:
+                    rule(path)
+                except AssertionError as error:
+                    broken.append(f"{relative(path)}: {str(error).splitlines()[0]}")
+            assert not broken, "\n".join(broken)
+
+        return test
+
+    return test_of
+
+
 def imported_modules(tree: ast.AST) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -127,15 +145,15 @@ ALL_SOURCES = [*sources(*FOLDERS)]
 EVERYTHING = [*ALL_SOURCES, *sources("tests", "testing", "benchmarks", "scripts", "examples")]
 
 
-@pytest.mark.parametrize("path", ALL_SOURCES, ids=relative)
+@for_each(ALL_SOURCES)
 def test_imports_point_one_way(path: Path) -> None:
     folder = relative(path).split("/")[0]
     for module in imported_modules(ast.parse(path.read_text())):
         target = folder_of(module)
         if target is not None and target != folder:
-            assert target in ALLOWED[folder], f"{relative(path)} may not import {module}"
+            assert target in ALLOWED[folder], f"may not import {module}"
         if target == "proto":
-            assert relative(path) in PROTO_USERS, f"{relative(path)} may not see protobuf"
+            assert relative(path) in PROTO_USERS, "may not see protobuf"
 
 
 def floor_of(floors: Sequence[Collection[str]], module: str) -> int:
@@ -144,7 +162,7 @@ def floor_of(floors: Sequence[Collection[str]], module: str) -> int:
     return next(height for height, rooms in enumerate(floors) if room in rooms)
 
 
-@pytest.mark.parametrize("path", [*sources("node", "consensus", "gossip")], ids=relative)
+@for_each(sources("node", "consensus", "gossip"))
 def test_rooms_import_only_what_lies_below(path: Path) -> None:
     module = "shoal." + relative(path).removesuffix(".py").replace("/", ".")
     folder, room = module.split(".")[1:3]
@@ -153,9 +171,7 @@ def test_rooms_import_only_what_lies_below(path: Path) -> None:
         return  # Where the command begins, and a documented import path.
     for target in imported_modules(ast.parse(path.read_text())):
         if target.startswith(f"shoal.{folder}.") and target.split(".")[2] != room:
-            assert floor_of(floors, target) < floor_of(floors, module), (
-                f"{relative(path)} may not import {target}"
-            )
+            assert floor_of(floors, target) < floor_of(floors, module), f"may not import {target}"
 
 
 def test_every_room_of_the_node_is_in_its_readme() -> None:
@@ -170,14 +186,14 @@ def test_every_room_of_the_node_is_in_its_readme() -> None:
             assert f"`{path.name}`" in where, f"node/README.md does not name {relative(path)}"
 
 
-@pytest.mark.parametrize("path", [*sources("consensus")], ids=relative)
+@for_each(sources("consensus"))
 def test_consensus_needs_only_the_standard_library(path: Path) -> None:
     for module in imported_modules(ast.parse(path.read_text())):
         top = module.split(".")[0]
         assert top == "shoal" or top in sys.stdlib_module_names, f"{module} is not in the library"
 
 
-@pytest.mark.parametrize("path", [*sources("node/verify")], ids=relative)
+@for_each(sources("node/verify"))
 def test_the_second_opinion_is_independent_of_the_first(path: Path) -> None:
     allowed = {"cryptography", "numpy", *sys.stdlib_module_names}
     network = {"socket", "ssl", "http", "urllib", "asyncio"}
@@ -188,14 +204,10 @@ def test_the_second_opinion_is_independent_of_the_first(path: Path) -> None:
             assert module.split(".")[0] in allowed - network, module
 
 
-@pytest.mark.parametrize(
-    "path",
-    [
-        *sources(
-            "compression", "gossip", "consensus", "node/member", "node/commands/simulate/strategies"
-        )
-    ],
-    ids=relative,
+@for_each(
+    sources(
+        "compression", "gossip", "consensus", "node/member", "node/commands/simulate/strategies"
+    )
 )
 def test_the_cores_have_no_clock_no_chance_and_no_io(path: Path) -> None:
     banned = {"time", "random", "secrets", "asyncio", "socket", "os", "pathlib", "datetime"}
@@ -230,9 +242,11 @@ def unsafe(tree: ast.AST) -> Iterator[str]:
             yield "allow_pickle"
 
 
-@pytest.mark.parametrize("path", EVERYTHING, ids=relative)
+@for_each(EVERYTHING)
 def test_nothing_runs_code_that_came_from_outside(path: Path) -> None:
-    assert not list(unsafe(ast.parse(path.read_text()))), relative(path)
+    # That one is the Python of the tests, and runs their scripts.
+    allowed = ["runpy.run_path"] if relative(path) == "testing/forks/server.py" else []
+    assert list(unsafe(ast.parse(path.read_text()))) == allowed
 
 
 @pytest.mark.parametrize(
@@ -257,21 +271,21 @@ def test_the_check_for_that_sees_it(line: str) -> None:
     assert list(unsafe(ast.parse(line)))
 
 
-@pytest.mark.parametrize("path", EVERYTHING, ids=relative)
+@for_each(EVERYTHING)
 def test_every_file_says_what_it_is_for(path: Path) -> None:
-    assert ast.get_docstring(ast.parse(path.read_text())), f"{relative(path)} has no docstring"
+    assert ast.get_docstring(ast.parse(path.read_text())), "has no docstring"
 
 
-@pytest.mark.parametrize("path", ALL_SOURCES, ids=relative)
+@for_each(ALL_SOURCES)
 def test_public_functions_are_documented(path: Path) -> None:
     for node in ast.parse(path.read_text()).body:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name[0] != "_":
             if "overload" in map(ast.unparse, node.decorator_list):
                 continue
-            assert ast.get_docstring(node), f"{relative(path)}: {node.name} says nothing"
+            assert ast.get_docstring(node), f"{node.name} says nothing"
 
 
-@pytest.mark.parametrize("path", EVERYTHING, ids=relative)
+@for_each(EVERYTHING)
 def test_no_work_is_left_for_later(path: Path) -> None:
     if path.name == "test_tidy.py":
         return

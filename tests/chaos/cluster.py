@@ -3,11 +3,9 @@ should be."""
 
 import asyncio
 import json
-import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -23,6 +21,7 @@ from shoal.node.identity.key_backup import KEY_NAME
 from shoal.node.membership.create_mesh import create_mesh
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset, apply_preset
+from testing.forks.python import PYTHON, pid_of, send_signal
 from testing.mesh import TEXT, TINY_MODEL
 
 # A round of training takes about a second beside four others on two cores.
@@ -102,7 +101,7 @@ class Cluster:
 
     def pids(self) -> list[int | None]:
         """The process of each node that is meant to run."""
-        return [process.pid if process is not None else None for process in self._processes]
+        return [pid_of(process) if process is not None else None for process in self._processes]
 
     def start(self, index: int) -> None:
         """Start a node from its own disk."""
@@ -121,7 +120,7 @@ class Cluster:
             )
 
     def _command(self, index: int, *words: str) -> list[str]:
-        return [*self._prefix(index), sys.executable, "-m", "shoal.node", *words]
+        return [*self._prefix(index), PYTHON, "-m", "shoal.node", *words]
 
     async def shoal(self, index: int, *words: str) -> tuple[int, str]:
         """Type a command where a node is; returns its exit code and what it prints."""
@@ -162,7 +161,7 @@ class Cluster:
     def end_stranger(self, index: int) -> None:
         """End it, if it has not ended by itself."""
         process = self._strangers.pop(index)
-        process.kill()
+        send_signal(process, signal.SIGKILL)
         process.wait()
 
     async def until_refused(self, index: int, place: Path) -> int | None:
@@ -187,14 +186,14 @@ class Cluster:
         process = self._processes[index]
         assert process is not None
         self._processes[index] = None
-        process.kill()
+        send_signal(process, signal.SIGKILL)
         process.wait()
 
     def signal(self, index: int, number: signal.Signals) -> None:
         """Send a signal to the node's own process."""
         process = self._processes[index]
         if process is not None and process.poll() is None:
-            process.send_signal(number)
+            send_signal(process, number)
 
     def deaths(self) -> Iterator[str]:
         """One line for each node that ended though nobody killed it."""
@@ -211,7 +210,7 @@ class Cluster:
         for process in running.values():
             if process.poll() is None:
                 # One that is stopped cannot hear that it should end.
-                os.kill(process.pid, signal.SIGCONT)
+                send_signal(process, signal.SIGCONT)
                 process.terminate()
         for index, process in running.items():
             try:

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from shoal.node.common.free_ports import CHANCE_PORTS, free_ports, hold
+from testing.forks.python import PYTHON
 from testing.mesh import TEXT, any_address
 from tests.docs.blocks import ROOT
 from tests.training.base_models import write_base
@@ -109,7 +110,7 @@ class Place:
             **SETTINGS,
             **ends,
             "PATH": ":".join((str(self.home / "bin"), f"{sys.prefix}/bin", os.environ["PATH"])),
-            "PYTHON": sys.executable,
+            "PYTHON": PYTHON,
             "FIRST_PORT": str(first),
             "FREE_ADDRESS": any_address(),
             "SERVE_PORT": str(self._serve_port if "runs/mesh" in command else free_ports(1)[0]),

@@ -7,7 +7,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -18,6 +17,7 @@ from urllib.request import urlopen
 from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.settings.node_settings import load_settings
+from testing.forks.python import PYTHON
 from testing.processes import status
 from tests.docs.blocks import Block, without_comment
 from tests.docs.place import Place
@@ -84,7 +84,7 @@ class Reader:
         elif block.language == "python":
             if without_comment(block.text.partition("\n")[0]) in self._elsewhere:
                 return
-            self._run([sys.executable, "-"], given=self.place.translated(block.text))
+            self._run([PYTHON, "-"], given=self.place.translated(block.text))
         elif block.language == "toml":
             _is_a_node_toml(block, self.home)
         elif block.language == "text":

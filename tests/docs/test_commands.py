@@ -20,10 +20,10 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("docs")]
 # Not typed here: why, and who types it instead.
 ELSEWHERE = {
     "make install": "it has made what these tests run in; tests/deploy/test_install.py",
-    "make demo": "minutes; tests/node/test_demo_run.py runs the same demo, smaller",
+    "make demo": "minutes; tests/node/commands/demo/test_demo_run.py runs the same demo, smaller",
     "make test": "this very suite",
     "make check": "CI, before this suite",
-    "make sim-consensus SEED=7 SCHEDULES=1000 MODE=core": "CI, which simulates 5,000 schedules",
+    "make sim-consensus SEED=7 SCHEDULES=1000 MODE=core": "CI, with other seeds",
     "make sim-members SEED=7": "CI, with fewer schedules",
     "make mutants": "many minutes; tests/simulation plants some of the bugs",
     "make chaos SECONDS=600 SEED=1": "ten minutes; tests/chaos/test_chaos.py runs a shorter one",
@@ -59,7 +59,7 @@ UNTYPED = {
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "
     "and tests/training/test_own_program.py have some",
     "docs/tasks.md": "needs a pretrained encoder; tests/kinds types these commands",
-    "docs/follow.md": "tests/integration/test_hospitals.py types these commands",
+    "docs/follow.md": "tests/integration/test_privacy.py types these commands",
 }
 PROGRAMS = re.compile(r"^\s*(\$ |shoal |make |docker |pip |python )", re.MULTILINE)
 

@@ -5,7 +5,6 @@ import json
 import os
 import random
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import shoal
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+from testing.forks.python import PYTHON
 from testing.processes import materialised_height, run_node, wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
@@ -43,7 +43,7 @@ def test_killing_costs_what_was_not_sent_and_nothing_else(tmp_path: Path) -> Non
     member = run_node(node)
 
     def started() -> subprocess.Popen[bytes]:
-        return subprocess.Popen([sys.executable, "-c", PROGRAM, str(node), str(said)])
+        return subprocess.Popen([PYTHON, "-c", PROGRAM, str(node), str(said)])
 
     program = started()
     heights = []

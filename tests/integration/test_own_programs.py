@@ -4,7 +4,6 @@ small models, and each learns from the other what it has no data for."""
 import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.telemetry.run_events import RoundDone
 from shoal.node.telemetry.run_store import rows_of, runs_of
+from testing.forks.python import PYTHON
 from testing.processes import command, run_node, wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
@@ -41,9 +41,7 @@ with shoal.join_training(sys.argv[1]) as mesh:
 def right(example, place, *more):
     """The share of right answers of the checkpoint that two members have made."""
     words = [EXAMPLES / "run.py", example, "--together-only", "--directory", place, *more]
-    done = subprocess.run(
-        [sys.executable, *map(str, words)], capture_output=True, text=True, check=False
-    )
+    done = subprocess.run([PYTHON, *map(str, words)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
     line = json.loads(done.stdout.splitlines()[-1])
     assert line["checkpoints"] >= 3
@@ -130,7 +128,7 @@ def test_programs_learn_by_masked_sums(tmp_path):
     )
     # Each pulls towards a value of its own.
     programs = [
-        subprocess.Popen([sys.executable, "-c", PULL, str(node), str(target)])
+        subprocess.Popen([PYTHON, "-c", PULL, str(node), str(target)])
         for node, target in zip(nodes, (0.1, 0.2, 0.3), strict=True)
     ]
     members = [run_node(node) for node in nodes]
@@ -149,7 +147,7 @@ def test_a_node_with_a_program_stops_when_all_is_learned(tmp_path):
     (node,) = shoal.found_mesh(
         tmp_path, {"w": torch.zeros(99)}, host="127.0.0.1", port=free_ports(1)[0], examples=400
     )
-    with subprocess.Popen([sys.executable, "-c", PULL, str(node), "0.1"]) as program:
+    with subprocess.Popen([PYTHON, "-c", PULL, str(node), "0.1"]) as program:
         try:
             said = subprocess.check_output(command("run", node, "--until-done"), timeout=240)
         finally:

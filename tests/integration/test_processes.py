@@ -1,13 +1,20 @@
-"""The whole thing for real: four processes train and commit, one is killed with -9 and comes back,
-a fifth joins by an invitation. One story, because starting processes is what takes the time."""
+"""Real processes that train and commit, are killed and stopped, come back and join, and what the
+others and `shoal doctor` make of it. Long stories, because starting is what takes the time."""
 
+import json
 import subprocess
+import sys
+import time
+from contextlib import closing
 from pathlib import Path
+from statistics import median
+from typing import Any
 
 import psutil
 import pytest
 
 from shoal.node.common.addresses import INSPECT_PORT_ABOVE, port_above
+from shoal.node.common.errors import OK, PROBLEMS
 from shoal.node.membership.invitations import INVITATION_NAME
 from shoal.node.settings.node_settings import load_settings
 from testing.mesh import any_address, found_mesh
@@ -21,15 +28,16 @@ from testing.processes import (
     status,
     wait_until,
 )
+from testing.watching import WatchedMesh
 
-# One of them works as on a GPU.
-WITH_GPU = (str(Path(__file__).with_name("node_with_gpu.py")),)
+# One of them works as on a GPU, and loads its libraries by itself.
+WITH_GPU = (sys.executable, str(Path(__file__).with_name("node_with_gpu.py")))
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 
 
 def test_a_mesh_of_processes_lives_through_a_kill_and_a_join(tmp_path: Path) -> None:
     # Enough steps that a round takes a good part of a second, as small as the model is.
-    directories = found_mesh(tmp_path / "mesh", local_steps=150, rounds_per_checkpoint=2)
+    directories = found_mesh(tmp_path / "mesh", local_steps=60, rounds_per_checkpoint=2)
     addresses = [load_settings(directory).node.inspect_listen for directory in directories]
     processes = [run_node(directory) for directory in directories[1:]]
     processes.insert(0, Process(directories[0], "run", directories[0], program=WITH_GPU))
@@ -117,3 +125,53 @@ def test_a_second_process_with_the_same_directory_is_refused(tmp_path: Path) -> 
         assert "Traceback" not in second.stderr
     finally:
         process.stop()
+
+
+def doctor(directory: Path) -> tuple[int, dict[str, Any], float]:
+    """The exit code, the findings by check, and how long it took, with the start of Python."""
+    began = time.monotonic()
+    done = subprocess.run(
+        command("doctor", directory, "--json"),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert not done.stderr
+    report = json.loads(done.stdout)
+    assert report["exit_code"] == done.returncode
+    by_check = {each["check"]: each for each in report["findings"]}
+    return done.returncode, by_check, time.monotonic() - began
+
+
+def connected(address: str) -> bool:
+    reply = status(address)
+    return reply is not None and any(peer.state == "connected" for peer in reply.peers)
+
+
+def test_silence_and_kills_are_noticed_by_members_and_by_the_doctor(tmp_path: Path) -> None:
+    """How soon is measured by benchmarks.detector; a busy machine may take longer."""
+    with closing(WatchedMesh(tmp_path / "mesh", extra=("train.enabled=false",))) as mesh:
+        mesh.settle()
+        code, found, _ = doctor(mesh.directories[0])
+        assert code == OK
+        ports = ("listen", "join", "inspect", "metrics")
+        for check in ("node", *ports, "peers", "clock", "advertised"):
+            assert found[check]["verdict"] == "fine", found[check]
+        assert "reach" in found["advertised"]["what"]
+        assert status(mesh.addresses[0]) is not None, "it is none the worse for it"
+
+        assert median(mesh.freeze()) < 9.0
+        mesh.settle()
+        before = mesh.deaths()
+        assert median(mesh.kill()) < 3.0
+        assert mesh.deaths() == before + 3, "nobody else was called dead"
+
+        for each in mesh.others[1:]:
+            each.kill()
+        wait_until(lambda: not connected(mesh.addresses[0]), mesh.others[:1])
+        code, found, seconds = doctor(mesh.directories[0])
+        assert code == PROBLEMS
+        assert found["quorum"]["verdict"] == found["peers"]["verdict"] == "problem"
+        assert "nothing listens there" in found["peers"]["what"]
+        assert seconds < 15

@@ -1,32 +1,26 @@
 """Each task of transformers from `shoal init` to its API, with tiny models."""
 
 import json
-import subprocess
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing
 
-import httpx
 import openai
 import pytest
 import torch
 import transformers
 from starlette.testclient import TestClient
 
-import shoal
 from shoal.gossip.anchor import Anchor
 from shoal.node.commands.main import main
-from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.models.open_model import open_kind
 from shoal.node.settings.node_settings import load_settings
-from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from shoal.node.storage.checkpoints import write_model
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.adapters import parse_adapters
 from shoal.serving.answers import Origin
 from shoal.serving.predictions import Predictor, make_app
 from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
-from testing.processes import command, run_node, wait_until
-from tests.kinds.tiny import COLOURS, examples, pretrained
+from tests.kinds.tiny import COLOURS, examples, init
 
 SORT, TAG, WRITE = "text-classification", "token-classification", "text2text-generation"
 HEAR, SEE, EMBED = "automatic-speech-recognition", "image-classification", "feature-extraction"
@@ -54,22 +48,6 @@ OTHERS = [
     ("marian", WRITE),
     ("resnet", SEE),
 ]
-
-
-def init(place, name, *options, data="data"):
-    words = (
-        "init",
-        place / "mesh",
-        "--nodes",
-        1,
-        "--host",
-        "127.0.0.1",
-        "--model",
-        pretrained(place / "base", name),
-        "--data",
-        place / data,
-    )
-    return main([*map(str, (*words, *options))])
 
 
 class Member:
@@ -222,47 +200,3 @@ def test_data_shows_labels_and_init_asks_for_those_of_others(tmp_path, capsys):
         "red": 0,
         "blue": 1,
     }
-
-
-@pytest.mark.xdist_group("processes")
-@pytest.mark.timeout(600)
-def test_two_members_learn_each_others_labels_and_serve_them(tmp_path):
-    for index in (0, 1):
-        examples(tmp_path / f"data{index}", SORT, COLOURS[index : index + 2])
-    # Without an end: of a run of seconds, whoever starts first would learn all.
-    settings = ("mesh.learning_rate=3e-3", "mesh.warmup_tokens=0")
-    options = (
-        "--nodes",
-        2,
-        "--port",
-        free_ports(2)[0],
-        "--lora",
-        "--epochs",
-        0,
-        *(f"--set={each}" for each in settings),
-    )
-    assert init(tmp_path, "distilbert", *options, data="data{index}") == 0
-    node, address = tmp_path / "mesh/node0", f"127.0.0.1:{free_ports(1)[0]}"
-    asked = [f"my {colour} tent" for colour in COLOURS]
-
-    def knows_all():
-        with suppress(httpx.TransportError):
-            reply = httpx.post(f"http://{address}/predict", json={"inputs": asked}, trust_env=False)
-            return [each[0]["label"] for each in reply.json()] == [*COLOURS]
-
-    with ExitStack() as stack:
-        nodes = [run_node(tmp_path / f"mesh/node{index}") for index in (0, 1)]
-        for each in nodes:
-            stack.callback(each.kill)
-        wait_until(lambda: max(checkpoint_directories(node), default=0) >= 3, nodes)
-        server = stack.enter_context(
-            subprocess.Popen(command("serve", node, "--newest", "--listen", address))
-        )
-        stack.callback(server.terminate)
-        wait_until(knows_all, nodes)
-    assert main(["export", str(node), "--transformers", str(tmp_path / "whole")]) == 0
-    sort = transformers.pipeline(SORT, str(tmp_path / "whole"))
-    scores = shoal.load(node)(**sort.tokenizer(asked, return_tensors="pt")).logits.softmax(-1)
-    assert [each["score"] for each in sort(asked)] == pytest.approx(
-        scores.amax(-1).tolist(), abs=1e-4
-    )

@@ -11,6 +11,8 @@ import transformers as hf
 from PIL import Image
 from tokenizers import pre_tokenizers
 
+from shoal.node.commands.main import main
+
 COLOURS = ("red", "green", "blue")
 THINGS = ("rake", "tent", "loom", "drill", "kayak", "anvil")
 PHRASES = [*product(("a", "the", "my"), COLOURS, THINGS)]
@@ -134,3 +136,19 @@ def examples(place, task, colours=COLOURS):
             (file := place / colour / f"{number}.wav").write_bytes(tone(300 * len(colour) + number))
             file.with_suffix(".txt").write_text(colour)
     return file.read_bytes()
+
+
+def init(place, name, *options, data="data"):
+    words = (
+        "init",
+        place / "mesh",
+        "--nodes",
+        1,
+        "--host",
+        "127.0.0.1",
+        "--model",
+        pretrained(place / "base", name),
+        "--data",
+        place / data,
+    )
+    return main([*map(str, (*words, *options))])

@@ -20,6 +20,7 @@ from shoal.training.installed_tasks import task_config
 from shoal.training.model import build_model
 from shoal.training.session import RoundOrder, SessionConfig, TrainingSession, read_material
 from shoal.training.tokenizer import ByteTokenizer
+from testing.forks.python import pid_of
 from tests.training.base_models import adapters_of, write_base
 from tests.training.example_tasks import write_line
 from tests.training.worker_process import (
@@ -78,7 +79,7 @@ def test_two_processes_make_the_steps_of_one_and_say_when_one_is_gone(
         measured = worker.evaluate(np.array([3, -1]))["measured"]
         assert measured["loss"] == pytest.approx(0, abs=1e-9)
 
-        (other,) = psutil.Process(worker.process.pid).children()
+        (other,) = psutil.Process(pid_of(worker.process)).children()
         worker.order(3, steps=10**7)
         other.kill()
         assert worker.event() == {
@@ -152,7 +153,7 @@ def test_no_process_outlives_the_one_that_started_it(settings: dict[str, Any]) -
     worker = WorkerProcess(2)
     try:
         assert worker.configure({**settings, "processes": 2})["event"] == "ready"
-        (other,) = psutil.Process(worker.process.pid).children()
+        (other,) = psutil.Process(pid_of(worker.process)).children()
         handle = os.pidfd_open(other.pid)
         worker.process.kill()
         assert select.select([handle], [], [], 30)[0], "a rank outlived rank 0"

@@ -1,7 +1,7 @@
 """A program of several processes at the door of a member learns what one process learns."""
 
+import os
 import subprocess
-import sys
 import threading
 from contextlib import closing
 from pathlib import Path
@@ -11,6 +11,7 @@ import torch
 
 from shoal.training.program_session import ProgramConfig, ProgramSession
 from shoal.training.session import RoundOrder
+from testing.forks.python import PYTHON
 
 pytestmark = pytest.mark.timeout(200)
 
@@ -79,8 +80,13 @@ def deltas(directory: Path, kind: str) -> torch.Tensor:
         several = ["-m", "torch.distributed.run", "--nproc-per-node", "2", "--standalone"]
         script = directory / "program.py"
         script.write_text(PROGRAM)
-        words = [sys.executable, *([] if kind == "one process" else several), script, directory]
-        subprocess.run([*map(str, words), kind], check=True, timeout=150)
+        words = [PYTHON, *([] if kind == "one process" else several), script, directory]
+        subprocess.run(
+            [*map(str, words), kind],
+            check=True,
+            timeout=150,
+            env=os.environ | {"PYTHON_EXEC": PYTHON},
+        )
         thread.join(20)
     return torch.stack(found)
 

@@ -3,7 +3,6 @@
 import json
 import mmap
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -14,6 +13,7 @@ import numpy.typing as npt
 
 from shoal.training.flat_model import FlatModel
 from shoal.training.model import build_model
+from testing.forks.python import PYTHON
 
 SLOTS = 4
 WEIGHTS_IN, EVALUATE_IN = 0, 3
@@ -81,7 +81,7 @@ class WorkerProcess:
         self.memory_fd = self._file.fileno()
         self.slots = np.frombuffer(self._memory, dtype=np.float32).reshape(SLOTS, values)
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "shoal.training.worker"],
+            [PYTHON, "-m", "shoal.training.worker"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,

@@ -88,6 +88,8 @@ def test_measuring_takes_a_fiftieth_of_the_training_time_at_most(
 
 
 def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_path) -> None:
+    asked, may_answer = asyncio.Queue(), asyncio.Semaphore(0)
+
     class Slow(Trainer):
         """One answer at a time, as the training process gives them."""
 
@@ -96,7 +98,8 @@ def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_
         async def evaluate(self, tag: str, weights: Path | None) -> Evaluated:
             assert not self.busy
             self.busy = True
-            await asyncio.sleep(0.01)
+            asked.put_nowait(tag)
+            await may_answer.acquire()
             self.busy = False
             self.measured.append(tag)
             return Evaluated({"loss": 2.5}, self.seconds)
@@ -113,11 +116,14 @@ def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_
         )
         evaluation.soon(trainer, 1, tmp_path)
         before = asyncio.create_task(evaluation.before(trainer))
-        await asyncio.sleep(0.015)
+        assert await asked.get() == "1"
+        may_answer.release()
+        assert await asked.get() == "0"
         evaluation.soon(trainer, 2, tmp_path)
+        may_answer.release()
         await before
-        await asyncio.sleep(0.03)
+        assert await asked.get() == "2"
         await evaluation.close()
-        assert trainer.measured == ["1", "0", "2"]
+        assert trainer.measured == ["1", "0"]
 
     asyncio.run(story())

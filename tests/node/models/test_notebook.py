@@ -3,13 +3,13 @@
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 import shoal
 from shoal.node.telemetry.run_events import RoundDone, RunBegan, row_to_line
+from testing.forks.python import PYTHON
 from tests.node.chat_model import MODEL, chat_files
 from tests.node.serving_fixtures import certify
 
@@ -43,6 +43,6 @@ def test_the_page_loads_asks_and_plots(node: Path) -> None:
     assert len(code) == 3 and len(PAGE.read_text().splitlines()) <= 40
     typed = "\n".join(code).replace("runs/chat/node0", str(node))
     how = {"env": {**os.environ, "MPLBACKEND": "agg"}, "capture_output": True, "text": True}
-    done = subprocess.run([sys.executable, "-c", typed], check=True, **how)
+    done = subprocess.run([PYTHON, "-c", typed], check=True, **how)
     assert done.stdout.strip()
     assert [row["loss"] for row in shoal.losses(node)] == [3.0, 2.0, 1.0]

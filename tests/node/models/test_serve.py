@@ -5,7 +5,6 @@ import json
 import signal
 import socket
 import subprocess
-import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from shoal.node.models.open_model import open_model
 from shoal.node.models.serve import bind
 from shoal.serving import desk
 from shoal.training.tokenizer import ByteTokenizer
+from testing.forks.python import PYTHON
 from tests.node.serving_fixtures import certify, loopback
 
 GREEDY: dict[str, Any] = {"model": "shoal", "temperature": 0}
@@ -367,7 +367,7 @@ def test_a_token_does_not_wait_for_the_next() -> None:
 
 
 def test_the_command_serves_until_it_is_told_to_end(directory: Path) -> None:
-    words = [sys.executable, "-m", "shoal.node", "serve", str(directory), "--engine", "torch"]
+    words = [PYTHON, "-m", "shoal.node", "serve", str(directory), "--engine", "torch"]
     with subprocess.Popen(
         [*words, "--listen", "127.0.0.1:0"], stderr=subprocess.PIPE, text=True
     ) as process:

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -28,6 +27,7 @@ from testing.fake_holders import (
     Sleeper,
     serving,
 )
+from testing.forks.python import PYTHON
 
 QUICK = FetchSettings(stall_s=1.0, backoff_s=0.05, backoff_max_s=0.2)
 CHUNKS = 12
@@ -225,7 +225,7 @@ def test_a_process_killed_in_the_middle_leaves_what_it_had(tmp_path: Path) -> No
         holder = Careful(checkpoint)
         async with serving(holder) as stubs:
             process = await asyncio.create_subprocess_exec(
-                sys.executable,
+                PYTHON,
                 "-m",
                 "tests.node.fetching_process",
                 str(tmp_path),

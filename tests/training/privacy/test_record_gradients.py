@@ -14,8 +14,8 @@ from shoal.training.privacy.record_gradients import STATES, record_gradients
 from shoal.training.privacy.records import by_record
 from shoal.training.remembered_text import remembering
 from shoal.training.session import SessionConfig, fresh_model, read_material
-from tests.kinds.test_kinds import SEE, SORT, TAG, Member, init
-from tests.kinds.tiny import COLOURS, examples
+from tests.kinds.test_kinds import SEE, SORT, TAG, Member
+from tests.kinds.tiny import COLOURS, examples, init
 from tests.training.base_models import TINY_MODEL, write_base
 
 CLIP = 0.01

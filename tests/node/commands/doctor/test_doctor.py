@@ -10,12 +10,13 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
 
 from shoal.node.commands import main
-from shoal.node.commands.doctor import disk_checks, doctor
+from shoal.node.commands.doctor import disk_checks, doctor, torch_checks
 from shoal.node.commands.doctor.doctor import examine
 from shoal.node.commands.doctor.findings import (
     CHECKS,
@@ -31,6 +32,7 @@ from shoal.node.commands.doctor.findings import (
 from shoal.node.commands.doctor.view import print_report
 from shoal.node.common.errors import OK, PROBLEMS, WARNINGS
 from shoal.node.settings.node_settings import load_settings
+from testing.forks.python import PYTHON
 from testing.mesh import any_address, found_mesh, running, until, until_rebuilt
 from tests.node.event_loop import played_plainly
 
@@ -41,6 +43,12 @@ PROBLEM, WARNING, FINE, NOT_CHECKED = (
     Verdict.NOT_CHECKED,
 )
 DOCS = Path(__file__).parents[4] / "docs" / "doctor.md"
+
+
+@pytest.fixture(autouse=True)
+def _torch_is_loaded_already(monkeypatch: pytest.MonkeyPatch) -> None:
+    """test_machine_checks.py has the probe load it."""
+    monkeypatch.setattr(torch_checks, "sys", SimpleNamespace(executable=PYTHON))
 
 
 def found(report: Report, check: str) -> Finding:
@@ -183,6 +191,7 @@ async def test_members_that_never_answer_do_not_hold_it_up(
     """Eight of them, a name that cannot be looked up, and a torch that never loads."""
     (home,) = found_mesh(tmp_path / "mesh", nodes=1)
     (tmp_path / "torch.py").write_text("import time; time.sleep(60)")
+    monkeypatch.setattr(torch_checks, "sys", sys)
     monkeypatch.setenv("PYTHONPATH", ":".join([str(tmp_path), *filter(None, sys.path)]))
     with silent(7) as addresses:
         members = [f"{i:02x}" * 32 for i in range(1, 9)]

@@ -1,21 +1,44 @@
-"""A private node under kill -9, and at the end of its budget."""
+"""Privacy in real processes: a budget and masked sums under kill -9, and examples/hospitals."""
 
 import asyncio
+import json
 import os
 import random
+import subprocess
 from functools import partial
+from pathlib import Path
+
+import pytest
 
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.telemetry.status_client import fetch_status
 from shoal.training.privacy.budget import Steps, epsilon_of, noise_for
 from shoal.training.privacy.privacy import Privacy, coarse
+from testing.forks.python import PYTHON
 from testing.mesh import QUICK, RunningNode, found_mesh, until
-from testing.processes import run_node, status
+from testing.processes import run_node, status, wait_until
+from tests.node.test_masked_mesh import MASKED, MESH
+from tests.serving.models import SMALL
+from tests.training.base_models import write_base
 
 KILLS = int(os.environ.get("SHOAL_TEST_KILLS", "1"))
 PRIVACY = Privacy(epsilon=6.0, delta=1e-3, lot=8, steps=60 * KILLS)
 # Of the 40 text files of the mesh, some are held out.
 RECORDS = range(32, 41)
+# With 16, five can be killed at once.
+MEMBERS = int(os.environ.get("SHOAL_TEST_MEMBERS", "4"))
+KILLED = (MEMBERS - 1) // 3
+# How long anything may take. On few cores many processes need minutes to start.
+PATIENCE_S = int(os.environ.get("SHOAL_TEST_PATIENCE_S", str(60 + 20 * MEMBERS)))
+# Where many processes share few cores, training gives way to messages, and slow is not dead.
+PATIENT = (
+    "train.nice=19",
+    "gossip.patience=8",
+    "consensus.base_timeout_s=10",
+    "consensus.candidate_timeout_s=20",
+)
+SETTINGS = PATIENT if MEMBERS > 4 else ()
+HOSPITALS = Path(__file__).parents[2] / "examples" / "hospitals" / "run.py"
 
 
 def test_a_killed_node_never_reports_less_than_it_spent_and_stops_at_the_limit(tmp_path) -> None:
@@ -89,3 +112,56 @@ def require_honest(epsilon, headers) -> None:
         for rate in {PRIVACY.lot / coarse(count) for count in RECORDS}
     )
     assert epsilon >= 0.99 * least > 0
+
+
+def sums(node) -> list[int]:
+    """The heights at which sums were opened, with the number of their members."""
+    return [(each["height"], each["members"]) for each in node.events("sum.opened")]
+
+
+def test_sums_go_on_without_those_who_were_killed(tmp_path) -> None:
+    wait_for = partial(wait_until, seconds=PATIENCE_S)
+    homes = found_mesh(tmp_path, nodes=MEMBERS, privacy=MASKED, **MESH)
+    nodes = [run_node(home, *SETTINGS) for home in homes]
+    try:
+        first, killed = nodes[0], nodes[MEMBERS - KILLED :]
+        wait_for(lambda: any(count == MEMBERS for _, count in sums(first)), nodes)
+        # Their updates are on their way: what they said may be in the sum that is opened next.
+        for node in killed:
+            node.kill()
+        rest = nodes[: MEMBERS - KILLED]
+        seen = sums(first)[-1][0]
+        wait_for(lambda: sums(first)[-1][0] >= seen + 4, rest)
+        assert sums(first)[-1][1] == len(rest)
+        # They come back, with the directories that they had.
+        nodes[MEMBERS - KILLED :] = [run_node(node.directory, *SETTINGS) for node in killed]
+        wait_for(lambda: sums(first)[-1][1] == MEMBERS, nodes)
+        told = status(load_settings(homes[0]).node.inspect_listen)
+        roots = {each.height: each.root for each in told.checkpoints}
+        other = status(load_settings(homes[-1]).node.inspect_listen)
+        same = [each for each in other.checkpoints if each.height in roots]
+        assert same and all(each.root == roots[each.height] for each in same)
+    finally:
+        for node in nodes:
+            node.stop()
+
+
+def test_three_hospitals_and_a_ward(tmp_path: Path) -> None:
+    """What its page claims, with a model that knows nothing."""
+    for library in ("dp_accounting", "peft", "xllamacpp"):
+        pytest.importorskip(library, reason="an extra is not installed")
+    model, place = tmp_path / "model", tmp_path / "run"
+    write_base(model, {**SMALL, "architectures": ["LlamaForCausalLM"]})
+    command = [PYTHON, HOSPITALS, model, "--directory", place, "--rounds", "3", "--lot", "8"]
+    command += ["--questions", "9"]
+    found = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=280)
+    facts = json.loads(found.stdout)
+    assert facts["behind_firewalls"] == 2, "the others' connections to them are carried"
+    assert facts["sums"] > 0, "members saw sums alone"
+    assert 0 < max(facts["epsilon_spent"]) <= 8
+    assert facts["follower_height"] == facts["checkpoints"], "it has the last model"
+    assert facts["questions"] == len(facts["said"]) == 9
+    assert facts["exported_bytes"] > 0
+    notes = (place / "notes0.csv").read_text()
+    logs = "".join(log.read_text() for log in place.glob("*.log"))
+    assert "heartburn" in notes and "heartburn" not in logs

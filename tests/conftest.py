@@ -1,0 +1,40 @@
+"""For the whole suite: one server that forks its processes, and how long each part took."""
+
+import gc
+import os
+import sys
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+from testing.forks.server import forking_python
+
+# Models are tiny and tests run side by side, so further threads would only spin.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+
+def pytest_configure(config):
+    # The workers of a parallel run inherit it.
+    if sys.platform == "linux" and "FORKING_PYTHON" not in os.environ:
+        stack = ExitStack()
+        config.add_cleanup(stack.close)
+        os.environ["FORKING_PYTHON"] = str(stack.enter_context(forking_python()))
+
+
+def pytest_collection_finish():
+    # Else each full collection of garbage walks through all of torch and transformers.
+    gc.freeze()
+
+
+def pytest_terminal_summary(terminalreporter):
+    seconds, tests = Counter(), Counter()
+    for reports in terminalreporter.stats.values():
+        for report in reports:
+            if hasattr(report, "duration"):
+                part = "/".join(Path(report.location[0]).parent.parts[:3])
+                seconds[part] += report.duration
+                tests[part] += report.when == "call"
+    if len(seconds) > 1:
+        terminalreporter.section("time by part, summed over the workers")
+        for part, took in seconds.most_common():
+            terminalreporter.line(f"{took:7.0f} s {tests[part]:6} tests  {part}")
