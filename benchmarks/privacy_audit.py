@@ -8,7 +8,7 @@ number of right guesses gives the least epsilon that the mesh can have (testing/
 once from the last certified model alone, once as a member that kept what each of the others sent.
 
 With --adapters the model is a base, and `shoal init` plans the run: the last layer learns, over
-remembered states. --gentle changes the plan's learning rate to the one that helps the auditor most.
+remembered states. --gentle changes the plan's learning rate to one that helps the auditor.
 
 An epsilon far above the promise to be checked plants a mistake: the noise is too small by the
 factor that `noise` shows. One JSON line a run and auditor.

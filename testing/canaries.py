@@ -24,7 +24,7 @@ from shoal.training.tokenizer import TOKENIZER_FILE, load_tokenizer
 SEQUENCE = 2
 WIDTH, BASE_WIDTH = 16, 256
 WORD_TIMES, OUTPUT_TIMES = 100, 30
-# The learning rate at which adapters betray the most. Larger ones blur what earlier steps left.
+# A learning rate at which adapters betray much. Larger ones blur what earlier steps left.
 GENTLE = 1e-4
 
 Words = npt.NDArray[np.int64]

@@ -135,7 +135,7 @@ def test_a_line_that_is_broken_one_way_is_gone_around(settled, size, seed):
     assert mesh.opinion(one, other).state is State.ALIVE
 
 
-# On links as bad as these, about one seed in fifteen does have a wrong verdict.
+# On links as bad as these, about one seed in ten does have a wrong verdict.
 @pytest.mark.parametrize("seed", [0, 1, 3])
 def test_loss_and_delay_make_it_slower_not_wrong(settled, seed):
     mesh = settled(10, seed, seconds=60, links={"loss": 0.2, "least_delay_s": 0.02, "delay_s": 0.3})
