@@ -92,7 +92,7 @@ bench: install ## the benchmarks, as JSON lines
 	$(BIN)/python -m benchmarks.transport
 	$(BIN)/python -m benchmarks.consensus
 
-detector: install ## how soon the dead are noticed: simulated, then four real processes (about 12 minutes)
+detector: install ## how soon the dead are noticed: simulated, then four real processes
 	$(BIN)/python -m benchmarks.detector deaths
 	$(BIN)/python -m benchmarks.detector troubles
 	$(BIN)/python -m benchmarks.detector real --stall-seconds 300
