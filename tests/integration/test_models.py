@@ -39,7 +39,7 @@ from tests.training.worker_process import TINY_MODEL
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 
-# Two checkpoints have some 22,000 where nothing else runs.
+# Of both members together: enough for a loss that has clearly fallen.
 TOKENS = 20_000
 SORT = "text-classification"
 WINDOW = torch.arange(20)[None]

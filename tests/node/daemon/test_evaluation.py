@@ -123,7 +123,9 @@ def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_
         may_answer.release()
         await before
         assert await asked.get() == "2"
+        may_answer.release()
+        await asyncio.sleep(0)
         await evaluation.close()
-        assert trainer.measured == ["1", "0"]
+        assert trainer.measured == ["1", "0", "2"]
 
     asyncio.run(story())

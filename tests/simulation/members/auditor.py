@@ -136,7 +136,8 @@ class Auditor:
         said = [self._said[each, height] for each in step.members]
         total = Said(*(np.sum(parts, axis=0) for parts in zip(*said, strict=True)))
         right = sums.step_of([Sum(tuple(step.members), total)], limits, self._rule.schema)
-        is_right = np.array_equal(step.votes, right.votes) and step.magnitudes == right.magnitudes
+        votes = 2 * total.levels.astype(int) - 3 * len(said)
+        is_right = np.array_equal(step.votes, votes) and step.magnitudes == right.magnitudes
         self.require(is_right, "a sum is not what was said")
 
     def reached(self, process, found, outcome):
