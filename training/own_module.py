@@ -8,6 +8,7 @@ import math
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -41,6 +42,7 @@ class ModuleTraining:
         """As `join_training`. Raises ValueError unless the mesh shares what the module trains."""
         self._module = module
         self._several = distributed.is_available() and distributed.is_initialized()
+        self._group = _own_group() if self._several else None
         self._directory = directory
         self._mesh: ArrayTraining | None = None
         if not self._several or distributed.get_rank() == 0:
@@ -114,6 +116,9 @@ class ModuleTraining:
             hook.remove()
         if self._mesh is not None:
             self._mesh.close()
+        if self._group is not None and distributed.is_initialized():
+            distributed.destroy_process_group(self._group)
+        self._group = None
 
     def _note_loss(self, module: torch.nn.Module, given: Any, named: Any, output: Any) -> None:
         loss = output.get("loss") if isinstance(output, Mapping) else None
@@ -192,15 +197,31 @@ class ModuleTraining:
         shared = self._shared()
         with torch.no_grad():
             for name, tensor in self._tensors.items():
-                _read(tensor, shared.get(name), several=self._several)
+                if self._several:
+                    _spread(tensor, shared.get(name), self._group)
+                else:
+                    tensor.copy_(shared[name])
 
     def _same_for_all(self, values: Any) -> Any:
         """What the first process has, for all of them."""
         if self._several:
             held = [values]
-            distributed.broadcast_object_list(held, src=0)
+            distributed.broadcast_object_list(held, src=0, group=self._group)
             return held[0]
         return values
+
+
+def _own_group() -> "distributed.ProcessGroup | None":
+    """A group of all processes for spreading weights; None: that of the program will do.
+
+    A thread of gloo needs the GIL to let go of what it has sent last, and DDP holds the GIL while
+    it waits for the threads of its group to end: a program that ends with our broadcast would hang.
+    """
+    if "nccl" in distributed.get_backend_config():
+        return None
+    # The others wait for as long as the first one waits for its node.
+    group: distributed.ProcessGroup = distributed.new_group(timeout=timedelta(days=365))
+    return group
 
 
 def _stay_frozen(layer: torch.nn.Module, given: Any) -> None:
@@ -271,12 +292,10 @@ def _write(trained: torch.Tensor, shared: torch.Tensor) -> None:
     shared.add_(trained.float().cpu() - began)
 
 
-def _read(tensor: torch.Tensor, shared: torch.Tensor | None, *, several: bool) -> None:
-    """Set a tensor to the mesh's. shared: None in all processes but the first."""
-    if not several:
-        assert shared is not None, "one process has all"
-        tensor.copy_(shared)
-        return
+def _spread(
+    tensor: torch.Tensor, shared: torch.Tensor | None, group: "distributed.ProcessGroup | None"
+) -> None:
+    """Set a tensor to the mesh's in all processes. shared: None in all but the first."""
     whole = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
     if shared is not None:
         whole.copy_(shared)
@@ -288,5 +307,5 @@ def _read(tensor: torch.Tensor, shared: torch.Tensor | None, *, several: bool) -
         parts = distribute_tensor(whole, tensor.device_mesh, tensor.placements)
         tensor.to_local().copy_(parts.to_local())
         return
-    distributed.broadcast(whole, src=0)
+    distributed.broadcast(whole, src=0, group=group)
     tensor.copy_(whole)
