@@ -1,6 +1,6 @@
 #!/bin/sh
 # Makes the virtual environment $1 with Shoal (editable) and its development tools; further words are
-# for pip, instead of those.
+# for pip, instead of those. SHOAL_INSTALLER=uv is quicker, but knows nothing of pip's settings.
 #
 # The trap this script avoids: on Linux a plain `pip install torch` brings gigabytes of CUDA,
 # also where there is no GPU. So torch is installed first and alone, as a CPU build unless there is
@@ -30,6 +30,9 @@ fi
 pip() {
     "$venv/bin/python" -m pip --disable-pip-version-check install --quiet \
         --constraint constraints.txt "$@"
+}
+uv() {
+    "$venv/bin/uv" pip install --quiet --python "$venv/bin/python" --constraint constraints.txt "$@"
 }
 has_torch() {
     "$venv/bin/python" -c '
@@ -73,4 +76,9 @@ else
             "SHOAL_TORCH_CPU_INDEX to an index that has one"
 fi
 echo "2/2 Shoal and what it needs (about 150 packages)"
-pip "$@" || fail "not everything was installed, for the reason above; mend it and try again"
+installer=pip
+if [ "${SHOAL_INSTALLER:-pip}" = uv ]; then
+    pip uv || fail "uv was not installed, for the reason above"
+    installer=uv
+fi
+$installer "$@" || fail "not everything was installed, for the reason above; mend it and try again"

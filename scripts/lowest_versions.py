@@ -40,18 +40,35 @@ def lowest_versions() -> list[str]:
     return [f"{each[1]}=={each[2]}" for each in found if each and each[1] != "torch"]
 
 
+def uv_pip(*words: str | Path, given: str = "") -> set[str]:
+    """Return the lines that `uv pip` prints."""
+    command = [sys.executable, "-m", "uv", "pip", *words]
+    return set(subprocess.check_output(command, input=given, text=True).splitlines())
+
+
+def other_versions() -> set[str]:
+    """Return NAME==VERSION for the lowest ones and all that they need, where .venv has another."""
+    present = uv_pip("freeze", "--exclude-editable")
+    # Versions that stand in the file of results are kept where they can be.
+    results, torch = PLACE / "versions.txt", PLACE / "torch.txt"
+    results.write_text("\n".join(present))
+    torch.write_text("torch")
+    how = ("--no-header", "--no-annotate", "--excludes", torch, "--output-file", results)
+    uv_pip("compile", "--quiet", *how, "-", given="\n".join(lowest_versions()))
+    return set(results.read_text().splitlines()) - present
+
+
 def main() -> int:
     """Install and test them; returns the exit code."""
-    venv.create(PLACE, with_pip=True, clear=True)
+    venv.create(PLACE, clear=True, symlinks=True)
     python = PLACE / "bin" / "python"
     here = sysconfig.get_path("purelib")
     own = sysconfig.get_path("purelib", vars={"base": str(PLACE), "platbase": str(PLACE)})
     # Also reads the .pth files there, one of which has Shoal itself.
     (Path(own) / "all_else.pth").write_text(f"import site; site.addsitedir({here!r})\n")
-    quiet = ("--disable-pip-version-check", "install", "--quiet")
-    subprocess.run([python, "-m", "pip", *quiet, *lowest_versions()], check=True)
+    uv_pip("install", "--quiet", "--python", python, "--no-deps", *other_versions())
     # Older libraries warn of what newer ones have mended.
-    how = ("-q", "-n", "2", "--durations", "10", "-W", "default")
+    how = ("-q", "--durations", "10", "-W", "default")
     tested = subprocess.run([python, "-m", "pytest", *how, *TESTS], cwd=HOME)
     # wandb 0.26 leaves an empty file where it runs.
     (HOME / "tea_debug.log").unlink(missing_ok=True)

@@ -5,6 +5,7 @@ Loading torch and transformers takes seconds, which is longer than most processe
 those of shells and of the examples.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -159,8 +160,21 @@ def _run(words: list[str], place: Path) -> None:
     runpy.run_path(str(script), run_name="__main__")
 
 
+def _leave(codes: list[object]) -> None:
+    """End without taking the libraries apart, which copies all their pages. codes: what the command
+    ended with; nothing after an exception, which is left to the interpreter."""
+    if codes and isinstance(code := codes[0] or 0, int):
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError):
+                stream.flush()
+        os._exit(code)
+
+
 def main() -> None:
     """Serve; in each forked process, run its command."""
+    codes: list[object] = []
+    # The first to be registered is the last to be called.
+    atexit.register(_leave, codes)
     place = Path(sys.argv[1])
     with _next_client(socket.socket(fileno=int(sys.argv[2]))) as client:
         data, files, _, _ = socket.recv_fds(client, REQUEST_BYTES_MAX, FILES_MAX)
@@ -171,7 +185,12 @@ def main() -> None:
                 os.close(file)
             _watch(pid, client)
     _inherit(request, files)
-    _run(request["words"], place)
+    try:
+        _run(request["words"], place)
+        sys.exit()
+    except SystemExit as end:
+        codes.append(end.code)
+        raise
 
 
 if __name__ == "__main__":

@@ -48,7 +48,10 @@ CAUSAL: dict[str, tuple[str, dict[str, Any]]] = {
     "bloom": ("no SDPA, no positions", {"n_head": 4, "n_layer": 2}),
     "cohere": ("scaled logits", GROUPED),
     "falcon": ("one key for all heads", {}),
-    "falcon_h1": ("attention beside a state space", GROUPED),
+    "falcon_h1": (
+        "attention beside a state space",
+        {"mamba_d_ssm": 64, "mamba_n_heads": 8, "mamba_d_state": 8, **GROUPED},
+    ),
     "gemma": ("scaled embeddings", GROUPED),
     "gemma2": ("capped logits, so no SDPA", GROUPED),
     "gemma3_text": ("windows of attention", GROUPED),

@@ -3,7 +3,6 @@
 import os
 import select
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +19,7 @@ from shoal.training.installed_tasks import task_config
 from shoal.training.model import build_model
 from shoal.training.session import RoundOrder, SessionConfig, TrainingSession, read_material
 from shoal.training.tokenizer import ByteTokenizer
-from testing.forks.python import pid_of
+from testing.forks.python import PYTHON, pid_of
 from tests.training.base_models import adapters_of, write_base
 from tests.training.example_tasks import write_line
 from tests.training.worker_process import (
@@ -133,7 +132,7 @@ whole = sum(each.numel() for each in module.parameters())
 shard_base(module, torch.device("cpu"))
 print(whole, sum(each.to_local().numel() for each in module.parameters()))
 """
-    command = [sys.executable, "-c", program]
+    command = [PYTHON, "-c", program]
     ranks = [
         subprocess.Popen([*command, str(rank), tmp_path / "meeting"], stdout=subprocess.PIPE)
         for rank in range(2)
