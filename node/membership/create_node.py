@@ -218,6 +218,11 @@ def make_mesh(
             usual = _usual_adapters(config, base, is_private=is_private)
             chosen = dataclasses.replace(chosen, lora=usual)
             layers_are_open = "layers" in usual and not is_private
+        elif chosen.lora and base is not None:
+            usual = _usual_adapters(config, base, is_private=is_private)
+            # A table that names no layers adapts all.
+            usual.pop("layers", None)
+            chosen = dataclasses.replace(chosen, lora={**usual, **chosen.lora})
         if base is not None:
             chosen, rate_of_all = _for_tuning(chosen, config or {})
         lora = chosen_adapters(chosen, str(preset), base)

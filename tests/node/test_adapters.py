@@ -99,10 +99,7 @@ def test_without_adapters_a_mesh_begins_with_the_weights_of_the_directory(tmp_pa
 @pytest.mark.parametrize(
     ("preset", "message"),
     [
-        (
-            "[lora]\nrank = 2\n",
-            r"\[lora\] an adapter must have exactly the keys alpha, base, base_files, rank",
-        ),
+        ("[lora]\nrank = 0\n", r"\[lora\] rank must be a whole number from 1"),
         ("[lora]\nranks = 2\n", "did you mean rank"),
         ("lora = 3\n", r"lora is a table; write \[lora\]"),
         (PRESET.replace("q_proj", "qkv"), "'qkv'.* not found in the base model"),
@@ -113,6 +110,14 @@ def test_a_wrong_lora_table_is_one_line(tmp_path: Path, preset: str, message: st
     write_base(tmp_path / "base")
     with pytest.raises(UserError, match=message):
         found(tmp_path / "made", model=tmp_path / "base", preset=preset)
+
+
+def test_what_a_lora_table_leaves_out_is_as_usual(tmp_path: Path) -> None:
+    write_base(tmp_path / "base")
+    node, _ = found(tmp_path / "made", model=tmp_path / "base", preset="[lora]\nrank = 2\n")
+    lora = load_genesis(node / "genesis")[0].lora
+    assert (lora.rank, lora.alpha, lora.layers) == (2, 16, None)
+    assert {"q_proj", "v_proj", "down_proj"} < set(lora.target_modules)
 
 
 def test_adapters_need_a_directory_with_a_model(tmp_path: Path) -> None:
