@@ -13,7 +13,7 @@ import zstandard
 from numpy.typing import NDArray
 
 from shoal.compression.frame import FrameError
-from shoal.compression.layout import PIECE, Positions, pieces, position_type
+from shoal.compression.layout import Positions, pieces, position_type
 
 # Matches found in noise cost more than they save. The fastest strategy with the largest minimum
 # match length finds the fewest, and compresses at least as well as level 3 at every density (ADR
@@ -28,8 +28,8 @@ ESCAPE = 255
 def gaps_to_bytes(indices: Positions) -> bytes:
     """Strictly ascending flat positions [K] -> one byte per gap, escapes in front of wide ones."""
     stream, last = [], -1
-    for start in range(0, indices.size, PIECE):
-        piece = indices[start : start + PIECE]
+    for span in pieces(0, indices.size):
+        piece = indices[span]
         gaps = piece - 1
         gaps[0] -= last
         gaps[1:] -= piece[:-1]
@@ -57,9 +57,9 @@ def bytes_to_gaps(stream: bytes, kept: int, total: int) -> Positions:
     if int(np.count_nonzero(finishes)) != kept or not finishes[-1]:
         raise FrameError("bad-gaps", f"the gap stream does not hold {kept} values")
     positions, filled, last = np.empty(kept, dtype=position_type(total)), 0, -1
-    for start in range(0, raw.size, PIECE):
-        ends = finishes[start : start + PIECE]
-        way = raw[start : start + PIECE].astype(np.int32)
+    for span in pieces(0, raw.size):
+        ends = finishes[span]
+        way = raw[span].astype(np.int32)
         way += ends
         np.cumsum(way, out=way)
         # Where many values are kept, most pieces have no escape.
