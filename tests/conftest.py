@@ -11,6 +11,8 @@ from testing.forks.server import forking_python
 
 # Models are tiny and tests run side by side, so further threads would only spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# Imports and simulations make millions of objects, and next to no cycles.
+gc.set_threshold(20_000)
 
 
 def pytest_configure(config):
