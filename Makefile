@@ -48,9 +48,9 @@ check: install proto-check ## lint, format, types, tidy, stub freshness
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q tests/test_tidy.py
 
-# Four workers keep two cores busy, since many tests wait for nodes.
+# Three workers keep two cores busy, since many tests wait for nodes.
 test: install ## the whole test suite, and how long each part took
-	$(BIN)/python -m pytest -n 4 --dist loadgroup --durations 20
+	$(BIN)/python -m pytest -n 3 --dist loadgroup --durations 20
 
 lowest: install ## test the lowest versions of libraries that pyproject.toml allows
 	$(BIN)/python scripts/lowest_versions.py

@@ -29,6 +29,7 @@ QUICK = (
 
 # The command line, as Python runs it.
 SHOAL = (PYTHON, "-m", "shoal.node")
+SLOW = (PYTHON, "-m", "testing.slow_node")
 
 
 def command(*words: str | Path, program: tuple[str, ...] = SHOAL) -> list[str]:
@@ -99,9 +100,9 @@ def invite(directory: Path, *words: str) -> str:
     return line
 
 
-def run_node(directory: Path, *extra: str) -> Process:
+def run_node(directory: Path, *extra: str, program: tuple[str, ...] = SHOAL) -> Process:
     """`shoal run DIRECTORY`."""
-    return Process(directory, "run", directory, extra=extra)
+    return Process(directory, "run", directory, extra=extra, program=program)
 
 
 def status(address: str) -> StatusReply | None:

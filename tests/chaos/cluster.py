@@ -21,11 +21,14 @@ from shoal.node.identity.key_backup import KEY_NAME
 from shoal.node.membership.create_mesh import create_mesh
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset, apply_preset
-from testing.forks.python import PYTHON, pid_of, send_signal
+from testing.forks.python import pid_of, send_signal
 from testing.mesh import TEXT, TINY_MODEL
+from testing.processes import SHOAL
 
 # A round of training takes about a second beside four others on two cores.
 LOCAL_STEPS = 60
+# And of nodes whose steps sleep.
+SLOW_STEPS = 4
 # With the usual rate, so long a round can move a weight by more than a delta may.
 LEARNING_RATE = 2e-4
 SETTINGS: dict[str, object] = {
@@ -44,7 +47,12 @@ REFUSED_S = 120.0
 
 
 def found_nodes(
-    directory: Path, *, host: str, ports: list[int], listen: list[str] | None = None
+    directory: Path,
+    *,
+    host: str,
+    ports: list[int],
+    listen: list[str] | None = None,
+    steps: int = LOCAL_STEPS,
 ) -> list[Path]:
     """Make a mesh of tiny models that says a new checkpoint every few seconds.
 
@@ -64,7 +72,7 @@ def found_nodes(
         data=str(text),
         model_config=TINY_MODEL,
         parameters=MeshParameters(
-            local_steps=LOCAL_STEPS,
+            local_steps=steps,
             learning_rate=LEARNING_RATE,
             rounds_per_checkpoint=2,
             budget=budget_for(256, nodes),
@@ -83,7 +91,11 @@ class Cluster:
     """All nodes; index by index in the order of their directories."""
 
     def __init__(
-        self, directories: list[Path], *, prefix: Callable[[int], list[str]] = lambda index: []
+        self,
+        directories: list[Path],
+        *,
+        prefix: Callable[[int], list[str]] = lambda index: [],
+        program: tuple[str, ...] = SHOAL,
     ) -> None:
         """`prefix` stands before the command of a node."""
         # The places where nodes are, and all directories that ever were there.
@@ -92,7 +104,7 @@ class Cluster:
         self.starts = [0] * len(directories)
         # Directories that have forgotten votes, each with the one that remembers them.
         self.forgetful: list[tuple[Path, Path]] = []
-        self._prefix = prefix
+        self._prefix, self._program = prefix, program
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * len(directories)
         # Other processes with the key of a node.
         self._strangers: dict[int, subprocess.Popen[bytes]] = {}
@@ -120,7 +132,7 @@ class Cluster:
             )
 
     def _command(self, index: int, *words: str) -> list[str]:
-        return [*self._prefix(index), PYTHON, "-m", "shoal.node", *words]
+        return [*self._prefix(index), *self._program, *words]
 
     async def shoal(self, index: int, *words: str) -> tuple[int, str]:
         """Type a command where a node is; returns its exit code and what it prints."""

@@ -12,9 +12,10 @@ from typing import Any
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_ports
+from testing.processes import SHOAL, SLOW
 from tests.chaos import netns
 from tests.chaos.audit import Findings, audit
-from tests.chaos.cluster import Cluster, found_nodes, node_id_of
+from tests.chaos.cluster import LOCAL_STEPS, SLOW_STEPS, Cluster, found_nodes, node_id_of
 from tests.chaos.inject import Happening, Injector
 from tests.chaos.network import Network
 from tests.chaos.observer import Observer
@@ -43,6 +44,8 @@ class Plan:
     gap_s: float = 10.0
     # How soon a new node must vote in the place of one that forgot its votes.
     replaced_s: float = REPLACED_S
+    # Behind proxies: steps of training sleep, and leave the processor to other tests.
+    gives_way: bool = False
 
 
 @dataclass
@@ -119,8 +122,9 @@ async def _proxied(plan: Plan) -> AsyncIterator[tuple[Cluster, Network]]:
         host="127.0.0.1",
         ports=fronts,
         listen=[f"127.0.0.1:{port}" for port in behind],
+        steps=SLOW_STEPS if plan.gives_way else LOCAL_STEPS,
     )
-    cluster = Cluster(directories)
+    cluster = Cluster(directories, program=SLOW if plan.gives_way else SHOAL)
     network = ProxyNetwork(plan.seed, cluster.pids)
     await network.start(fronts, behind)
     try:

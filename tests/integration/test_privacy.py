@@ -16,7 +16,7 @@ from shoal.training.privacy.budget import Steps, epsilon_of, noise_for
 from shoal.training.privacy.privacy import Privacy, coarse
 from testing.forks.python import PYTHON
 from testing.mesh import QUICK, RunningNode, found_mesh, until
-from testing.processes import run_node, status, wait_until
+from testing.processes import SLOW, run_node, status, wait_until
 from tests.node.test_masked_mesh import MASKED, MESH
 from tests.serving.models import SMALL
 from tests.training.base_models import write_base
@@ -122,7 +122,7 @@ def sums(node) -> list[int]:
 def test_sums_go_on_without_those_who_were_killed(tmp_path) -> None:
     wait_for = partial(wait_until, seconds=PATIENCE_S)
     homes = found_mesh(tmp_path, nodes=MEMBERS, privacy=MASKED, **MESH)
-    nodes = [run_node(home, *SETTINGS) for home in homes]
+    nodes = [run_node(home, *SETTINGS, program=SLOW) for home in homes]
     try:
         first, killed = nodes[0], nodes[MEMBERS - KILLED :]
         wait_for(lambda: any(count == MEMBERS for _, count in sums(first)), nodes)
@@ -134,7 +134,9 @@ def test_sums_go_on_without_those_who_were_killed(tmp_path) -> None:
         wait_for(lambda: sums(first)[-1][0] >= seen + 4, rest)
         assert sums(first)[-1][1] == len(rest)
         # They come back, with the directories that they had.
-        nodes[MEMBERS - KILLED :] = [run_node(node.directory, *SETTINGS) for node in killed]
+        nodes[MEMBERS - KILLED :] = [
+            run_node(node.directory, *SETTINGS, program=SLOW) for node in killed
+        ]
         wait_for(lambda: sums(first)[-1][1] == MEMBERS, nodes)
         told = status(load_settings(homes[0]).node.inspect_listen)
         roots = {each.height: each.root for each in told.checkpoints}

@@ -19,6 +19,7 @@ from shoal.node.membership.invitations import INVITATION_NAME
 from shoal.node.settings.node_settings import load_settings
 from testing.mesh import any_address, found_mesh
 from testing.processes import (
+    SLOW,
     Process,
     command,
     invite,
@@ -31,16 +32,15 @@ from testing.processes import (
 from testing.watching import WatchedMesh
 
 # One of them works as on a GPU, and loads its libraries by itself.
-WITH_GPU = (sys.executable, str(Path(__file__).with_name("node_with_gpu.py")))
+WITH_GPU = (sys.executable, "-m", "tests.integration.node_with_gpu")
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 
 
 def test_a_mesh_of_processes_lives_through_a_kill_and_a_join(tmp_path: Path) -> None:
-    # Enough steps that a round takes a good part of a second, as small as the model is.
-    directories = found_mesh(tmp_path / "mesh", local_steps=60, rounds_per_checkpoint=2)
+    directories = found_mesh(tmp_path / "mesh", local_steps=4, rounds_per_checkpoint=2)
     addresses = [load_settings(directory).node.inspect_listen for directory in directories]
-    processes = [run_node(directory) for directory in directories[1:]]
-    processes.insert(0, Process(directories[0], "run", directories[0], program=WITH_GPU))
+    processes = [run_node(directory, program=SLOW) for directory in directories[1:]]
+    processes.insert(0, run_node(directories[0], program=WITH_GPU))
     try:
         wait_until(lambda: all(materialised_height(a) >= 1 for a in addresses), processes)
         assert len({root_at(address, 1) for address in addresses}) == 1
@@ -68,7 +68,7 @@ def _one_is_killed_and_comes_back(
 
     height = materialised_height(addresses[0])
     wait_until(lambda: all(materialised_height(a) >= height + 2 for a in addresses[:3]), processes)
-    processes.append(run_node(directories[3]))
+    processes.append(run_node(directories[3], program=SLOW))
     wait_until(lambda: materialised_height(addresses[3]) >= height + 2, processes)
     target = materialised_height(addresses[0]) + 1
     wait_until(lambda: all(materialised_height(a) >= target for a in addresses), processes)
@@ -96,6 +96,7 @@ def _a_fifth_joins(processes: list[Process], directory: Path, addresses: list[st
             listen,
             "--data",
             source,
+            program=SLOW,
         )
     )
 
@@ -104,7 +105,7 @@ def _a_fifth_joins(processes: list[Process], directory: Path, addresses: list[st
         return reply is not None and reply.role == "member" and reply.training.round >= 2
 
     wait_until(learned_together, processes)
-    assert not (directory / INVITATION_NAME).exists(), "it has served"
+    wait_until(lambda: not (directory / INVITATION_NAME).exists(), processes)
     everybody = [*addresses, address]
     target = materialised_height(addresses[0]) + 2
     wait_until(lambda: all(materialised_height(a) >= target for a in everybody), processes)

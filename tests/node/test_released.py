@@ -5,7 +5,7 @@ import dataclasses
 import importlib
 import json
 import re
-import tarfile
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -87,8 +87,7 @@ def test_documented_import_paths_work(name):
 
 @pytest.fixture
 def stored(tmp_path) -> Path:
-    with tarfile.open(RELEASED / "node.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    subprocess.run(["tar", "-xzf", RELEASED / "node.tar.gz", "-C", tmp_path], check=True)
     return tmp_path
 
 

@@ -46,7 +46,7 @@ def test_builtin_shards_differ_in_subject() -> None:
     assert subject_of("pydoc_data/topics/assert") == "reference"
     assert subject_of("something_new.py") == "other"
     # What each of four nodes reads about, counted by a word of each subject's own.
-    words = ("statement", "datetime", "socket", "tkinter")
+    words = ("statement", "datetime", "socket", "curses")
     shards = ["\n".join(builtin_documents(index=index, shards=4)) for index in range(4)]
     for word, home in zip(words, (0, 1, 2, 3), strict=True):
         counts = [shard.count(word) for shard in shards]
