@@ -240,11 +240,13 @@ class Membership:
 
         The last votes of a validator that leaves count until the next epoch has started. Those of
         an expelled one do not: the others no longer accept its messages, so it would wait forever.
+        Where they can do without it, they may also end the epoch and its links before it sees that.
         """
         me, replica = self._identity.node_id, self._replica
         seen = replica.inspect()
         if replica.ledger.is_evicted(me):
-            return me in seen.validators
+            is_cut_off = seen.faults_tolerated and not self._links.connected
+            return me in seen.validators and not is_cut_off
         return me in replica.ledger.members or me in seen.validators or not seen.started
 
     def _require_not_evicted(self) -> None:

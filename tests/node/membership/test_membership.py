@@ -1,0 +1,50 @@
+"""When a validator that is evicted ends."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+
+from shoal.consensus.ledger.ledger import Eviction
+from shoal.node.common.errors import DamagedError
+from shoal.node.identity.identity import Identity
+from shoal.node.membership.membership import Membership
+
+
+def run_evicted(*, faults_tolerated, connected):
+    """Run one that has executed its eviction, but not the end of its epoch."""
+    identity, replica = Identity.generate(), MagicMock()
+    replica.ledger.members = {}
+    replica.ledger.evictions.return_value = {identity.node_id: Eviction.HARM}
+    replica.inspect.return_value = SimpleNamespace(
+        validators=(identity.node_id,), started=True, faults_tolerated=faults_tolerated
+    )
+
+    async def run():
+        membership = Membership(
+            settings=MagicMock(),
+            identity=identity,
+            genesis=MagicMock(),
+            links=SimpleNamespace(connected=connected),
+            replica=replica,
+            height=lambda: 0,
+            shard_tokens=lambda: 1,
+            shares_text=False,
+            submit=lambda operation: None,
+            certain=asyncio.Event(),
+        )
+        await asyncio.wait_for(membership.run(), 0.1)
+
+    asyncio.run(run())
+
+
+def test_it_ends_once_the_others_have_gone_on_without_it():
+    with pytest.raises(DamagedError, match="measured that its deltas harm the model"):
+        run_evicted(faults_tolerated=1, connected=[])
+
+
+@pytest.mark.parametrize(("faults_tolerated", "connected"), [(1, [b"other"]), (0, [])])
+def test_it_stays_while_it_is_heard_or_needed(faults_tolerated, connected):
+    with pytest.raises(TimeoutError):
+        run_evicted(faults_tolerated=faults_tolerated, connected=connected)
