@@ -50,11 +50,14 @@ def deaths(size: int, how: str, links: Links, seeds: int) -> dict[str, Any]:
     rate = 0.0
     for seed in range(seeds):
         with IdleMesh(size, seed, links=links) as mesh:
-            mesh.run(20)
+            # Every new link is probed, which says nothing of a mesh at rest.
+            mesh.run(10)
+            mesh.counts.clear()
+            mesh.run(10)
             # In large meshes the first ones vote, so everybody has a link to them; the last do not.
             victim = mesh.founders[seed % size if seed % 2 else -1 - seed % size]
             since = mesh.time.now
-            rate += mesh.counts["messages of detectors"] / since / size / seeds
+            rate += mesh.counts["messages of detectors"] / 10 / size / seeds
             false += len(mesh.false_deaths())
             mesh.lines.clear()
             if how == "kill":
