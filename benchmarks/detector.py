@@ -29,6 +29,7 @@ SIZES = (2, 3, 4, 8, 16, 31, 60, 100)
 Links = dict[str, float]
 WAN = {"loss": 0.02, "least_delay_s": 0.02, "delay_s": 0.15}
 STALL_S, STALL_EVERY_S = 2.0, 10.0
+SETTLING_S, COUNTED_S = 10, 10
 
 
 def spread(times: list[float]) -> dict[str, float]:
@@ -51,13 +52,13 @@ def deaths(size: int, how: str, links: Links, seeds: int) -> dict[str, Any]:
     for seed in range(seeds):
         with IdleMesh(size, seed, links=links) as mesh:
             # Every new link is probed, which says nothing of a mesh at rest.
-            mesh.run(10)
+            mesh.run(SETTLING_S)
             mesh.counts.clear()
-            mesh.run(10)
+            mesh.run(COUNTED_S)
             # In large meshes the first ones vote, so everybody has a link to them; the last do not.
             victim = mesh.founders[seed % size if seed % 2 else -1 - seed % size]
             since = mesh.time.now
-            rate += mesh.counts["messages of detectors"] / 10 / size / seeds
+            rate += mesh.counts["messages of detectors"] / COUNTED_S / size / seeds
             false += len(mesh.false_deaths())
             mesh.lines.clear()
             if how == "kill":

@@ -30,6 +30,8 @@ QUICK = (
 # The command line, as Python runs it.
 SHOAL = (PYTHON, "-m", "shoal.node")
 SLOW = (PYTHON, "-m", "testing.slow_node")
+# So many of its steps make a round of about a second.
+SLOW_STEPS = 4
 
 
 def command(*words: str | Path, program: tuple[str, ...] = SHOAL) -> list[str]:

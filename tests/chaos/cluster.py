@@ -27,8 +27,6 @@ from testing.processes import SHOAL
 
 # A round of training takes about a second beside four others on two cores.
 LOCAL_STEPS = 60
-# And of nodes whose steps sleep.
-SLOW_STEPS = 4
 # With the usual rate, so long a round can move a weight by more than a delta may.
 LEARNING_RATE = 2e-4
 SETTINGS: dict[str, object] = {

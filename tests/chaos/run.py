@@ -12,10 +12,10 @@ from typing import Any
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_ports
-from testing.processes import SHOAL, SLOW
+from testing.processes import SHOAL, SLOW, SLOW_STEPS
 from tests.chaos import netns
 from tests.chaos.audit import Findings, audit
-from tests.chaos.cluster import LOCAL_STEPS, SLOW_STEPS, Cluster, found_nodes, node_id_of
+from tests.chaos.cluster import LOCAL_STEPS, Cluster, found_nodes, node_id_of
 from tests.chaos.inject import Happening, Injector
 from tests.chaos.network import Network
 from tests.chaos.observer import Observer

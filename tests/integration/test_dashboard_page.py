@@ -11,7 +11,7 @@ from playwright.sync_api import Browser, Page, expect
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import name_best
 from testing.mesh import found_mesh
-from testing.processes import SLOW, Process, run_node, status, wait_until
+from testing.processes import SLOW, SLOW_STEPS, Process, run_node, status, wait_until
 from tests.integration.watched import Watched
 from tests.node.chat_model import MODEL, chat_files
 from tests.node.example_runs import keep, whole_run
@@ -29,7 +29,7 @@ RED_S, YELLOW_S = 5.0, 10.0
 def test_the_page_follows_a_mesh_through_a_checkpoint_and_a_death(
     tmp_path: Path, browser: Browser
 ) -> None:
-    directories = found_mesh(tmp_path / "mesh", local_steps=4, rounds_per_checkpoint=2)
+    directories = found_mesh(tmp_path / "mesh", local_steps=SLOW_STEPS, rounds_per_checkpoint=2)
     # One that trains is enough for checkpoints, and spares a busy machine the other three.
     processes = [run_node(directories[0], program=SLOW)]
     processes += [run_node(each, "train.enabled=false") for each in directories[1:]]

@@ -20,6 +20,7 @@ from shoal.node.settings.node_settings import load_settings
 from testing.mesh import any_address, found_mesh
 from testing.processes import (
     SLOW,
+    SLOW_STEPS,
     Process,
     command,
     invite,
@@ -37,7 +38,7 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]
 
 
 def test_a_mesh_of_processes_lives_through_a_kill_and_a_join(tmp_path: Path) -> None:
-    directories = found_mesh(tmp_path / "mesh", local_steps=4, rounds_per_checkpoint=2)
+    directories = found_mesh(tmp_path / "mesh", local_steps=SLOW_STEPS, rounds_per_checkpoint=2)
     addresses = [load_settings(directory).node.inspect_listen for directory in directories]
     processes = [run_node(directory, program=SLOW) for directory in directories[1:]]
     processes.insert(0, run_node(directories[0], program=WITH_GPU))
@@ -105,6 +106,7 @@ def _a_fifth_joins(processes: list[Process], directory: Path, addresses: list[st
         return reply is not None and reply.role == "member" and reply.training.round >= 2
 
     wait_until(learned_together, processes)
+    # It has served; the node deletes it when it next looks at the ledger.
     wait_until(lambda: not (directory / INVITATION_NAME).exists(), processes)
     everybody = [*addresses, address]
     target = materialised_height(addresses[0]) + 2
