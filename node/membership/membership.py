@@ -238,9 +238,9 @@ class Membership:
     def _belongs(self) -> bool:
         """Whether this node is a member, or a validator that others still need.
 
-        The last votes of a validator that leaves count until the next epoch has started. Those of
-        an expelled one do not: the others no longer accept its messages, so it would wait forever.
-        Where they can do without it, they may also end the epoch and its links before it sees that.
+        The last votes of a validator that leaves count until the next epoch has started. An evicted
+        one stays only until its own epoch ends, as nobody hears it after that. Where the others can
+        do without it, they may cut it off before it sees that end, so it goes with its last link.
         """
         me, replica = self._identity.node_id, self._replica
         seen = replica.inspect()
