@@ -226,7 +226,7 @@ def main() -> None:
         mesh = Path(place) / "mesh"
         settings = (*SETTINGS, f"retention.keep_whole={given.keep}")
         words = [word for each in settings for word in ("--set", each)]
-        shoal("init", mesh, "--nodes", 2, "--port", free_ports(1)[0], *words)
+        shoal("init", mesh, "--nodes", 2, "--port", free_ports(2)[0], *words)
         facts = asyncio.run(measure(sorted(mesh.iterdir()), minutes=given.minutes, pace=given.pace))
     asked = {"pace_s": given.pace, "keep_whole": given.keep}
     print(json.dumps({"benchmark": "offline", **asked, **facts}))

@@ -145,7 +145,7 @@ def mesh(size: str, place: Path) -> dict[str, Any]:
     (place / "config.json").write_text(json.dumps(config(size)))
     (place / "preset.toml").write_text(PRESET)
     options = ["--model", place / "config.json", "--preset", place / "preset.toml"]
-    shoal("init", place / "mesh", "--nodes", 2, "--port", free_ports(1)[0], *options)
+    shoal("init", place / "mesh", "--nodes", 2, "--port", free_ports(2)[0], *options)
     node0, node1 = (place / "mesh" / name for name in ("node0", "node1"))
     logs = [place / f"{name}.log" for name in ("node0", "node1", "node2")]
     with running(logs[0], "run", node0) as first, running(logs[1], "run", node1):

@@ -53,8 +53,7 @@ def _keep_apart() -> None:
     number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % 4
     everything = range(16_000, 32_000)
     share = len(everything) // 4
-    # Nodes also use ports up to 300 above the one that is chosen.
-    free_ports_module.CHANCE_PORTS = everything[number * share : (number + 1) * share - 300]
+    free_ports_module.CHANCE_PORTS = everything[number * share : (number + 1) * share]
 
 
 _keep_apart()

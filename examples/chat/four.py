@@ -147,7 +147,7 @@ def train_together(place: Path, model: Path, seed: int, steps: int) -> tuple[Pat
     mesh = place / "mesh"
     (place / "preset.toml").write_text(PRESET)
     options = {
-        "--port": free_ports(1)[0],
+        "--port": free_ports(len(KINDS))[0],
         "--model": model,
         "--data": place / "train{index}.jsonl",
         "--seed": 100 * seed,

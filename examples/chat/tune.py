@@ -147,7 +147,7 @@ def train(place: Path, model: Path, *, adapters: bool, checkpoints: int, threads
     """Found the mesh and run it until a checkpoint of that height lies in node0; returns node0."""
     (place / "preset.toml").write_text(preset(adapters=adapters, threads=threads))
     mesh = place / "mesh"
-    init = ["init", mesh, "--nodes", 2, "--port", free_ports(1)[0], "--model", model]
+    init = ["init", mesh, "--nodes", 2, "--port", free_ports(2)[0], "--model", model]
     init += ["--data", place / "chats.jsonl", "--preset", place / "preset.toml"]
     subprocess.run([sys.executable, "-m", "shoal.node", *map(str, init)], check=True, stdout=2)
     node0, node1 = mesh / "node0", mesh / "node1"

@@ -106,7 +106,7 @@ def main() -> None:
         for meshes in runs:
             nodes = []
             for name, count in meshes.items():
-                where = {"nodes": count, "host": "127.0.0.1", "port": free_ports(1)[0]}
+                where = {"nodes": count, "host": "127.0.0.1", "port": free_ports(count)[0]}
                 nodes += example.found(place / name, **base, **where, rounds_per_checkpoint=4)
             began = time.monotonic()
             replies = train(example, nodes, **base, **settings)

@@ -3,13 +3,11 @@ a `shoal` that makes small meshes where a page does not say how large."""
 
 import json
 import os
-import random
 import re
 import sys
-from contextlib import ExitStack
 from pathlib import Path
 
-from shoal.node.common.free_ports import CHANCE_PORTS, free_ports, hold
+from shoal.node.common.free_ports import free_ports
 from testing.forks.python import PYTHON
 from testing.mesh import TEXT, any_address
 from tests.docs.blocks import ROOT
@@ -52,15 +50,6 @@ exec "$PYTHON" -m shoal.node "$@" $more
 """
 
 
-def consecutive_ports(count: int) -> int:
-    """The first of `count` loopback ports on which nodes can listen, with their other ports."""
-    for first in random.sample(CHANCE_PORTS, 700):
-        with ExitStack() as held:
-            if all(hold(held, port) for port in range(first, first + count)):
-                return first
-    raise AssertionError("no free ports")
-
-
 class Place:
     """The directory, and the names that are others here than on the page."""
 
@@ -68,7 +57,7 @@ class Place:
         self.home = home
         # What commands have said: the line of an invitation, the id of who joined last.
         self.told: dict[str, str] = {}
-        self._first_port = consecutive_ports(4)
+        self._first_port = free_ports(4)[0]
         self._serve_port, self._dashboard_port = free_ports(2)
         for name in ("small", "bin", "my-texts", "stick"):
             (home / name).mkdir(parents=True)
@@ -102,7 +91,10 @@ class Place:
 
     def environment(self, command: str) -> dict[str, str]:
         """Variables for a command. A mesh of other nodes than runs/mesh has ports of its own."""
-        first = self._first_port if "runs/mesh" in command else consecutive_ports(4)
+        first, serve = self._first_port, self._serve_port
+        # Only where they may be used, or those of runs/mesh would soon come round again.
+        if "runs/mesh" not in command and re.search("shoal (init|join|serve|follow)", command):
+            first = serve = free_ports(4)[0]
         # Where a run has an end of its own, no other one is set.
         ends = {"SHOAL_TRAIN__MAX_ROUNDS": "0"} if "runs/chat" in command else {}
         return {
@@ -112,8 +104,8 @@ class Place:
             "PATH": ":".join((str(self.home / "bin"), f"{sys.prefix}/bin", os.environ["PATH"])),
             "PYTHON": PYTHON,
             "FIRST_PORT": str(first),
-            "FREE_ADDRESS": any_address(),
-            "SERVE_PORT": str(self._serve_port if "runs/mesh" in command else free_ports(1)[0]),
+            "FREE_ADDRESS": f"127.0.0.1:{first}",
+            "SERVE_PORT": str(serve),
             "DASHBOARD_PORT": str(self._dashboard_port),
             "COLUMNS": "100",
         }

@@ -124,7 +124,7 @@ def test_trainers_of_images(tmp_path):
 
 def test_programs_learn_by_masked_sums(tmp_path):
     nodes = shoal.found_mesh(
-        tmp_path, {"w": torch.zeros(99)}, nodes=3, port=free_ports(1)[0], masked_sums=True
+        tmp_path, {"w": torch.zeros(99)}, nodes=3, port=free_ports(3)[0], masked_sums=True
     )
     # Each pulls towards a value of its own.
     programs = [

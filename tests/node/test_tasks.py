@@ -97,7 +97,7 @@ def found(
         task=task,
         nodes=nodes,
         host="127.0.0.1",
-        port=free_ports(1)[0],
+        port=free_ports(nodes)[0],
         seed=0,
         flags={},
         **given,

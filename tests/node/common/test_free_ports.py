@@ -1,20 +1,34 @@
 """Free ports: one that was given out is still free until somebody listens on it."""
 
-from collections import deque
+import socket
 
-from shoal.node.common import free_ports as module
+import pytest
+
+from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_address, free_ports
 
 
-def test_free_ports_are_different_and_can_be_used():
+def test_ports_are_consecutive_and_can_be_used():
     ports = free_ports(8)
-    assert len(set(ports)) == 8
+    assert ports == [*range(ports[0], ports[0] + 8)]
+    for port in ports:
+        socket.create_server(("127.0.0.1", port)).close()
     assert free_address().startswith("127.0.0.1:74")
 
 
-def test_what_was_just_given_out_is_not_given_again(monkeypatch):
-    two = free_ports(2)
-    monkeypatch.setattr(module, "CHANCE_PORTS", two)
-    for _ in range(10):
-        monkeypatch.setattr(module, "_given", deque())
-        assert sorted(free_ports(1) + free_ports(1)) == sorted(two)
+def test_no_two_nodes_get_a_port_in_common_before_they_listen():
+    given = [port for count in (1, 4, 2, 7) * 25 for port in free_ports(count)]
+    assert len({port + above for port in given for above in (0, 100, 200, 300)}) == 4 * len(given)
+
+
+def test_a_port_is_left_out_if_another_listener_of_its_node_is_taken():
+    (last,) = free_ports(1)
+    while last % 100 > 90:
+        (last,) = free_ports(1)
+    with socket.create_server(("127.0.0.1", last + 202)):
+        assert last + 2 not in free_ports(3)
+
+
+def test_so_many_that_they_would_run_into_their_other_listeners_are_refused():
+    with pytest.raises(UserError, match="no 101 consecutive ports"):
+        free_ports(101)

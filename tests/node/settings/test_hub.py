@@ -180,7 +180,7 @@ def test_a_node_is_told_the_name_and_trains_on_what_lies_here(tmp_path: Path, ca
         tmp_path / "mesh",
         nodes=2,
         host="127.0.0.1",
-        port=free_ports(1)[0],
+        port=free_ports(2)[0],
         data=data,
         model=None,
         seed=0,
