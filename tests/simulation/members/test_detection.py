@@ -191,7 +191,7 @@ def test_patience_scales_how_long_it_takes(settled):
     assert 1.7 < times[2.0] / times[1.0] < 2.3
 
 
-def test_what_a_quiet_mesh_costs_does_not_grow_while_all_are_linked(settled):
+def test_what_a_quiet_mesh_costs_does_not_grow_while_most_members_vote(settled):
     rates = []
     for size in (2, 10, 40):
         mesh = settled(size, seed=1)
