@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from shoal.consensus.attest import Attestor, AttestorConfig
 from shoal.consensus.ledger.epochs import join_links
 from shoal.consensus.ledger.ledger import MEMBERS_MAX, Ledger
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.records import Join, operation_bytes
 from shoal.consensus.ledger.validators import Validators
 from shoal.consensus.pbft.effects import Decided
@@ -193,11 +193,11 @@ class Worker:
             task.result()
 
     def _make_driver(self, rows: dict[str, bytes]) -> Driver:
-        members = [(key, Member(address, 1, 1)) for key, address in self._addresses.items()]
+        members = [(key, MemberRecord(address, 1, 1)) for key, address in self._addresses.items()]
         # Nobody has to be invited who was there from the beginning.
         for validator in range(len(self._addresses)):
             for origin in make_origins(validator, len(self._addresses)):
-                members.append((origin.member, Member("origin:1", 1, 1)))
+                members.append((origin.member, MemberRecord("origin:1", 1, 1)))
         timeout_ms = int(self._timeout_s * 1000)
         replica = Replica.restore(
             Config(me=self._me, timeout_ms=timeout_ms),

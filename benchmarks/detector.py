@@ -56,7 +56,7 @@ def deaths(size: int, how: str, links: Links, seeds: int) -> dict[str, Any]:
             mesh.counts.clear()
             mesh.run(COUNTED_S)
             # In large meshes the first ones vote, so everybody has a link to them; the last do not.
-            victim = mesh.founders[seed % size if seed % 2 else -1 - seed % size]
+            victim = mesh.initial_members[seed % size if seed % 2 else -1 - seed % size]
             since = mesh.time.now
             rate += mesh.counts["messages of detectors"] / COUNTED_S / size / seeds
             false += len(mesh.false_deaths())
@@ -74,22 +74,22 @@ def deaths(size: int, how: str, links: Links, seeds: int) -> dict[str, Any]:
 
 
 def _stall_one(mesh: IdleMesh) -> None:
-    mesh.stall_often(mesh.founders[1], seconds=STALL_S, every_s=STALL_EVERY_S)
+    mesh.stall_often(mesh.initial_members[1], seconds=STALL_S, every_s=STALL_EVERY_S)
 
 
 def _stall_all(mesh: IdleMesh) -> None:
-    for each in mesh.founders:
+    for each in mesh.initial_members:
         mesh.stall_often(each, seconds=STALL_S, every_s=STALL_EVERY_S)
 
 
 def _lie(mesh: IdleMesh) -> None:
-    for each in mesh.founders[: (len(mesh.founders) - 1) // 3]:
+    for each in mesh.initial_members[: (len(mesh.initial_members) - 1) // 3]:
         each.odd = "slanders"
 
 
 def _one_way(mesh: IdleMesh) -> None:
-    mesh.network.block(mesh.founders[:1], mesh.founders[1:2])
-    mesh.network.block(mesh.founders[2:3], mesh.founders[3:4])
+    mesh.network.block(mesh.initial_members[:1], mesh.initial_members[1:2])
+    mesh.network.block(mesh.initial_members[2:3], mesh.initial_members[3:4])
 
 
 SLOW = {"least_delay_s": 0.01, "delay_s": 0.15}

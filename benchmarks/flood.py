@@ -144,9 +144,9 @@ async def attack(kind: str, directory: Path, seconds: float) -> None:
     """Be the hostile member for a while."""
     async with hostile_member(directory) as evil:
         others = {
-            founder.node_id: founder.address
-            for founder in evil.genesis_document.founders
-            if founder.node_id != evil.identity.node_id
+            initial_member.node_id: initial_member.address
+            for initial_member in evil.genesis_document.initial_members
+            if initial_member.node_id != evil.identity.node_id
         }
         victims = list(others)
         with suppress(TimeoutError):

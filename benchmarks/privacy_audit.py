@@ -129,7 +129,9 @@ def _scores(nodes: list[Path], planted: list[Canaries]) -> dict[str, Any]:
     base = load_settings(nodes[0]).train.base
     model, _ = open_model(newest_checkpoint(nodes[0]), Path(base) if base else None)
     after = model.flat.clone()
-    ids = {founder.address: founder.node_id for founder in genesis.founders}
+    ids = {
+        initial_member.address: initial_member.node_id for initial_member in genesis.initial_members
+    }
     sent = sent_by_each(nodes, genesis.schema)
     of_model, of_deltas = [], []
     for node, canaries in zip(nodes, planted, strict=True):

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.simulated import PLOTS, mean_over_seeds, run_all
-from shoal.node.commands.simulate.plan import ABSENT, CUT_ROUNDS, Plan
+from shoal.node.commands.simulate.plan import ABSENT, CUT_ROUNDS, SimulationPlan
 from shoal.node.commands.simulate.plots import plot_lines
 
 RATES = (0.0, 0.1, 0.2, 0.3, 0.5)
@@ -38,7 +38,7 @@ DEFENCES = (
 ATTACKS = ("sign-flip", "noise", "ipm", "alie", "dissensus")
 # Robust rules need somebody to trust in every neighbourhood.
 ATTACKED_DEGREE = 8
-TROUBLES: dict[str, Callable[[Plan, float], Plan]] = {
+TROUBLES: dict[str, Callable[[SimulationPlan, float], SimulationPlan]] = {
     "drop": lambda plan, rate: replace(plan, drop=rate),
     # As often for everybody, however rarely a strategy's members agree on a model.
     "churn": lambda plan, rate: replace(plan, churn=rate, epoch_rounds=CUT_ROUNDS),
@@ -46,7 +46,9 @@ TROUBLES: dict[str, Callable[[Plan, float], Plan]] = {
 }
 
 
-def trouble_plans(trouble: str, base: Plan, seeds: int, rates: Sequence[float]) -> list[Plan]:
+def trouble_plans(
+    trouble: str, base: SimulationPlan, seeds: int, rates: Sequence[float]
+) -> list[SimulationPlan]:
     """Every strategy at every rate."""
     return [
         replace(TROUBLES[trouble](base, rate), strategy=strategy, seed=seed)
@@ -58,28 +60,30 @@ def trouble_plans(trouble: str, base: Plan, seeds: int, rates: Sequence[float]) 
 
 def attack_plans(
     attack: str,
-    base: Plan,
+    base: SimulationPlan,
     seeds: int,
     counts: Sequence[int],
     defences: Sequence[tuple[str, str]] = DEFENCES,
-) -> list[Plan]:
+) -> list[SimulationPlan]:
     """Every defence against so many attackers, and each strategy with the honest alone."""
     base = replace(base, degree=ATTACKED_DEGREE)
-    fitting = [pair for pair in defences if attack != "dissensus" or Plan(strategy=pair[0]).mixes]
+    fitting = [
+        pair for pair in defences if attack != "dissensus" or SimulationPlan(strategy=pair[0]).mixes
+    ]
     runs = [(attack, *pair) for pair in fitting]
     runs += [(ABSENT, strategy, "auto") for strategy in dict.fromkeys(pair[0] for pair in fitting)]
     return [
         replace(
             base,
-            attack=what if liars else "none",
+            attack=what if attackers else "none",
             strategy=strategy,
             robust=robust,
-            attackers=liars,
+            attackers=attackers,
             seed=seed,
         )
         for seed in range(seeds)
         for what, strategy, robust in runs
-        for liars in counts
+        for attackers in counts
     ]
 
 
@@ -129,7 +133,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="collect and continue here")
     parser.add_argument("--plots", action="store_true")
     options = parser.parse_args()
-    base = Plan(peers=options.peers, rounds=options.rounds)
+    base = SimulationPlan(peers=options.peers, rounds=options.rounds)
     for what in (*TROUBLES, *ATTACKS) if options.what == "all" else (options.what,):
         if what in TROUBLES:
             plans = trouble_plans(what, base, options.seeds, options.rates)

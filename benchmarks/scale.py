@@ -20,7 +20,7 @@ from typing import Any
 from benchmarks.simulated import PLOTS, mean_over_seeds, run_all
 from shoal.gossip.relay.topology import DEGREE, FULL_MESH_MAX, Graph, graph
 from shoal.node.commands.simulate.delivery import spread_rounds
-from shoal.node.commands.simulate.plan import Plan
+from shoal.node.commands.simulate.plan import SimulationPlan
 from shoal.node.commands.simulate.plots import plot_lines
 from shoal.node.commands.simulate.simulate import peer_id
 
@@ -29,10 +29,12 @@ STRATEGIES = ("delta-log", "choco", "gasloc", "noloco", "dpsgd", "isolated")
 DROPS = (0.0, 0.1, 0.3)
 
 
-def plans(sizes: Sequence[int], strategies: Sequence[str], rounds: int, seeds: int) -> list[Plan]:
+def plans(
+    sizes: Sequence[int], strategies: Sequence[str], rounds: int, seeds: int
+) -> list[SimulationPlan]:
     """Every run, small ones first."""
     return [
-        Plan(strategy=strategy, peers=size, rounds=rounds, seed=seed)
+        SimulationPlan(strategy=strategy, peers=size, rounds=rounds, seed=seed)
         for size in sizes
         for seed in range(seeds)
         for strategy in strategies

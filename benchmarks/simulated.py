@@ -14,13 +14,13 @@ from typing import Any
 
 import torch
 
-from shoal.node.commands.simulate.plan import Plan
+from shoal.node.commands.simulate.plan import SimulationPlan
 from shoal.node.commands.simulate.simulate import World, summary_of
 
 PLOTS = Path(__file__).parent / "plots"
 
 
-def run(plan: Plan) -> dict[str, Any]:
+def run(plan: SimulationPlan) -> dict[str, Any]:
     """One simulated run on one thread, as one flat object."""
     torch.set_num_threads(1)
     began = time.process_time()
@@ -30,7 +30,7 @@ def run(plan: Plan) -> dict[str, Any]:
     return {**summary_of(plan, last, world), "cpu_s": round(time.process_time() - began, 1)}
 
 
-def run_all(plans: Sequence[Plan], out: Path | None) -> Iterator[dict[str, Any]]:
+def run_all(plans: Sequence[SimulationPlan], out: Path | None) -> Iterator[dict[str, Any]]:
     """Every plan's result, printed as a JSON line; those in `out` are taken from there."""
     done = _finished(out)
     for plan in plans:
@@ -64,7 +64,7 @@ def mean_over_seeds(
 def _finished(out: Path | None) -> dict[str, dict[str, Any]]:
     if out is None or not out.exists():
         return {}
-    fields = Plan.__dataclass_fields__
+    fields = SimulationPlan.__dataclass_fields__
     results = [json.loads(line) for line in out.read_text().splitlines()]
     return {_key({name: each[name] for name in fields}): each for each in results}
 

@@ -36,7 +36,7 @@ from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.clear import ClearRule, weigh
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Outcome, Roster
-from shoal.gossip.rule.senders import say
+from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.free_ports import free_ports
 from shoal.node.identity.identity import Identity, verify
@@ -206,7 +206,7 @@ def own_round(size: str, place: Path) -> dict[str, Any]:
     for number in range(1, 5):
         began = time.process_time()
         residual.absorb(trained)
-        sparse = say(residual, terms, schema.layout, STEPS_A_ROUND)
+        sparse = sparsify(residual, terms, schema.layout, STEPS_A_ROUND)
         residual.error.norm()
         delta = signed(key, number, encode(sparse))
         opened = weigh(delta, index, schema, sparse)

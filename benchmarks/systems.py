@@ -207,7 +207,7 @@ def start_flower(
         node = [str(programs / "flower-supernode"), "--insecure", "--superlink", address]
         node += ["--node-config", f"partition-id={index} num-partitions={workers}"]
         processes.append(launch(star, index, node, out / f"worker{index}.log", **environment))
-    _wait_until_said(FLOWER_READY, out / "superlink.log", FLOWER_START_SECONDS)
+    _wait_for_output(FLOWER_READY, out / "superlink.log", FLOWER_START_SECONDS)
     run = [str(programs / "flwr"), "run", str(app), "star"]
     run += ["--run-config", " ".join(f"{key}={value}" for key, value in config.items())]
     starter = launch(star, workers, run, out / "flwr.log", **environment)
@@ -229,7 +229,7 @@ def _start_hivemind(job: Job, star: Star, local_steps: int) -> Running:
     return _until_all_end(job, processes)
 
 
-def _wait_until_said(words: str, log: Path, seconds: float) -> None:
+def _wait_for_output(words: str, log: Path, seconds: float) -> None:
     deadline = time.monotonic() + seconds
     while words not in log.read_text(errors="replace"):
         if time.monotonic() > deadline:

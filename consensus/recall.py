@@ -2,8 +2,8 @@
 
 A validator on a new disk, an older copy or a log that lost its end would contradict votes that it
 no longer knows, and nothing in its own directory says so. So each validator keeps the newest votes
-of every other one (`Heard`). One that starts follows the log without a vote, asks the others what
-they hold from it, and votes only when enough have answered (`Recall`). What is held against it
+of every other one (`SeenVotes`). One that starts follows the log without a vote, asks the others
+what they hold from it, and votes only when enough have answered (`Recall`). What is held against it
 bears its own signature, so nobody can stop it with a lie.
 
 The newest vote of a kind is enough: a disk that knows it knows the earlier ones too, or they are
@@ -38,7 +38,7 @@ _OF_A_VIEW = (VoteKind.PRE_PREPARE, VoteKind.PREPARE, VoteKind.COMMIT)
 _OF_A_HEIGHT = (VoteKind.ATTEST, VoteKind.CANDIDATE)
 
 
-class Heard:
+class SeenVotes:
     """The newest votes of each validator, as they arrived on its own link, and the newest start of
     each member's key: a signed statement that only the node can read."""
 

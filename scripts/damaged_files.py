@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from testing.damage import DAMAGES, Outcome, outcomes, require_way_back
+from testing.damage import DAMAGES, Outcome, outcomes, require_recovery
 
 PAGE = Path(__file__).parent.parent / "docs" / "operate.md"
 MARKED = re.compile(r"(<!-- damaged files -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -59,7 +59,7 @@ def main() -> None:
         found = []
         for name, damage, outcome in outcomes(place, every=True):
             print(f"{name}, {damage}: {outcome.refusal or 'starts'}", flush=True)
-            require_way_back(outcome, place)
+            require_recovery(outcome, place)
             found.append((name, damage, outcome))
     finally:
         shutil.rmtree(place)

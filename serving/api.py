@@ -1,6 +1,6 @@
 """An OpenAI-compatible API for completions and chats, served from a certified checkpoint.
 
-An ASGI application; desk.py schedules the requests.
+An ASGI application; scheduler.py schedules the requests.
 """
 
 import asyncio
@@ -20,7 +20,6 @@ from starlette.routing import Mount, Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from shoal.serving.answers import Answer, error_body, joined
-from shoal.serving.desk import Desk, Key, Served
 from shoal.serving.errors import RequestError
 from shoal.serving.requests import (
     BODY_BYTES_MAX,
@@ -30,6 +29,7 @@ from shoal.serving.requests import (
     parse_request,
 )
 from shoal.serving.responses import ResponsesAnswer, parse_responses
+from shoal.serving.scheduler import Key, Scheduler, Served
 from shoal.serving.text_format import Piece
 
 # Seconds that a client may take to send a request, or to read a part of the response.
@@ -41,20 +41,20 @@ OPEN = ("/", "/health")
 PAGE = "/page"
 
 
-def make_app(desk: Desk, page: ASGIApp | None = None) -> Starlette:
+def make_app(scheduler: Scheduler, page: ASGIApp | None = None) -> Starlette:
     """Return the ASGI application. page: for browsers, with its files below PAGE."""
-    given, information = desk.given, _Information(desk)
+    context, information = scheduler.context, _Information(scheduler)
     return Starlette(
         routes=[
             Route("/health", information.health),
             Route("/v1/models", information.models),
             Route("/v1/models/{name:path}", information.model),
-            Route("/v1/completions", _Endpoint(desk, CompletionRequest), methods=["POST"]),
-            Route("/v1/chat/completions", _Endpoint(desk, ChatRequest), methods=["POST"]),
-            Route("/v1/responses", _Endpoint(desk, None), methods=["POST"]),
+            Route("/v1/completions", _Endpoint(scheduler, CompletionRequest), methods=["POST"]),
+            Route("/v1/chat/completions", _Endpoint(scheduler, ChatRequest), methods=["POST"]),
+            Route("/v1/responses", _Endpoint(scheduler, None), methods=["POST"]),
             *([] if page is None else [Route("/", page), Mount(PAGE, page)]),
         ],
-        middleware=[Middleware(Door, key=given.key, hosts=given.hosts)],
+        middleware=[Middleware(AccessGuard, key=context.key, hosts=context.hosts)],
         exception_handlers={RequestError: refuse, HTTPException: _no_such_place},
     )
 
@@ -62,7 +62,7 @@ def make_app(desk: Desk, page: ASGIApp | None = None) -> Starlette:
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(:[0-9]+)?", re.ASCII)
 
 
-class Door:
+class AccessGuard:
     """Requires the API key; without one, only accepts requests to the names of this machine.
 
     The latter stops web pages in a local browser, which could reach the server under another name.
@@ -81,7 +81,7 @@ class Door:
         elif not (
             scope["path"] in OPEN
             or scope["path"].startswith(f"{PAGE}/")
-            or self._key.is_shown(request.headers.get("authorization", ""))
+            or self._key.matches(request.headers.get("authorization", ""))
         ):
             app = _error("send the key: Authorization: Bearer KEY", 401, code="invalid_api_key")
         await app(scope, receive, send)
@@ -89,42 +89,42 @@ class Door:
 
 def _host_name(request: HttpRequest) -> str | None:
     """The name in the Host header; "" if malformed, where Starlette would say the server's."""
-    given = request.headers.get("host")
-    if given is None:
+    context = request.headers.get("host")
+    if context is None:
         return request.url.hostname
-    found = _HOST.fullmatch(given)
+    found = _HOST.fullmatch(context)
     return found[1].strip("[]").lower() if found is not None else ""
 
 
 class _Information:
     """Information about the server."""
 
-    def __init__(self, desk: Desk) -> None:
-        self._desk = desk
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
 
     async def health(self, request: HttpRequest) -> Response:
         """Return the checkpoint being served and the number of requests in progress."""
-        origin = self._desk.given.current().origin
-        content = {"status": "ok", "answering": self._desk.busy, "shoal": origin.to_json()}
-        if (unchecked_s := self._desk.given.unchecked_s) is not None:
+        origin = self._scheduler.context.current().origin
+        content = {"status": "ok", "answering": self._scheduler.busy, "shoal": origin.to_json()}
+        if (unchecked_s := self._scheduler.context.unchecked_s) is not None:
             content["unchecked_s"] = round(unchecked_s())
         return JSONResponse(content, headers=origin.headers)
 
     async def models(self, request: HttpRequest) -> Response:
         """List the models, that of the node first."""
-        found = self._desk.models()
+        found = self._scheduler.models()
         content: dict[str, Any] = {
             "object": "list",
             "data": [_describe(*each) for each in found.items()],
         }
-        if (more := self._desk.given.more) is not None:
+        if (more := self._scheduler.context.more) is not None:
             content["on_request"] = [name for name in more.names() if name not in found]
-        return JSONResponse(content, headers=self._desk.given.current().origin.headers)
+        return JSONResponse(content, headers=self._scheduler.context.current().origin.headers)
 
     async def model(self, request: HttpRequest) -> Response:
         """Return a model by its name."""
         name = request.path_params["name"]
-        served = await self._desk.model(name)
+        served = await self._scheduler.model(name)
         return JSONResponse(_describe(name, served), headers=served.origin.headers)
 
 
@@ -143,8 +143,8 @@ def _describe(name: str, served: Served) -> dict[str, Any]:
 class _Endpoint:
     """Handles one kind of request; None: /v1/responses."""
 
-    def __init__(self, desk: Desk, kind: type[Request] | None) -> None:
-        self._desk = desk
+    def __init__(self, scheduler: Scheduler, kind: type[Request] | None) -> None:
+        self._scheduler = scheduler
         self._kind = kind
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -156,20 +156,20 @@ class _Endpoint:
         try:
             async with asyncio.timeout(READ_MAX_S):
                 body = await _read(http)
-            with self._desk.place():
+            with self._scheduler.place():
                 asked = parse_request(self._kind, body) if self._kind else parse_responses(body)
                 await self._answer(asked, http, send_in_time)
         except (ClientDisconnect, TimeoutError):
             return
 
     async def _answer(self, asked: Request, http: HttpRequest, send: Send) -> None:
-        given = self._desk.given
-        number = given.chance()
-        begun = await self._desk.begin(asked, number)
+        context = self._scheduler.context
+        number = context.chance()
+        begun = await self._scheduler.begin(asked, number)
         answer = Answer(
             model=asked.model,
             number=number,
-            created=int(given.clock()),
+            created=int(context.clock()),
             chat=isinstance(asked, ChatRequest),
             prompt_tokens=begun.prompt_tokens,
             origin=begun.served.origin,

@@ -18,7 +18,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 from shoal.serving.answers import Origin
-from shoal.serving.api import READ_MAX_S, Door, read_body, refuse
+from shoal.serving.api import READ_MAX_S, AccessGuard, read_body, refuse
 from shoal.serving.errors import RequestError
 from shoal.serving.requests import BODY_BYTES_MAX, MODEL
 
@@ -100,7 +100,7 @@ def make_app(
             Route("/health", about),
             *(Route(path, partial(handle, each), methods=["POST"]) for path, each in paths.items()),
         ],
-        middleware=[Middleware(Door, key=key, hosts=hosts)],
+        middleware=[Middleware(AccessGuard, key=key, hosts=hosts)],
         exception_handlers={RequestError: refuse},
     )
 

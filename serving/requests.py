@@ -138,7 +138,7 @@ class Request(_Model):
     frequency_penalty: Annotated[float, Field(ge=0, le=0)] = 0
 
     def sampling(
-        self, settings: GenerationSettings, *, room: int, seed: int, stop: Sequence[str] = ()
+        self, settings: GenerationSettings, *, tokens_left: int, seed: int, stop: Sequence[str] = ()
     ) -> Sampling:
         """Return the sampling settings for the request.
 
@@ -150,7 +150,7 @@ class Request(_Model):
         by_default = settings.tokens_max or self.tokens_by_default
         return Sampling(
             **{**settings.drawing, **self.model_dump(include={*DRAWING}, exclude_none=True)},
-            tokens_max=min(room, by_default if wanted is None else wanted),
+            tokens_max=min(tokens_left, by_default if wanted is None else wanted),
             seed=seed if self.seed is None else self.seed,
             stop=(*self.stop, *stop),
             logprobs=self.logprobs_wanted,
@@ -280,14 +280,14 @@ def read_body(body: bytes) -> dict[str, Any]:
 
 def check_request(kind: type[Request], content: Mapping[str, Any]) -> Request:
     """Check the fields of a request; raises RequestError with the invalid one."""
-    given = {name: value for name, value in content.items() if _is_said(kind, name, value)}
+    given = {name: value for name, value in content.items() if _has_effect(kind, name, value)}
     try:
         return kind.model_validate(given)
     except ValidationError as error:
         raise _refusal(error) from None
 
 
-def _is_said(kind: type[Request], name: str, value: object) -> bool:
+def _has_effect(kind: type[Request], name: str, value: object) -> bool:
     """Whether a field has an effect; null counts as absent, as in OpenAI's API."""
     idle = () if name in kind.model_fields else ASKS_FOR_NOTHING.get(name, ())
     return value is not None and name not in CHANGES_NOTHING and value not in idle

@@ -101,7 +101,7 @@ class TextFormat:
         text = self._tokenizer.spelled([token])
         return f"token_id:{token}" if "\ufffd" in text or not text else text
 
-    def room(self, prompt: Sequence[int]) -> int:
+    def tokens_left(self, prompt: Sequence[int]) -> int:
         """Return the number of tokens that can follow `prompt`.
 
         Raises RequestError if it is empty, too long, or has tokens outside the model's vocabulary.

@@ -58,10 +58,10 @@ class TextModel(TextFormat):
     def stream(self, prompt: Sequence[int], sampling: Sampling) -> Stream:
         """Return the pieces that follow `prompt`; each is computed when it is requested.
 
-        Equal arguments give equal text. Raises RequestError as `room` does, and if the requested
-        tokens exceed the model's context.
+        Equal arguments give equal text. Raises RequestError as `tokens_left` does, and if the
+        requested tokens exceed the model's context.
         """
-        if sampling.tokens_max > self.room(prompt):
+        if sampling.tokens_max > self.tokens_left(prompt):
             raise RequestError(
                 f"{len(prompt)} tokens of prompt and {sampling.tokens_max} new ones are more than "
                 f"the {self.context_tokens} that the model can look at; shorten one of them",

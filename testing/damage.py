@@ -127,7 +127,7 @@ def start(directory: Path) -> str:
     return ""
 
 
-def require_way_back(outcome: Outcome, place: Path) -> None:
+def require_recovery(outcome: Outcome, place: Path) -> None:
     """Do what a refusal says, in the copy that is left, and start the node."""
     copy, refusal = place / "copy", outcome.refusal
     if not refusal:

@@ -139,7 +139,7 @@ class Holder:
         raise AssertionError("nobody asks for explanations here")
 
 
-class Liar(Holder):
+class CorruptingHolder(Holder):
     """Flips a bit of everything that it sends."""
 
     async def chunk(self, height: int, address: bytes) -> bytes | None:

@@ -54,10 +54,10 @@ class Hostile:
         )
         # The height that its deltas claim to be made under.
         self.height = 0
-        founders = self.genesis_document.founders
+        initial_members = self.genesis_document.initial_members
         self.links = make_links(
             self.identity,
-            {founder.node_id for founder in founders},
+            {initial_member.node_id for initial_member in initial_members},
             mesh_id=self.mesh_id,
             address=self.settings.node.listen,
             meters=self.meters,
@@ -144,9 +144,9 @@ async def hostile_member(directory: Path) -> AsyncIterator[Hostile]:
     server = Server(member, member.links, member.meters)
     await server.start(member.settings.node.listen)
     targets = {
-        founder.address: founder.node_id
-        for founder in member.genesis_document.founders
-        if founder.node_id != member.identity.node_id
+        initial_member.address: initial_member.node_id
+        for initial_member in member.genesis_document.initial_members
+        if initial_member.node_id != member.identity.node_id
     }
     member.links.dial(targets)
     try:

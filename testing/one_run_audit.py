@@ -23,7 +23,7 @@ SHARES = (1.0, 0.5, 0.25, 0.125, 0.0625, 0.03125)
 EPSILON_MAX, PRECISION = 32.0, 1e-3
 
 
-class Found(NamedTuple):
+class AuditResult(NamedTuple):
     """What an auditor found out. epsilon: the mechanism's is not below it."""
 
     epsilon: float
@@ -31,7 +31,7 @@ class Found(NamedTuple):
     right: int
 
 
-def audit(scores: npt.ArrayLike, included: npt.ArrayLike, delta: float) -> Found:
+def audit(scores: npt.ArrayLike, included: npt.ArrayLike, delta: float) -> AuditResult:
     """Guess that the records with the highest scores were in and those with the lowest out.
 
     scores: one a record, which may follow from all that the mechanism gave and not from the coins.
@@ -46,7 +46,7 @@ def audit(scores: npt.ArrayLike, included: npt.ArrayLike, delta: float) -> Found
         epsilon = least_epsilon(
             2 * half, right, records=len(coins), delta=delta, doubt=DOUBT / len(SHARES)
         )
-        found.append(Found(epsilon, 2 * half, right))
+        found.append(AuditResult(epsilon, 2 * half, right))
     return max(found)
 
 

@@ -16,7 +16,7 @@ import torch
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import NonFiniteError
-from shoal.gossip.rule.senders import say
+from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.training.command_loop import CommandLoop, Inbox, Outbox
 from shoal.training.session import TrainingSession
@@ -90,7 +90,7 @@ class ResidualLoop(CommandLoop):
         try:
             if terms is not None:
                 given = DeltaTerms.from_bytes(bytes.fromhex(terms))
-                self._vectors.write_delta(say(self._residual, given, self._layout, steps))
+                self._vectors.write_delta(sparsify(self._residual, given, self._layout, steps))
             norm = float(self._residual.error.norm())
         except NonFiniteError:
             norm = math.nan

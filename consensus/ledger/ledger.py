@@ -28,7 +28,7 @@ from shoal.consensus.ledger.epochs import (
 )
 from shoal.consensus.ledger.evidence import Evict
 from shoal.consensus.ledger.fields import DIGEST_BYTES, ID_BYTES, Reader, blob, u8, u16, u64
-from shoal.consensus.ledger.members import Member, enter, invitation_refusal, read_member
+from shoal.consensus.ledger.members import MemberRecord, enter, invitation_refusal, read_member
 from shoal.consensus.ledger.records import Checkpoint, Join, Leave, Null, Operation
 from shoal.consensus.ledger.validators import STABILITY_INTERVAL
 from shoal.consensus.quorum import VALIDATORS_MAX, faults, quorum
@@ -81,7 +81,7 @@ class Ledger:
         self.height = 0
         self.record_digest = epoch.mesh_id
         self.round = 0
-        self.members: dict[bytes, Member] = {}
+        self.members: dict[bytes, MemberRecord] = {}
         self.departed: dict[bytes, int] = {}
         self.recent: dict[bytes, None] = {}
         # The sequence at which the current epoch ends, 0 if none is set; who becomes a validator
@@ -96,7 +96,7 @@ class Ledger:
     def genesis(
         cls,
         mesh_id: bytes,
-        members: Iterable[tuple[bytes, Member]],
+        members: Iterable[tuple[bytes, MemberRecord]],
         validators: Iterable[bytes],
         interval: int = STABILITY_INTERVAL,
     ) -> "Ledger":

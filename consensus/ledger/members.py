@@ -12,7 +12,7 @@ NOTHING_ISSUED = Issued()
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class MemberRecord:
     """A node that may take part. `time_ms` is the time of its last Join (0 at genesis).
 
     may_validate: whether its invitation allows it to vote; founders may. issued: the invitations
@@ -43,14 +43,14 @@ class Member:
         )
 
 
-def read_member(reader: Reader) -> tuple[bytes, Member]:
+def read_member(reader: Reader) -> tuple[bytes, MemberRecord]:
     """Take an id and its member off a snapshot; raises ConsensusError."""
     identity = reader.take(ID_BYTES)
     try:
         address = reader.take(reader.u8()).decode()
     except UnicodeDecodeError as error:
         raise ConsensusError("bad-address") from error
-    return identity, Member(
+    return identity, MemberRecord(
         address,
         reader.u64(),
         reader.u16(),
@@ -61,7 +61,7 @@ def read_member(reader: Reader) -> tuple[bytes, Member]:
     )
 
 
-def invitation_refusal(members: Mapping[bytes, Member], join: Join) -> str | None:
+def invitation_refusal(members: Mapping[bytes, MemberRecord], join: Join) -> str | None:
     """Why this Join is not permitted; None for an invited newcomer or a member that moves.
 
     Newcomers need a member's invitation with uses left, which also limits their role.
@@ -84,7 +84,7 @@ def invitation_refusal(members: Mapping[bytes, Member], join: Join) -> str | Non
     return "not-invited-to-validate" if join.validates and not may_validate else None
 
 
-def enter(members: MutableMapping[bytes, Member], join: Join) -> None:
+def enter(members: MutableMapping[bytes, MemberRecord], join: Join) -> None:
     """Update a member's address, or add a new member and count one use of its invitation."""
     known, invitation = members.get(join.member), join.invitation
     if known is not None:
@@ -96,7 +96,7 @@ def enter(members: MutableMapping[bytes, Member], join: Join) -> None:
         may_validate = invitation.role is InvitedRole.VALIDATOR
         # Invitations that this key signed in an earlier membership are void.
         issued = Issued(floor=join.time_ms)
-    members[join.member] = Member(
+    members[join.member] = MemberRecord(
         join.address,
         join.shard_tokens,
         join.share_permille,

@@ -20,7 +20,15 @@ from typing import TypeAlias
 
 from shoal.gossip.liveness.detector_state import DetectorSettings, DetectorState, Effect
 from shoal.gossip.liveness.dissemination import Dissemination
-from shoal.gossip.liveness.messages import Heard, Members, Opinion, Sign, State, Tick, Verify
+from shoal.gossip.liveness.messages import (
+    Members,
+    Opinion,
+    ProbeReceived,
+    Sign,
+    State,
+    Tick,
+    Verify,
+)
 from shoal.gossip.liveness.probes import Probes
 from shoal.gossip.liveness.suspicion import MemberState
 from shoal.gossip.liveness.timeouts import RoundTrips
@@ -28,7 +36,7 @@ from shoal.gossip.relay.relay_events import LinkDown, LinkUp
 
 TICK_S = 0.1
 
-Event: TypeAlias = Members | LinkUp | LinkDown | Heard | Tick
+Event: TypeAlias = Members | LinkUp | LinkDown | ProbeReceived | Tick
 
 
 class Detector:
@@ -88,9 +96,9 @@ class Detector:
                 state.linked.remove(peer)
                 state.cases[peer].link_ended(state.awake)
                 self._probes.probe(state.cases[peer])
-            case Heard(peer, message) if peer in state.linked:
-                self._dissemination.hear(message.rumours)
-                self._probes.hear(peer, message)
+            case ProbeReceived(peer, message) if peer in state.linked:
+                self._dissemination.receive(message.rumours)
+                self._probes.receive(peer, message)
             case Tick():
                 self._dissemination.tick()
                 self._probes.tick()

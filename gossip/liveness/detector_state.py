@@ -5,11 +5,11 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from shoal.gossip.liveness.messages import Changed, Sign, State, Tell, Verify
+from shoal.gossip.liveness.messages import Changed, SendProbe, Sign, State, Verify
 from shoal.gossip.liveness.suspicion import MemberState
 from shoal.gossip.liveness.timeouts import AwakeClock, LocalHealth, RoundTrips
 
-Effect: TypeAlias = Tell | Changed
+Effect: TypeAlias = SendProbe | Changed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,8 +14,8 @@ from shoal.gossip.liveness.messages import (
     Kind,
     Message,
     Rumour,
+    SendProbe,
     Suspicion,
-    Tell,
 )
 from shoal.gossip.liveness.suspicion import MemberState
 
@@ -39,11 +39,11 @@ class Dissemination:
         self._word = Alive(state.me, incarnation)
         self._refute = False
         self._refuted_at = -REFUTE_S
-        self._say_alive(incarnation)
+        self._announce_alive(incarnation)
 
     # --- sending --------------------------------------------------------------------------------
 
-    def tell(self, peer: bytes, message: Message) -> None:
+    def send(self, peer: bytes, message: Message) -> None:
         """Send a message with as many records attached as it has room for."""
         state = self._state
         if peer not in state.linked:
@@ -61,13 +61,13 @@ class Dissemination:
             about.append(self.suspicion(subject))
         further = self._rumours.take(peer, RUMOURS_MAX - len(about))
         rumours = (*about, *(rumour for rumour in further if rumour not in about))
-        state.effects.append(Tell(peer, message._replace(rumours=rumours)))
+        state.effects.append(SendProbe(peer, message._replace(rumours=rumours)))
 
     def greet(self, peer: bytes) -> None:
         """Send a new neighbour our Alive record and our own suspicions."""
         own = [self.suspicion(case) for case in self._state.cases.values() if case.own is not None]
         news = Message(Kind.NEWS, rumours=(self._word, *own[: RUMOURS_MAX - 1]))
-        self._state.effects.append(Tell(peer, news))
+        self._state.effects.append(SendProbe(peer, news))
 
     def accuse(self, case: MemberState) -> None:
         """Spread our suspicion of a member."""
@@ -88,13 +88,13 @@ class Dissemination:
         fanout = min(self._state.settings.fanout, len(linked))
         for peer in self._state.rng.sample(linked, fanout):
             if len(self._rumours):
-                self.tell(peer, Message(Kind.NEWS))
+                self.send(peer, Message(Kind.NEWS))
 
     def _spread(self, rumour: Rumour) -> None:
         self._rumours.add(rumour, retransmissions(len(self._state.cases) + 1))
         self._news = True
 
-    def _say_alive(self, incarnation: int) -> None:
+    def _announce_alive(self, incarnation: int) -> None:
         unsigned = Alive(self._state.me, incarnation)
         signature = self._state.sign(unsigned.signed_bytes(self._state.mesh_id))
         self._word = unsigned._replace(signature=signature)
@@ -102,23 +102,23 @@ class Dissemination:
 
     # --- receiving ------------------------------------------------------------------------------
 
-    def hear(self, rumours: Iterable[Rumour]) -> None:
+    def receive(self, rumours: Iterable[Rumour]) -> None:
         """Handle the records that a neighbour sent."""
         for rumour in rumours:
             if isinstance(rumour, Alive):
-                self._hear_alive(rumour)
+                self._on_alive(rumour)
             elif rumour.subject == self._state.me:
-                self._hear_of_myself(rumour)
+                self._on_rumour_about_self(rumour)
             else:
-                self._hear_suspicion(rumour)
+                self._on_suspicion(rumour)
 
     def tick(self) -> None:
         """Send a refutation that REFUTE_S held back."""
         if self._refute and self._state.awake - self._refuted_at >= REFUTE_S:
             self._refute, self._refuted_at = False, self._state.awake
-            self._say_alive(self._word.incarnation + 1)
+            self._announce_alive(self._word.incarnation + 1)
 
-    def _hear_alive(self, alive: Alive) -> bool:
+    def _on_alive(self, alive: Alive) -> bool:
         """Handle an Alive record; True if it is valid and not older than what we know."""
         state = self._state
         case = state.cases.get(alive.member)
@@ -140,18 +140,18 @@ class Dissemination:
             self._look(case)
         return True
 
-    def _hear_suspicion(self, suspicion: Suspicion) -> None:
+    def _on_suspicion(self, suspicion: Suspicion) -> None:
         state = self._state
         case = state.cases.get(suspicion.subject)
         if case is None or suspicion.accuser not in state.cases:
             return
-        if not case.has_room_for(suspicion):
+        if not case.is_informative(suspicion):
             return
         signed = suspicion.signed_bytes(state.mesh_id)
         if not state.verify(suspicion.accuser, signed, suspicion.signature):
             return
         word = Alive(suspicion.subject, suspicion.incarnation, suspicion.word)
-        if suspicion.incarnation > case.incarnation and not self._hear_alive(word):
+        if suspicion.incarnation > case.incarnation and not self._on_alive(word):
             return
         case.accusers[suspicion.accuser] = suspicion
         state.touched.add(case.member)
@@ -160,7 +160,7 @@ class Dissemination:
         if case.own is None and (case.probed_at is None or state.awake - case.probed_at >= CHECK_S):
             self._look(case)
 
-    def _hear_of_myself(self, suspicion: Suspicion) -> None:
+    def _on_rumour_about_self(self, suspicion: Suspicion) -> None:
         """Refute a suspicion of this node by a higher incarnation, at most every REFUTE_S."""
         state = self._state
         if suspicion.accuser not in state.cases or self._refute:

@@ -158,7 +158,7 @@ class Members:
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class ProbeReceived:
     """A message from a neighbour, which its link authenticates."""
 
     peer: bytes
@@ -174,7 +174,7 @@ class Tick:
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class SendProbe:
     """Send this message to a neighbour."""
 
     peer: bytes

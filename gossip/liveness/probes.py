@@ -43,7 +43,7 @@ class Probes:
             Kind.ANSWER: self._on_answer,
         }
 
-    def hear(self, peer: bytes, message: Message) -> None:
+    def receive(self, peer: bytes, message: Message) -> None:
         """Handle a neighbour's probe or answer, without the attached records."""
         handler = self._handlers.get(message.kind)
         if handler is not None:
@@ -63,7 +63,7 @@ class Probes:
         for key in [key for key, until in self._relayed.items() if state.awake >= until]:
             del self._relayed[key]
             subject, asker, nonce = key
-            self.dissemination.tell(asker, Message(Kind.ANSWER, nonce, subject))
+            self.dissemination.send(asker, Message(Kind.ANSWER, nonce, subject))
         if state.awake >= self._next_at:
             # Jitter, so that nodes that start together do not keep probing in step.
             pause_s = state.settings.interval_s / state.settings.probes
@@ -99,7 +99,7 @@ class Probes:
         if case.unanswered_at is None:
             case.unanswered_at = state.awake
         if linked:
-            self.dissemination.tell(case.member, Message(Kind.PROBE, nonce))
+            self.dissemination.send(case.member, Message(Kind.PROBE, nonce))
         else:
             self._ask_relays(case, case.flight)
 
@@ -133,7 +133,7 @@ class Probes:
         flight.asked_awake = state.awake
         flight.relays = dict.fromkeys(able[: state.settings.relays], "")
         for relay in flight.relays:
-            self.dissemination.tell(relay, Message(Kind.ASK, flight.nonce, subject))
+            self.dissemination.send(relay, Message(Kind.ASK, flight.nonce, subject))
         if not flight.relays:
             self._fail(case, flight)
 
@@ -156,14 +156,14 @@ class Probes:
         if asker:
             signed = answer_bytes(self._state.mesh_id, asker, message.nonce)
             signature = self._state.sign(signed)
-        self.dissemination.tell(peer, Message(Kind.ACK, message.nonce, asker, signature))
+        self.dissemination.send(peer, Message(Kind.ACK, message.nonce, asker, signature))
 
     def _on_ack(self, peer: bytes, message: Message) -> None:
         state, asker = self._state, message.member
         if asker:
             if self._relayed.pop((peer, asker, message.nonce), None) is not None:
                 answer = Message(Kind.ANSWER, message.nonce, peer, message.signature)
-                self.dissemination.tell(asker, answer)
+                self.dissemination.send(asker, answer)
             return
         case = state.cases[peer]
         flight = case.flight
@@ -179,10 +179,10 @@ class Probes:
     def _on_ask(self, peer: bytes, message: Message) -> None:
         state, subject = self._state, message.member
         if subject not in state.linked or len(self._relayed) >= RELAYED_MAX:
-            self.dissemination.tell(peer, Message(Kind.ANSWER, message.nonce, subject))
+            self.dissemination.send(peer, Message(Kind.ANSWER, message.nonce, subject))
             return
         self._relayed[subject, peer, message.nonce] = state.awake + state.deadline_s(subject)
-        self.dissemination.tell(subject, Message(Kind.PROBE, message.nonce, peer))
+        self.dissemination.send(subject, Message(Kind.PROBE, message.nonce, peer))
 
     def _on_answer(self, peer: bytes, message: Message) -> None:
         state, case = self._state, self._state.cases.get(message.member)

@@ -106,7 +106,7 @@ class MemberState:
         self.accusers.clear()
         return True
 
-    def has_room_for(self, suspicion: Suspicion) -> bool:
+    def is_informative(self, suspicion: Suspicion) -> bool:
         """Whether this suspicion adds anything to those already stored."""
         if suspicion.incarnation != self.incarnation:
             return suspicion.incarnation > self.incarnation

@@ -16,8 +16,8 @@ from shoal.gossip.masking.ciphers import (
     unseal,
 )
 from shoal.gossip.masking.groups import group_of, needed
-from shoal.gossip.masking.messages import Dealt, Keys, Plan, Update
-from shoal.gossip.masking.ring import Said, width_for
+from shoal.gossip.masking.messages import Dealt, Keys, RoundIntent, Update
+from shoal.gossip.masking.ring import QuantizedUpdate, width_for
 from shoal.gossip.masking.round import (
     Round,
     mask_for,
@@ -37,7 +37,7 @@ class _Secrets(NamedTuple):
     seed: bytes
 
 
-class Member:
+class Masker:
     """Makes the messages of one member."""
 
     def __init__(
@@ -55,7 +55,11 @@ class Member:
         self._secrets: dict[int, _Secrets] = {}
 
     def keys(
-        self, height: int, members: Iterable[bytes], opened: Round | None, plan: Plan = Plan.WAIT
+        self,
+        height: int,
+        members: Iterable[bytes],
+        opened: Round | None,
+        plan: RoundIntent = RoundIntent.WAIT,
     ) -> Keys:
         """What to send once the checkpoint `height` is committed: keys for the next round, and
         shares that open the last one."""
@@ -81,7 +85,7 @@ class Member:
                 )
                 for place, other in enumerate(group)
             ),
-            told=self._told(opened) if opened is not None else {},
+            revealed=self._revealed_shares(opened) if opened is not None else {},
         )
 
     def is_able(self, begun: Round) -> bool:
@@ -93,33 +97,33 @@ class Member:
         # After a restart the keys in the checkpoint may be those of the process before.
         return public_key(secrets.mask_key) == begun.keys_at(place).mask_key
 
-    def update(self, begun: Round, said: Said) -> Update:
+    def update(self, begun: Round, quantized: QuantizedUpdate) -> Update:
         """Mask an update of a round that this member is able to take part in."""
         assert self.is_able(begun), "a mask is used once, and only if others can take it off"
         place = begun.group.index(self.me)
         secrets = self._secrets.pop(begun.height)
-        masked = said.plus(own_mask(secrets.seed, begun.label, said), sign=1)
+        masked = quantized.plus(own_mask(secrets.seed, begun.label, quantized), sign=1)
         for other in begun.able:
             if other != place:
                 key = pair_key(secrets.mask_key, begun.keys_at(other).mask_key, begun.label)
-                masked = masked.plus(mask_for(key, said), sign=sign_of(place, other))
+                masked = masked.plus(mask_for(key, quantized), sign=sign_of(place, other))
         width = width_for(len(begun.group))
         return Update(width, masked.reduced(width))
 
-    def _told(self, opened: Round) -> dict[int, bytes]:
+    def _revealed_shares(self, opened: Round) -> dict[int, bytes]:
         """The shares that may be told, now that a checkpoint says who took part."""
         if self.me not in opened.group or not opened.counts:
             return {}
         mine = opened.group.index(self.me)
-        told = {}
+        revealed = {}
         for place in opened.able:
             keys = opened.keys_at(place)
             key = self._sealing_key(opened.group[place], keys.mask_key)
             both = unseal(key, keys.dealt[mine].sealed) or b""
-            share = both[SHARE_BYTES:] if place in opened.spoke else both[:SHARE_BYTES]
-            if opened.is_told(place, mine, share):
-                told[place] = share
-        return told
+            share = both[SHARE_BYTES:] if place in opened.senders else both[:SHARE_BYTES]
+            if opened.is_valid_share(place, mine, share):
+                revealed[place] = share
+        return revealed
 
     def _sealing_key(self, other: bytes, mask_key: bytes) -> bytes:
         """The key for one deal; its mask key is used in no other."""

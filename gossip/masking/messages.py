@@ -18,7 +18,7 @@ import numpy as np
 
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.masking.ciphers import KEY_BYTES, TAG_BYTES, is_sound
-from shoal.gossip.masking.ring import Said, pack, packed_bytes, unpack, width_for
+from shoal.gossip.masking.ring import QuantizedUpdate, pack, packed_bytes, unpack, width_for
 from shoal.gossip.masking.shares import SHARE_BYTES
 from shoal.gossip.schema import ModelSchema
 
@@ -27,17 +27,17 @@ SEALED_BYTES = 2 * SHARE_BYTES + TAG_BYTES
 PRINT_BYTES = 16
 _HEAD = Struct(f">cB{KEY_BYTES}s32sB")
 _DEALT = Struct(f">{SEALED_BYTES}s{PRINT_BYTES}s{PRINT_BYTES}s")
-_TOLD = Struct(f">B{SHARE_BYTES}s")
+_REVEALED = Struct(f">B{SHARE_BYTES}s")
 _KEYS, _UPDATE = b"K", b"U"
-KEYS_BYTES_MAX = _HEAD.size + 1 + GROUP_MAX * (_DEALT.size + _TOLD.size)
+KEYS_BYTES_MAX = _HEAD.size + 1 + GROUP_MAX * (_DEALT.size + _REVEALED.size)
 
 
-class Plan(IntEnum):
+class RoundIntent(IntEnum):
     """What a member will do about the round in progress."""
 
     FOLLOW = 0  # nothing, nor later: it does not train
     WAIT = 1  # nothing, since it has no mask for it, but it trains for a later one
-    SPEAK = 2  # say its update
+    SEND = 2  # say its update
 
 
 class Dealt(NamedTuple):
@@ -55,11 +55,11 @@ class Keys:
     member of the group, in its order; told: shares that open the round before, by the place of
     whose secret it is."""
 
-    plan: Plan
+    plan: RoundIntent
     mask_key: bytes
     seed_print: bytes
     dealt: tuple[Dealt, ...]
-    told: dict[int, bytes]
+    revealed: dict[int, bytes]
 
     def to_bytes(self) -> bytes:
         """The frame."""
@@ -67,8 +67,8 @@ class Keys:
             (
                 _HEAD.pack(_KEYS, self.plan, self.mask_key, self.seed_print, len(self.dealt)),
                 *(_DEALT.pack(*each) for each in self.dealt),
-                bytes([len(self.told)]),
-                *(_TOLD.pack(place, share) for place, share in sorted(self.told.items())),
+                bytes([len(self.revealed)]),
+                *(_REVEALED.pack(place, share) for place, share in sorted(self.revealed.items())),
             )
         )
 
@@ -78,12 +78,12 @@ class Update:
     """A masked update; width: bits of each value."""
 
     width: int
-    said: Said
+    quantized: QuantizedUpdate
 
     def to_bytes(self) -> bytes:
         """The frame."""
-        magnitudes = self.said.magnitudes.astype("<u4").tobytes()
-        return _UPDATE + bytes([self.width]) + magnitudes + pack(self.said.levels, self.width)
+        magnitudes = self.quantized.magnitudes.astype("<u4").tobytes()
+        return _UPDATE + bytes([self.width]) + magnitudes + pack(self.quantized.levels, self.width)
 
 
 Message: TypeAlias = Keys | Update
@@ -117,7 +117,7 @@ def _parse_update(frame: bytes, schema: ModelSchema) -> Update:
     if len(frame) != start + packed_bytes(parameters, width):
         raise DeltaError("bad-frame", f"{len(frame)} bytes for {parameters} parameters")
     magnitudes = np.frombuffer(frame[2:start], dtype="<u4").astype(np.uint32)
-    return Update(width, Said(unpack(frame[start:], parameters, width), magnitudes))
+    return Update(width, QuantizedUpdate(unpack(frame[start:], parameters, width), magnitudes))
 
 
 def _parse_keys(frame: bytes) -> Keys:
@@ -125,21 +125,21 @@ def _parse_keys(frame: bytes) -> Keys:
         raise DeltaError("bad-frame", "truncated keys")
     _, plan, mask_key, seed_print, dealt = _HEAD.unpack_from(frame)
     end = _HEAD.size + dealt * _DEALT.size
-    told = frame[end] if dealt <= GROUP_MAX and end < len(frame) else GROUP_MAX + 1
-    if told > GROUP_MAX or len(frame) != end + 1 + told * _TOLD.size:
+    revealed = frame[end] if dealt <= GROUP_MAX and end < len(frame) else GROUP_MAX + 1
+    if revealed > GROUP_MAX or len(frame) != end + 1 + revealed * _REVEALED.size:
         raise DeltaError("bad-frame", f"{len(frame)} bytes of keys")
-    if plan > max(Plan):
+    if plan > max(RoundIntent):
         raise DeltaError("bad-frame", f"plan {plan}")
     if not is_sound(mask_key):
         raise DeltaError("bad-frame", "no keys can be agreed on with its mask key")
-    shares = list(_TOLD.iter_unpack(frame[end + 1 :]))
+    shares = list(_REVEALED.iter_unpack(frame[end + 1 :]))
     places = [place for place, _ in shares]
     if places != sorted(set(places)) or any(place >= GROUP_MAX for place in places):
         raise DeltaError("bad-frame", "shares out of order")
     return Keys(
-        plan=Plan(plan),
+        plan=RoundIntent(plan),
         mask_key=mask_key,
         seed_print=seed_print,
         dealt=tuple(Dealt(*each) for each in _DEALT.iter_unpack(frame[_HEAD.size : end])),
-        told=dict(shares),
+        revealed=dict(shares),
     )

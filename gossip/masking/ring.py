@@ -15,7 +15,7 @@ Levels = NDArray[np.uint8]
 Magnitudes = NDArray[np.uint32]
 
 
-class Said(NamedTuple):
+class QuantizedUpdate(NamedTuple):
     """What a member says in a round, or the sum of what some said, masked or not.
 
     levels: uint8 [P], 3 for a parameter that is to become much smaller; magnitudes: uint32 [T]."""
@@ -23,15 +23,15 @@ class Said(NamedTuple):
     levels: Levels
     magnitudes: Magnitudes
 
-    def plus(self, mask: "Said", *, sign: int) -> "Said":
+    def plus(self, mask: "QuantizedUpdate", *, sign: int) -> "QuantizedUpdate":
         """Add a mask, or take it off with the sign -1. The result is reduced by `reduced`."""
         if sign > 0:
-            return Said(self.levels + mask.levels, self.magnitudes + mask.magnitudes)
-        return Said(self.levels - mask.levels, self.magnitudes - mask.magnitudes)
+            return QuantizedUpdate(self.levels + mask.levels, self.magnitudes + mask.magnitudes)
+        return QuantizedUpdate(self.levels - mask.levels, self.magnitudes - mask.magnitudes)
 
-    def reduced(self, width: int) -> "Said":
+    def reduced(self, width: int) -> "QuantizedUpdate":
         """The same modulo 2^width. Bytes wrap at 2^8, which every smaller power divides."""
-        return Said(self.levels & np.uint8((1 << width) - 1), self.magnitudes)
+        return QuantizedUpdate(self.levels & np.uint8((1 << width) - 1), self.magnitudes)
 
 
 def width_for(members: int) -> int:
@@ -39,12 +39,14 @@ def width_for(members: int) -> int:
     return (LEVEL_MAX * members).bit_length()
 
 
-def mask_of(stream: Levels, tensors: int) -> Said:
+def mask_of(stream: Levels, tensors: int) -> QuantizedUpdate:
     """A mask from 4 T + P bytes of a cipher's key stream."""
-    return Said(stream[4 * tensors :], stream[: 4 * tensors].view("<u4").astype(np.uint32))
+    return QuantizedUpdate(
+        stream[4 * tensors :], stream[: 4 * tensors].view("<u4").astype(np.uint32)
+    )
 
 
-def total(parts: Iterable[Said]) -> Said:
+def total(parts: Iterable[QuantizedUpdate]) -> QuantizedUpdate:
     """The sum of at least one part."""
     first, *rest = parts
     for part in rest:

@@ -31,7 +31,7 @@ from shoal.gossip.masking.ciphers import (
 )
 from shoal.gossip.masking.groups import MEMBERS_MIN, Group, groups_of, needed
 from shoal.gossip.masking.messages import PRINT_BYTES, Keys, Message, Update
-from shoal.gossip.masking.ring import LEVEL_MAX, Said, mask_of, total, width_for
+from shoal.gossip.masking.ring import LEVEL_MAX, QuantizedUpdate, mask_of, total, width_for
 from shoal.gossip.masking.shares import combine
 
 
@@ -40,14 +40,14 @@ class NotOpened(GossipError):
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class RoundMessages:
     """What a checkpoint's deltas say, by member."""
 
     keys: Mapping[bytes, Keys]
     updates: Mapping[bytes, Update]
 
     @classmethod
-    def of(cls, height: int, messages: Iterable[tuple[DeltaHeader, Message]]) -> "Heard":
+    def of(cls, height: int, messages: Iterable[tuple[DeltaHeader, Message]]) -> "RoundMessages":
         """messages: of the cut with this height. Only those made right before it count, and only
         the first of each kind from a member."""
         keys: dict[bytes, Keys] = {}
@@ -67,7 +67,7 @@ class Sum:
     """What `members` said together; said.levels: the sum of their levels, for each parameter."""
 
     members: tuple[bytes, ...]
-    said: Said
+    quantized: QuantizedUpdate
 
 
 @dataclass(frozen=True, eq=False)
@@ -98,7 +98,7 @@ class Round:
         return len(self.able) >= max(MEMBERS_MIN, needed(len(self.group)))
 
     @cached_property
-    def spoke(self) -> tuple[int, ...]:
+    def senders(self) -> tuple[int, ...]:
         """Places of those whose updates are in the sum."""
         width = width_for(len(self.group))
         found = ((place, self.updates.get(self.group[place])) for place in self.able)
@@ -107,49 +107,52 @@ class Round:
     @property
     def counts(self) -> bool:
         """Whether enough took part for the sum to be opened."""
-        return self.begins and len(self.spoke) >= max(MEMBERS_MIN, needed(len(self.group)))
+        return self.begins and len(self.senders) >= max(MEMBERS_MIN, needed(len(self.group)))
 
     def keys_at(self, place: int) -> Keys:
         """The keys of a member that is able to take part."""
         return self.keys[self.group[place]]
 
-    def is_told(self, place: int, teller: int, share: bytes) -> bool:
-        """Whether this is the share that `teller` was dealt of what may be told about `place`."""
-        dealt = self.keys_at(place).dealt[teller]
-        return print_of(share) == (dealt.of_seed if place in self.spoke else dealt.of_key)
+    def is_valid_share(self, place: int, revealer: int, share: bytes) -> bool:
+        """Whether this is the share that `revealer` was dealt of what may be told about `place`."""
+        dealt = self.keys_at(place).dealt[revealer]
+        return print_of(share) == (dealt.of_seed if place in self.senders else dealt.of_key)
 
-    def open(self, told: Mapping[int, Mapping[int, bytes]]) -> Sum:
+    def open(self, revealed: Mapping[int, Mapping[int, bytes]]) -> Sum:
         """The sum. told: by the place of who tells, the shares of others; raises NotOpened."""
         if not self.counts:
-            raise NotOpened("too-few", f"{len(self.spoke)} of {len(self.group)} took part")
-        secrets = {place: self._secret(place, told) for place in self.able}
-        absent = [place for place in self.able if place not in self.spoke]
-        masked = total(self.updates[self.group[place]].said for place in self.spoke)
-        for place in self.spoke:
+            raise NotOpened("too-few", f"{len(self.senders)} of {len(self.group)} took part")
+        secrets = {place: self._secret(place, revealed) for place in self.able}
+        absent = [place for place in self.able if place not in self.senders]
+        masked = total(self.updates[self.group[place]].quantized for place in self.senders)
+        for place in self.senders:
             masked = masked.plus(own_mask(secrets[place], self.label, masked), sign=-1)
             for other in absent:
                 # Both of the pair have this key, and only one of them spoke.
                 key = pair_key(secrets[other], self.keys_at(place).mask_key, self.label)
                 masked = masked.plus(mask_for(key, masked), sign=-sign_of(place, other))
-        said = masked.reduced(width_for(len(self.group)))
+        quantized = masked.reduced(width_for(len(self.group)))
         # Honest levels add up to no more than this.
-        most = LEVEL_MAX * len(self.spoke)
-        members = tuple(self.group[place] for place in self.spoke)
-        return Sum(members, Said(np.minimum(said.levels, np.uint8(most)), said.magnitudes))
+        most = LEVEL_MAX * len(self.senders)
+        members = tuple(self.group[place] for place in self.senders)
+        return Sum(
+            members,
+            QuantizedUpdate(np.minimum(quantized.levels, np.uint8(most)), quantized.magnitudes),
+        )
 
-    def _secret(self, place: int, told: Mapping[int, Mapping[int, bytes]]) -> bytes:
+    def _secret(self, place: int, revealed: Mapping[int, Mapping[int, bytes]]) -> bytes:
         """The seed of a member that spoke, or the mask key of another one."""
         shares: dict[int, bytes] = {}
-        for teller in sorted(told):
-            share = told[teller].get(place)
-            if share is not None and self.is_told(place, teller, share):
-                shares[teller] = share
+        for revealer in sorted(revealed):
+            share = revealed[revealer].get(place)
+            if share is not None and self.is_valid_share(place, revealer, share):
+                shares[revealer] = share
         name = self.group[place].hex()[:8]
         if len(shares) < needed(len(self.group)):
             raise NotOpened("too-few-shares", f"{len(shares)} of the secret of {name}")
         secret = combine(dict(list(shares.items())[: needed(len(self.group))]))
         keys = self.keys_at(place)
-        if place in self.spoke:
+        if place in self.senders:
             right = fingerprint(secret) == keys.seed_print
         else:
             right = public_key(secret) == keys.mask_key
@@ -179,13 +182,15 @@ def open_all(
     Groups in which nobody spoke are left out."""
     sums, problems = [], []
     for each in rounds:
-        if not each.spoke:
+        if not each.senders:
             continue
-        told = {
-            place: keys[member].told for place, member in enumerate(each.group) if member in keys
+        revealed = {
+            place: keys[member].revealed
+            for place, member in enumerate(each.group)
+            if member in keys
         }
         try:
-            sums.append(each.open(told))
+            sums.append(each.open(revealed))
         except NotOpened as problem:
             problems.append(problem)
     return sums, problems
@@ -206,12 +211,12 @@ def pair_key(private: bytes, public: bytes, label: bytes) -> bytes:
     return shared_key(private, public, b"SHOAL-MASK-PAIR\x01" + label)
 
 
-def own_mask(seed: bytes, label: bytes, like: Said) -> Said:
+def own_mask(seed: bytes, label: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
     """A member's own mask in one round."""
     return mask_for(derived_key(seed, b"SHOAL-MASK-OWN\x01" + label), like)
 
 
-def mask_for(key: bytes, like: Said) -> Said:
+def mask_for(key: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
     """A mask for something of this size."""
     tensors = len(like.magnitudes)
     return mask_of(key_stream(key, 4 * tensors + len(like.levels)), tensors)

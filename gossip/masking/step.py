@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
-from shoal.gossip.masking.ring import LEVEL_MAX, Levels, Said
+from shoal.gossip.masking.ring import LEVEL_MAX, Levels, QuantizedUpdate
 from shoal.gossip.masking.round import Sum
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
@@ -48,7 +48,7 @@ class Step:
     magnitudes: tuple[float, ...]
 
 
-def say(error: "torch.Tensor", schema: ModelSchema) -> Said:
+def quantize(error: "torch.Tensor", schema: ModelSchema) -> QuantizedUpdate:
     """What a member says of its residual, float32 [P], before it is masked."""
     values = error.numpy()
     magnitudes = []
@@ -63,7 +63,7 @@ def say(error: "torch.Tensor", schema: ModelSchema) -> Said:
         )
         units = math.ldexp(mean, tensor.fraction_bits + MORE_BITS)
         magnitudes.append(min(MAGNITUDE_MAX, round(units)) if math.isfinite(units) else 0)
-    return Said(levels, np.array(magnitudes, dtype=np.uint32))
+    return QuantizedUpdate(levels, np.array(magnitudes, dtype=np.uint32))
 
 
 def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -> Step:
@@ -72,9 +72,10 @@ def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -
     members = frozenset(member for each in sums for member in each.members)
     count = len(members)
     votes = (
-        np.sum([2 * each.said.levels.astype(np.int32) for each in sums], axis=0) - LEVEL_MAX * count
+        np.sum([2 * each.quantized.levels.astype(np.int32) for each in sums], axis=0)
+        - LEVEL_MAX * count
     )
-    totals = np.stack([each.said.magnitudes for each in sums]).sum(axis=0, dtype=np.uint64)
+    totals = np.stack([each.quantized.magnitudes for each in sums]).sum(axis=0, dtype=np.uint64)
     magnitudes = tuple(
         HALF_LEVEL * min(limit, math.ldexp(int(total) / count, -tensor.fraction_bits - MORE_BITS))
         for total, limit, tensor in zip(totals, limits, schema.tensors, strict=True)

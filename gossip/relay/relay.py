@@ -21,6 +21,7 @@ from shoal.gossip.relay.relay_events import (
     Announce,
     Announced,
     Arriving,
+    DeltasNeeded,
     Effect,
     Event,
     Fetch,
@@ -33,7 +34,6 @@ from shoal.gossip.relay.relay_events import (
     SummaryReceived,
     Tick,
     Unwanted,
-    Wanted,
 )
 
 # A pull may take longer than its timeout while it is at least this fast.
@@ -137,7 +137,7 @@ class Relay:
                 return self._fetch_failed(now, peer, key)
             case Refused(key):
                 return self._refuse(now, key)
-            case Wanted(items, peer_or_none):
+            case DeltasNeeded(items, peer_or_none):
                 return self._want(now, items, peer_or_none)
             case Unwanted(keys):
                 for key in keys:

@@ -78,7 +78,7 @@ class Refused:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class DeltasNeeded:
     """A cut names these deltas: pull them by id, settled or not, and retry until they are held.
     `peer` is asked first, if it is linked."""
 
@@ -130,7 +130,7 @@ Event: TypeAlias = (
     | Arriving
     | FetchFailed
     | Refused
-    | Wanted
+    | DeltasNeeded
     | Unwanted
     | Tick
 )

@@ -184,7 +184,7 @@ class ClearTally:
         self.live = committed
         self.rule.add(self.live, pending, self.index)
 
-    def deltas_wanted(self, mesh: MeshParameters) -> int:
+    def deltas_per_cut(self, mesh: MeshParameters) -> int:
         return mesh.rounds_per_checkpoint
 
     def why_due(
@@ -195,7 +195,7 @@ class ClearTally:
         away: Collection[bytes],
         quiet_s: float | None,
     ) -> str:
-        rounds = self.deltas_wanted(mesh)
+        rounds = self.deltas_per_cut(mesh)
         if self.index.due(validators, quorum=quorum, rounds_per_checkpoint=rounds):
             ready = sum(self.index.pending_of(each) >= rounds for each in validators)
             return f"{ready} of {len(validators)} validators had {rounds} deltas or more here"

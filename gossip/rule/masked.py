@@ -19,13 +19,13 @@ from shoal.gossip.masking.messages import (
     GROUP_MAX,
     Keys,
     Message,
-    Plan,
+    RoundIntent,
     frame_bytes_max,
     is_update,
     parse_message,
 )
 from shoal.gossip.masking.ring import packed_bytes, width_for
-from shoal.gossip.masking.round import Heard, NotOpened, Round, open_all, rounds_of
+from shoal.gossip.masking.round import NotOpened, Round, RoundMessages, open_all, rounds_of
 from shoal.gossip.masking.step import Step, apply, step_of, terms_after
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import CUT_MAX
@@ -95,9 +95,9 @@ class MaskedRule:
             for delta in cut
         }
 
-        def heard(height: int) -> Heard:
+        def heard(height: int) -> RoundMessages:
             headers = (delta.header for delta in earlier.get(height, ()))
-            return Heard.of(height, ((header, read[header.id]) for header in headers))
+            return RoundMessages.of(height, ((header, read[header.id]) for header in headers))
 
         def groups(height: int) -> list[Round]:
             if height < 1:
@@ -111,7 +111,7 @@ class MaskedRule:
         self, opening: Iterable[Round], told: Iterable[Opened], terms: DeltaTerms
     ) -> tuple[Step | None, list[NotOpened]]:
         """What a round does to the anchor, None if nothing; and why some groups have no sum."""
-        sums, problems = open_all(opening, Heard.of(terms.height + 1, told).keys)
+        sums, problems = open_all(opening, RoundMessages.of(terms.height + 1, told).keys)
         return (step_of(sums, terms.clip, self.schema) if sums else None), problems
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
@@ -175,7 +175,7 @@ class MaskedTally:
             return [Summed(base.height - 1, before, -1)]
         return []
 
-    def deltas_wanted(self, mesh: MeshParameters) -> int:
+    def deltas_per_cut(self, mesh: MeshParameters) -> int:
         """Keys and an update."""
         return 2
 
@@ -190,34 +190,34 @@ class MaskedTally:
         """A checkpoint is due once all who respond have said what they announced.
 
         One with keys alone is of use only if they open a sum, or let a new round begin."""
-        plans: dict[bytes, Plan] = {}
-        spoke: set[bytes] = set()
+        plans: dict[bytes, RoundIntent] = {}
+        sent: set[bytes] = set()
         # A node that restarts sends new keys, and has another plan then.
         for header, message in sorted(self._messages.values(), key=lambda each: each[0].key):
             if header.height == self.index.height and isinstance(message, Keys):
                 plans[header.sender] = message.plan
             elif header.height == self.index.height:
-                spoke.add(header.sender)
+                sent.add(header.sender)
         enough = max(MEMBERS_MIN, needed(len(self.terms.members)))
-        speakers = {member for member, plan in plans.items() if plan is Plan.SPEAK}
-        speakers -= set(away) - spoke
+        expected = {member for member, plan in plans.items() if plan is RoundIntent.SEND}
+        expected -= set(away) - sent
         if len(plans) < enough:
             return ""
-        if speakers:
-            if spoke and not speakers - spoke:
-                return f"{len(spoke)} of {len(plans)} members had an update"
+        if expected:
+            if sent and not expected - sent:
+                return f"{len(sent)} of {len(plans)} members had an update"
             # Nobody speaks while a sum is closed. One that cannot be opened is given up.
             stuck = self._step is None and any(each.counts for each in self.opening)
-            if quiet_s is not None and (spoke or stuck):
+            if quiet_s is not None and (sent or stuck):
                 return f"no delta had arrived for {quiet_s:.0f} s"
             return ""
-        begins = sum(plan is Plan.WAIT for plan in plans.values()) >= enough
+        begins = sum(plan is RoundIntent.WAIT for plan in plans.values()) >= enough
         return "keys were enough" if begins or self._step is not None else ""
 
     def awaits(self, member: bytes) -> bool:
         """Whether a sum that holds this member's last update is to be opened still."""
         return self._step is None and any(
-            each.counts and member in (each.group[place] for place in each.spoke)
+            each.counts and member in (each.group[place] for place in each.senders)
             for each in self.opening
         )
 

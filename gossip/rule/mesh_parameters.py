@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from typing import Any, NamedTuple
 
-from shoal.gossip.weighting.density import SAID_MIN, kept_per_chunk, stretch
+from shoal.gossip.weighting.density import TOTAL_KEPT_MIN, kept_per_chunk, stretch
 
 # Steps per round if the budget is large enough.
 USUAL_STEPS = 5
@@ -165,4 +165,4 @@ FIXED = {name: each.fixed for name, each in DECLARED.items() if each.fixed}
 def most_kept_per_chunk(mesh: MeshParameters) -> int:
     """The most that a member ever keeps, whatever the number of members becomes."""
     # From SAID_MIN members on, one value each is enough.
-    return max(mesh.kept_per_chunk(members) for members in range(1, SAID_MIN + 1))
+    return max(mesh.kept_per_chunk(members) for members in range(1, TOTAL_KEPT_MIN + 1))

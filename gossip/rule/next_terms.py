@@ -16,7 +16,7 @@ from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE, next_trust
 from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms, median_clip
 from shoal.gossip.weighting.gain import Contribution, measure_gain
-from shoal.gossip.weighting.weights import Member, objective_weights, pace_gain, usual_steps
+from shoal.gossip.weighting.weights import MemberShare, objective_weights, pace_gain, usual_steps
 
 
 def next_terms(
@@ -31,7 +31,7 @@ def next_terms(
         tokens[part.member] += part.usual_tokens
     steps = usual_steps((part.member, part.steps) for part in contributions)
     trust = next_trust(previous.trusted, contributions, schema) if mesh.trust else {}
-    trusted = [Member(*member, trust.get(member[0], FULL_PERMILLE)) for member in members]
+    trusted = [MemberShare(*member, trust.get(member[0], FULL_PERMILLE)) for member in members]
     weights = weights or objective_weights(trusted, tokens)
     return DeltaTerms(
         height=previous.height + 1,

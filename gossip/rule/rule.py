@@ -166,7 +166,7 @@ class Tally(Protocol):
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> None:
         """Start again, from the anchor of the index's height, which becomes the live one."""
 
-    def deltas_wanted(self, mesh: MeshParameters) -> int:
+    def deltas_per_cut(self, mesh: MeshParameters) -> int:
         """How many deltas each member makes between two checkpoints."""
 
     def why_due(

@@ -34,7 +34,7 @@ from shoal.gossip.schema import TENSORS_MAX, ModelSchema
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
 from shoal.gossip.weighting.gain import Contribution
 from shoal.gossip.weighting.weights import (
-    Member,
+    MemberShare,
     objective_weights,
     step_factor,
 )
@@ -42,7 +42,7 @@ from shoal.gossip.weighting.weights import (
 __all__ = [
     "Contribution",
     "DeltaTerms",
-    "Member",
+    "MemberShare",
     "clip_scales",
     "contribution_of",
     "first_terms",
@@ -251,7 +251,7 @@ def first_terms(
     return DeltaTerms(
         height=0,
         alpha=alpha,
-        weights=objective_weights([Member(*member) for member in members], {}),
+        weights=objective_weights([MemberShare(*member) for member in members], {}),
         clip=tuple(largest_value * math.sqrt(count) for count in kept),
         kept_per_chunk=kept_per_chunk,
         tokens=0,

@@ -44,7 +44,7 @@ LEVELS: tuple[tuple[int, float], ...] = (
     (4096, 0.2504),
 )
 # The least number of values per 4096 that all members together should send in a round.
-SAID_MIN = 48
+TOTAL_KEPT_MIN = 48
 STRETCHES = (1, 2, 4, 8, 16, 32, 64, 128)
 
 
@@ -63,7 +63,7 @@ def stretch(budget: float, members: int) -> int:
 
     budget: bytes per parameter and round of the usual length, above 0.
     """
-    enough = (s for s in STRETCHES if _paid_for(s * budget, members) * members >= SAID_MIN)
+    enough = (s for s in STRETCHES if _paid_for(s * budget, members) * members >= TOTAL_KEPT_MIN)
     return next(enough, STRETCHES[-1])
 
 

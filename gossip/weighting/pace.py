@@ -20,7 +20,7 @@ from statistics import median
 WINDOW = 8
 WINDOW_MIN = 3
 # Deltas stored per member: enough for one that is four times as fast, with some reserve.
-REMEMBERED = 8 * WINDOW
+HISTORY_MAX = 8 * WINDOW
 # Within this factor of the median a member makes H steps, so that equal machines stay equal.
 NEAR = 1.5
 FACTOR_MAX = 4
@@ -31,15 +31,15 @@ class Pace:
 
     def __init__(self, me: bytes) -> None:
         self._me = me
-        self._heard: dict[bytes, deque[tuple[float, int]]] = {}
+        self._arrivals: dict[bytes, deque[tuple[float, int]]] = {}
 
-    def heard(self, member: bytes, tokens: int, now_s: float) -> None:
+    def record(self, member: bytes, tokens: int, now_s: float) -> None:
         """Record the arrival of a delta that `member` made from `tokens` tokens."""
-        self._heard.setdefault(member, deque(maxlen=REMEMBERED)).append((now_s, tokens))
+        self._arrivals.setdefault(member, deque(maxlen=HISTORY_MAX)).append((now_s, tokens))
 
     def steps(self, agreed: int) -> int:
         """H_i, given the mesh's H; H itself while there are too few measurements."""
-        own = list(self._heard.get(self._me, ()))[-1 - WINDOW :]
+        own = list(self._arrivals.get(self._me, ()))[-1 - WINDOW :]
         if len(own) <= WINDOW_MIN:
             return agreed
         # Speeds are averaged over the whole period, so bursts of deltas after a partition do no
@@ -47,7 +47,7 @@ class Pace:
         began = own[0][0]
         said = {
             member: sum(tokens for moment, tokens in heard if moment > began)
-            for member, heard in self._heard.items()
+            for member, heard in self._arrivals.items()
             if heard[-1][0] > began
         }
         if len(said) < 2 or self._me not in said:

@@ -48,7 +48,7 @@ FACTOR_LEAST = (1 << STEP_BITS) // STEP_FACTOR_MAX
 FACTOR_MOST = STEP_FACTOR_MAX << STEP_BITS
 
 
-class Member(NamedTuple):
+class MemberShare(NamedTuple):
     """One member's entry in the agreed member list; permilles are 1 to 1000."""
 
     member: bytes
@@ -58,7 +58,7 @@ class Member(NamedTuple):
 
 
 def objective_weights(
-    members: Sequence[Member], tokens: Mapping[bytes, int]
+    members: Sequence[MemberShare], tokens: Mapping[bytes, int]
 ) -> tuple[tuple[bytes, float], ...]:
     """(member, weight) in ascending order of ids, the weights adding up to 1.
 

@@ -12,7 +12,7 @@ import typer
 
 from shoal.node.commands.help import has_torch
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 
 if TYPE_CHECKING:
     from shoal.node.models.chat import Conversation
@@ -47,20 +47,20 @@ def chat(
 
     threads = threads or usable_cores()
     limit_threads(threads)
-    with shown("opening the model"):
+    with progress_bar("opening the model"):
         from shoal.node.common.log import configure_logging
         from shoal.node.common.threads import OneThread
         from shoal.node.models.chat import Conversation
         from shoal.node.models.checkpoint_watcher import CheckpointWatcher
-        from shoal.serving.desk import Desk, Surroundings
+        from shoal.serving.scheduler import Scheduler, ServerContext
 
         configure_logging(level="warning", output_format="auto", node="chat")
         opener = _opener(directory, base, threads)
         served = CheckpointWatcher(directory, trust=None, open_text=opener, clock=time.time).look()
     assert served is not None, "the first one is newer than none"
     thread = OneThread("generation")
-    desk = Desk(
-        Surroundings(
+    scheduler = Scheduler(
+        ServerContext(
             current=lambda: served,
             run=thread.run,
             clock=time.time,
@@ -74,7 +74,7 @@ def chat(
         about = f"checkpoint {served.origin.height} of mesh {served.origin.mesh[:12]}"
         print(f"{about}; {NEW} begins again, {QUIT} ends", file=sys.stderr)
     try:
-        _talk(Conversation(desk, drawing))
+        _talk(Conversation(scheduler, drawing))
     finally:
         if served.engine is not None:
             served.engine.retire()

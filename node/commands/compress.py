@@ -9,7 +9,7 @@ import typer
 
 from shoal.node.commands.options import AsJson, Device, answer
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 from shoal.node.common.terminal import size
 
 UNITS = {"kB": 10**3, "MB": 10**6, "GB": 10**9}
@@ -70,15 +70,15 @@ def compress(
         raise UserError("--to decides how much to prune; omit --prune")
     # Read before torch is loaded, which takes seconds.
     wanted_size = None if to is None else parse_size(to)
-    with shown("loading"):
-        from shoal.node.models.compress import Wanted
+    with progress_bar("loading"):
+        from shoal.node.models.compress import CompressOptions
         from shoal.node.models.compress import compress as make
         from shoal.node.verify.verify import trusted_mesh
 
         made = make(
             directory,
             target,
-            Wanted(
+            CompressOptions(
                 size=wanted_size,
                 precision=quantize,
                 prune=prune,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.node.commands.options import AsJson
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -34,7 +34,7 @@ def data(
 
     Example: shoal data chats.jsonl --model models/smollm2
     """
-    with shown("loading"):
+    with progress_bar("loading"):
         from shoal.node.membership.data_preview import preview
 
         found = preview(source, model, sequence=sequence, examples=examples, task=task)

@@ -8,7 +8,7 @@ import typer
 
 from shoal.node.commands.options import AsJson, answer
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 from shoal.node.common.terminal import size
 
 
@@ -56,7 +56,7 @@ def export(
         return
     if gguf is None:
         raise UserError("say what to write: --gguf FILE, or --transformers DIR")
-    with shown("loading"):
+    with progress_bar("loading"):
         from shoal.node.models import gguf_file
         from shoal.node.models.open_model import own_base
         from shoal.node.storage.checkpoint_dirs import reading
@@ -83,7 +83,7 @@ def export(
 def _export_whole(
     directory: Path, whole: Path, base: Path | None, trust: str | None, *, as_json: bool
 ) -> None:
-    with shown("loading"):
+    with progress_bar("loading"):
         from shoal.node.models.open_model import own_base
         from shoal.node.models.whole_model import write_whole
         from shoal.node.storage.checkpoint_dirs import reading

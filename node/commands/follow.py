@@ -12,7 +12,7 @@ from shoal.node.commands.options import JoinPort, TrustId
 from shoal.node.commands.serve import read_key
 from shoal.node.common.addresses import DEFAULT_SERVE
 from shoal.node.common.errors import OK
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 
 
 def follow(
@@ -57,7 +57,7 @@ def follow(
         invitation = given_invitation(token, directory)
         where, contact = whom_to_ask(invitation, address, trust_id, first_use=False)
         require_current(invitation, now_ms())
-        with shown("looking for a member"):
+        with progress_bar("looking for a member"):
             asyncio.run(begin_following(where, directory, invitation=invitation, contact=contact))
     elif token is not None:
         keep_invitation(directory, given_invitation(token, directory))

@@ -25,10 +25,10 @@ from shoal.node.commands.options import (
 )
 from shoal.node.common.addresses import is_loopback, split_peer
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 
 if TYPE_CHECKING:
-    from shoal.node.membership.join import Unsaid
+    from shoal.node.membership.join import MissingOptionsError
 
 
 class Role(StrEnum):
@@ -126,14 +126,14 @@ def join(
     # It loads torch, which reads the number of threads and how they wait only then, and goes on
     # loading while the genesis is fetched.
     with training_child(train) if start else nullcontext() as child:
-        with shown("loading"):
+        with progress_bar("loading"):
             from shoal.node.membership.create_node import join_and_configure
-            from shoal.node.membership.join import Unsaid
+            from shoal.node.membership.join import MissingOptionsError
 
         loaded = None
         while loaded is None:
             try:
-                with shown("looking for a member"):
+                with progress_bar("looking for a member"):
                     loaded = join_and_configure(
                         asked,
                         directory,
@@ -143,7 +143,7 @@ def join(
                         preset=preset,
                         flags=flags,
                     )
-            except Unsaid as unsaid:
+            except MissingOptionsError as unsaid:
                 flags |= _answers(unsaid, context.obj)
         where, contacts = loaded.node.advertised, loaded.node.contacts
         print(f"ready: other members reach it at {where}", flush=True)
@@ -156,7 +156,7 @@ def join(
             raise typer.Exit(run_daemon(loaded, child, until_done=until_done))
 
 
-def _answers(unsaid: "Unsaid", words: Sequence[str]) -> dict[str, object]:
+def _answers(unsaid: "MissingOptionsError", words: Sequence[str]) -> dict[str, object]:
     """Ask for the settings that a mesh needs; without a terminal, raise UserError with the command
     that has them. words: those of this command."""
     asked = {

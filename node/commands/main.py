@@ -52,7 +52,7 @@ from shoal.node.common import errors
 from shoal.node.common.addresses import DEFAULT_INSPECT
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 from shoal.node.settings.node_settings import load_settings
 
 # Newer versions of typer bundle their own click, so its usage errors have no stable import path.
@@ -156,7 +156,7 @@ def init(
     flags = parse_overrides(settings)
     if epochs is not None:
         flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
-    with shown("loading"):
+    with progress_bar("loading"):
         from shoal.node.membership.create_node import make_mesh
         from shoal.node.membership.plan_kind import Wishes
 
@@ -337,7 +337,7 @@ def generate(
     """
     from shoal.node.storage.checkpoint_dirs import reading
 
-    with reading(directory) as checkpoint, shown("writing"):
+    with reading(directory) as checkpoint, progress_bar("writing"):
         from shoal.node.models.generate import continue_text
         from shoal.node.models.open_model import own_base
 
@@ -444,9 +444,9 @@ def _explain_unexpected(error: Exception) -> int:
     fault = disk_fault(error)
     training = sys.modules.get("shoal.training.errors")
     if training is not None and isinstance(error, training.TrainingError):
-        return _complain(str(error), errors.NO_ROOM if fault else errors.BAD_INPUT)
+        return _complain(str(error), errors.NO_SPACE if fault else errors.BAD_INPUT)
     if fault:
-        return _complain(fault, errors.NO_ROOM)
+        return _complain(fault, errors.NO_SPACE)
     if isinstance(error, OSError) and error.filename is not None:
         return _complain(f"{error.filename}: {error.strerror}", errors.BAD_INPUT)
     text = "".join(traceback.format_exception(error))

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from shoal.consensus.ledger.invitations import Invitation
 
 Directory = Annotated[Path, typer.Argument(help="this node's directory")]
-Member = Annotated[str, typer.Argument(help="the other node's id, or its first digits")]
+MemberArgument = Annotated[str, typer.Argument(help="the other node's id, or its first digits")]
 Force = Annotated[bool, typer.Option("--force", help="even if the mesh then tolerates no failure")]
 
 
@@ -47,7 +47,7 @@ def leave(
         told = left.pieces
 
     limit_s = limit if handover else 0.0
-    _say(governance.leave(directory, force=force, limit_s=limit_s, report=report), as_json)
+    _print_result(governance.leave(directory, force=force, limit_s=limit_s, report=report), as_json)
 
 
 def promote(
@@ -70,13 +70,13 @@ def promote(
     from shoal.node.membership.change_voters import promote_enough
 
     if member is None:
-        _say(promote_enough(directory, report=_report), as_json)
+        _print_result(promote_enough(directory, report=_report), as_json)
     else:
-        _say(governance.approve(directory, ChangeKind.PROMOTE, member), as_json)
+        _print_result(governance.approve(directory, ChangeKind.PROMOTE, member), as_json)
 
 
 def demote(
-    directory: Directory, member: Member, force: Force = False, as_json: AsJson = False
+    directory: Directory, member: MemberArgument, force: Force = False, as_json: AsJson = False
 ) -> None:
     """Approve, as a validator, that another one stops voting.
 
@@ -87,11 +87,11 @@ def demote(
     from shoal.consensus.ledger.changes import ChangeKind
     from shoal.node.membership import governance
 
-    _say(governance.approve(directory, ChangeKind.DEMOTE, member, force=force), as_json)
+    _print_result(governance.approve(directory, ChangeKind.DEMOTE, member, force=force), as_json)
 
 
 def expel(
-    directory: Directory, member: Member, force: Force = False, as_json: AsJson = False
+    directory: Directory, member: MemberArgument, force: Force = False, as_json: AsJson = False
 ) -> None:
     """Approve, as a validator, that a member is expelled.
 
@@ -102,10 +102,10 @@ def expel(
     from shoal.consensus.ledger.changes import ChangeKind
     from shoal.node.membership import governance
 
-    _say(governance.approve(directory, ChangeKind.EXPEL, member, force=force), as_json)
+    _print_result(governance.approve(directory, ChangeKind.EXPEL, member, force=force), as_json)
 
 
-def replace(directory: Directory, member: Member, as_json: AsJson = False) -> None:
+def replace(directory: Directory, member: MemberArgument, as_json: AsJson = False) -> None:
     """Replace a member that is lost for good, like one whose disk has died.
 
     Expels it, and has another one vote in its place. If there is none, prints an invitation for a
@@ -123,7 +123,9 @@ def replace(directory: Directory, member: Member, as_json: AsJson = False) -> No
         print(as_line(made), flush=True)
         _report("\n".join(issue_invitation.explanation(made)))
 
-    _say(change_voters.replace(directory, member, invited=invited, report=_report), as_json)
+    _print_result(
+        change_voters.replace(directory, member, invited=invited, report=_report), as_json
+    )
 
 
 def parameters(
@@ -143,7 +145,7 @@ def parameters(
     from shoal.node.settings.parameter_change import answer_lines, as_plain, parse_settings
 
     if settings:
-        _say(governance.approve_parameters(directory, parse_settings(settings)), as_json)
+        _print_result(governance.approve_parameters(directory, parse_settings(settings)), as_json)
         return
     found = governance.mesh_parameters(directory)
     answer(as_plain(found), answer_lines(found), as_json=as_json)
@@ -153,7 +155,7 @@ def _report(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def _say(sentence: str, as_json: bool) -> None:
+def _print_result(sentence: str, as_json: bool) -> None:
     answer({"answer": sentence}, [sentence], as_json=as_json)
 
 

@@ -9,7 +9,7 @@ import typer
 
 from shoal.node.commands.options import AsJson, answer
 from shoal.node.common.errors import DamagedError, UserError
-from shoal.node.common.progress import shown, tell
+from shoal.node.common.progress import progress_bar, report_progress
 
 
 def verify(
@@ -53,8 +53,11 @@ def verify(
         return
     of_node = (directory / "checkpoints").is_dir()
     try:
-        with reading(directory) if of_node else nullcontext(directory) as place, shown("reading"):
-            proof = verify_checkpoint(place, mesh_id, tell=tell)
+        with (
+            reading(directory) if of_node else nullcontext(directory) as place,
+            progress_bar("reading"),
+        ):
+            proof = verify_checkpoint(place, mesh_id, tell=report_progress)
     except Refused as refusal:
         if as_json:
             facts = {"proved": False, "reason": refusal.reason, "message": str(refusal)}
@@ -70,7 +73,7 @@ def _verify_file(
         raise UserError(
             f"{file} proves nothing by itself; name the checkpoint it was made of: --checkpoint DIR"
         )
-    with shown("making it again"):
+    with progress_bar("making it again"):
         from shoal.node.models.gguf_file import matches
         from shoal.node.models.open_model import own_base
 
@@ -91,8 +94,8 @@ def _verify_compressed(
     if checkpoint is not None:
         if found.parent is not None and (checkpoint / "checkpoints").is_dir():
             checkpoint = checkpoint / "checkpoints" / str(found.parent["height"])
-        with shown("reading its parent"):
-            proof = verify_checkpoint(checkpoint, trust, deltas=False, tell=tell)
+        with progress_bar("reading its parent"):
+            proof = verify_checkpoint(checkpoint, trust, deltas=False, tell=report_progress)
         found.require_parent(
             mesh=proof.mesh_id, height=proof.record.height, root=proof.record.anchor_root
         )
@@ -120,7 +123,7 @@ def audit(
 
     Example: shoal audit runs/mesh/node0
     """
-    with shown("loading"):
+    with progress_bar("loading"):
         from shoal.node.storage.audit import audit_all
 
         audits, skipped = audit_all(directory, previous)
@@ -160,10 +163,10 @@ def average(
     from shoal.node.verify.verify import trusted_mesh
 
     mesh_id = trusted_mesh(trust) if trust is not None else None
-    with shown("loading"):
+    with progress_bar("loading"):
         from shoal.node.models.average import average, facts_of
 
-        proofs = average(directory, target, last=last, trust=mesh_id, tell=tell)
+        proofs = average(directory, target, last=last, trust=mesh_id, tell=report_progress)
     facts = facts_of(proofs)
     heights = ", ".join(str(proof.record.height) for proof in proofs)
     line = f"{target} is the mean of the certified checkpoints {heights} of mesh {facts['mesh']}"
@@ -183,7 +186,7 @@ def own(
 
     Example: shoal own runs/mesh/node0 runs/own
     """
-    with shown("loading"):
+    with progress_bar("loading"):
         from shoal.node.models.export_local_average import own_model
 
         facts = own_model(directory, target)

@@ -13,7 +13,7 @@ from shoal.node.commands.export import Precision
 from shoal.node.commands.options import Device
 from shoal.node.common.addresses import DEFAULT_SERVE, is_loopback
 from shoal.node.common.errors import OK, UserError
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 
 KEY_BYTES_MAX = 4096
 KEY_CHARACTERS_MIN = 16
@@ -135,12 +135,12 @@ def serve(
         average=average,
         newest=newest,
     )
-    with shown("verifying the checkpoint"):
+    with progress_bar("verifying the checkpoint"):
         first = follower.first()
     others = {}
     for name, where in beside.items():
         opened_by = opener(own_base(where, None) or node_base, required=engine is Engine.LLAMA)
-        with shown(f"opening {name}"):
+        with progress_bar(f"opening {name}"):
             others[name] = open_beside(where, opened_by, time.time)
     service = run(
         Serving(follower, first),

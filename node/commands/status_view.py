@@ -230,8 +230,8 @@ def _loop_facts(reply: StatusReply) -> Text:
 def _carrying_facts(reply: StatusReply) -> str:
     facts = []
     if reply.reached_through:
-        carriers = ", ".join(printable(each[:8]) for each in reply.reached_through)
-        facts.append(f"some members reach this node through {carriers}")
+        relays = ", ".join(printable(each[:8]) for each in reply.reached_through)
+        facts.append(f"some members reach this node through {relays}")
     if reply.carried_connections:
         facts.append(f"{reply.carried_connections} between other members go through this node")
     return "\n".join(facts)

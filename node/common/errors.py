@@ -14,7 +14,7 @@ DAMAGED = 4
 WARNINGS = 5
 PROBLEMS = 6
 # A full or read-only disk: worth another start once there is room.
-NO_ROOM = 7
+NO_SPACE = 7
 INTERRUPTED = 130
 
 

@@ -1,7 +1,7 @@
 """Progress of a command: one line on stderr that disappears at the end.
 
-Slow functions report progress with `tell`, wherever they are called from; interactive commands
-display it with `shown`. Without a terminal on stderr nothing is written, to keep logs clean.
+Slow functions call `report_progress` wherever they run; interactive commands display the reports
+with `progress_bar`. Without a terminal on stderr nothing is written, to keep logs clean.
 """
 
 from collections.abc import Callable, Iterator
@@ -9,23 +9,23 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 # What is being done, how much of it is done, and out of how much (0: unknown).
-Tell = Callable[[str, int, int], None]
+ProgressCallback = Callable[[str, int, int], None]
 
 
-def _to_nobody(what: str, done: int, of: int) -> None:
+def _ignore(what: str, done: int, of: int) -> None:
     """Ignore the progress."""
 
 
-_listener: ContextVar[Tell] = ContextVar("progress", default=_to_nobody)
+_listener: ContextVar[ProgressCallback] = ContextVar("progress", default=_ignore)
 
 
-def tell(what: str, done: int = 0, of: int = 0) -> None:
+def report_progress(what: str, done: int = 0, of: int = 0) -> None:
     """Report progress; works from any thread started with asyncio.to_thread."""
     _listener.get()(what, done, of)
 
 
 @contextmanager
-def heard(listener: Tell) -> Iterator[None]:
+def progress_listener(listener: ProgressCallback) -> Iterator[None]:
     """Pass progress reported inside the block to `listener`, which must return quickly."""
     token = _listener.set(listener)
     try:
@@ -35,7 +35,7 @@ def heard(listener: Tell) -> Iterator[None]:
 
 
 @contextmanager
-def shown(what: str, *, still: bool = False) -> Iterator[None]:
+def progress_bar(what: str, *, still: bool = False) -> Iterator[None]:
     """Display progress reported inside the block, starting with `what`, if stderr is a terminal.
 
     still: start no thread, so the display only changes when progress is reported.
@@ -70,5 +70,5 @@ def shown(what: str, *, still: bool = False) -> Iterator[None]:
                 share=f"{done} of {of}" if of else "",
             )
 
-        with heard(show):
+        with progress_listener(show):
             yield

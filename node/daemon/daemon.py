@@ -24,13 +24,13 @@ import uvloop
 
 from shoal import __version__
 from shoal.consensus.ledger.ledger import Ledger
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.relay.settled import SettledState
 from shoal.node.common.addresses import is_loopback
 from shoal.node.common.disk_fault import disk_fault
-from shoal.node.common.errors import NO_ROOM, OK, UserError
+from shoal.node.common.errors import NO_SPACE, OK, UserError
 from shoal.node.common.log import configure_logging
 from shoal.node.common.refusal import forget
 from shoal.node.common.threads import aside
@@ -148,10 +148,11 @@ async def open_node(settings: Settings) -> Opened:
 
 
 def _first_ledger(genesis: Genesis) -> Ledger:
-    founders = [
-        (f.node_id, Member(f.address, f.shard_tokens, f.share_permille)) for f in genesis.founders
+    initial_members = [
+        (f.node_id, MemberRecord(f.address, f.shard_tokens, f.share_permille))
+        for f in genesis.initial_members
     ]
-    return Ledger.genesis(genesis.mesh_id, founders, genesis.validators)
+    return Ledger.genesis(genesis.mesh_id, initial_members, genesis.validators)
 
 
 def _keeping_whole(settings: Settings, least: int) -> Settings:
@@ -278,7 +279,9 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
         "directory": str(settings.node.directory),
         "tensors": [[each.name, each.shape] for each in genesis.schema.tensors],
         # Nobody here knows how much it has: as much as usual.
-        "shard_tokens": median_low(founder.shard_tokens for founder in genesis.founders),
+        "shard_tokens": median_low(
+            initial_member.shard_tokens for initial_member in genesis.initial_members
+        ),
         "example_tokens": train.sequence if genesis.is_text else 1,
         "batch": train.batch,
     }
@@ -326,7 +329,7 @@ async def _serve(
         stop = asyncio.create_task(stopping.wait(), name="signals")
         ends = {work, stop}
         if until_done:
-            ends.add(asyncio.create_task(_say_the_end(node, settings), name="end"))
+            ends.add(asyncio.create_task(_report_end(node, settings), name="end"))
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         for each in ends - {work}:
             if each.done():
@@ -349,7 +352,7 @@ async def _serve(
         await node.stop()
 
 
-async def _say_the_end(node: Node, settings: Settings) -> None:
+async def _report_end(node: Node, settings: Settings) -> None:
     reply = await run_end.until_done(node.status, endless=ENDLESS)
     words = run_end.last_words(reply, settings.node.directory, is_text=node.state.genesis.is_text)
     print("\n".join(words), flush=True)
@@ -366,7 +369,7 @@ def _raise_first(work: "asyncio.Task[None]") -> None:
     if isinstance(error, UserError):
         raise error
     if error is not None and (fault := disk_fault(error)):
-        raise UserError(fault, NO_ROOM) from error
+        raise UserError(fault, NO_SPACE) from error
     if error is not None:
         log.error("node.crashed", exc_info=error)
         raise error

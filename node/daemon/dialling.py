@@ -7,7 +7,7 @@ connected. The dead ones are still dialled, to notice their return.
 import asyncio
 from collections.abc import Collection, Mapping
 
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.topology import neighbours
 from shoal.node.member.liveness import Liveness
@@ -17,7 +17,7 @@ DIAL_INTERVAL_S = 2.0
 
 
 def targets(
-    members: Mapping[bytes, Member],
+    members: Mapping[bytes, MemberRecord],
     validators: Collection[bytes],
     dead: Collection[bytes],
     *,

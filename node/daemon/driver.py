@@ -22,7 +22,7 @@ from shoal.consensus.pbft.effects import (
 )
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.liveness.detector import TICK_S
-from shoal.gossip.liveness.messages import Heard, Message
+from shoal.gossip.liveness.messages import Message, ProbeReceived
 from shoal.gossip.relay import relay_events as relay
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
@@ -37,8 +37,8 @@ from shoal.node.member.events import (
     Notice,
     OfConsensus,
     Recorded,
+    SendMessage,
     SendVote,
-    Tell,
 )
 from shoal.node.member.jobs import Job
 from shoal.node.member.voting import checkpoint_of
@@ -120,7 +120,7 @@ class Driver:
 
     def submit(self, operation: bytes) -> None:
         """Request that an operation is ordered."""
-        if self._has_room():
+        if self._has_capacity():
             self._queue(Submitted(operation))
 
     def received(self, peer: bytes, message: LinkMessage) -> None:
@@ -129,11 +129,11 @@ class Driver:
             case ConsensusMessages(messages):
                 for data in messages:
                     self._record(Direction.RECEIVED, peer, data)
-                    if self._has_room(self._inbox_bytes[peer] + len(data)):
+                    if self._has_capacity(self._inbox_bytes[peer] + len(data)):
                         self._inbox_bytes[peer] += len(data)
                         self._queue(Received(peer, data))
             case Message():
-                self.feed(Heard(peer, message))
+                self.feed(ProbeReceived(peer, message))
             case Announced(deltas):
                 self.feed(relay.Announced(peer, tuple(DeltaReference(*each) for each in deltas)))
             case SummaryMessage(height, members):
@@ -142,7 +142,7 @@ class Driver:
             case _:
                 raise PeerError("malformed-message", "a handshake frame after the handshake")
 
-    def _has_room(self, of_sender: int = 0) -> bool:
+    def _has_capacity(self, of_sender: int = 0) -> bool:
         """Messages are resent until answered, so a full inbox only costs time."""
         if len(self._inbox) < INBOX_MAX and of_sender <= INBOX_BYTES_MAX:
             return True
@@ -188,7 +188,7 @@ class Driver:
             if rows:
                 await self._database.persist(rows.items())
             for effect in effects:
-                await self._carry_out(effect)
+                await self._execute(effect)
 
     def _next_group(self) -> tuple[dict[str, bytes | None], list[InOrder]]:
         """Rows for one transaction, and what waits for it. Rows after a decision go into the next,
@@ -221,9 +221,9 @@ class Driver:
 
     # --- effects --------------------------------------------------------------------------------
 
-    def _start(self, effect: Tell | Blame | Halt | Notice | Job[Any]) -> None:
+    def _start(self, effect: SendMessage | Blame | Halt | Notice | Job[Any]) -> None:
         match effect:
-            case Tell(peer, message):
+            case SendMessage(peer, message):
                 self._links.send(peer, message)
             case Job():
                 self._beside(self._perform(effect))
@@ -234,7 +234,7 @@ class Driver:
             case _:
                 self._worker.notice(effect)
 
-    async def _carry_out(self, effect: InOrder) -> None:
+    async def _execute(self, effect: InOrder) -> None:
         match effect:
             case SendVote(peers, data, is_broadcast):
                 for peer in (NOBODY,) if is_broadcast else peers:

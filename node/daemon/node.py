@@ -117,7 +117,7 @@ class Node:
         )
         model.on_pending.append(lambda header: self.driver.feed(Held(header)))
 
-        secrets = masking.Member(
+        secrets = masking.Masker(
             identity.node_id, draw=os.urandom, shared_with=identity.shared_with
         )
         sender = sender_of(model.tally, secrets, stored.facts.sequence)
@@ -241,7 +241,7 @@ class Node:
         works: list[Coroutine[Any, Any, None]] = [
             self.state.lag.run(),
             self.links.admitted.run(),
-            self.links.doors.run(),
+            self.links.tunnels.run(),
             self.driver.run(),
             self._make_repair().run(),
             self.state.best.run(),

@@ -16,10 +16,10 @@ class InNode:
 
     def __init__(self, sender: Sender, model: SharedModel, trainer: TrainerProcess) -> None:
         self._sender, self._model, self._trainer = sender, model, trainer
-        self.hear = sender.hear
+        self.on_change = sender.on_change
         self.norm = 0.0
 
-    async def speak(
+    async def next_delta(
         self, result: RoundResult, terms: DeltaTerms | None, stages: Stages
     ) -> Draft | None:
         """Take a round in; returns what to send, nothing without terms. Raises NonFiniteError."""
@@ -30,7 +30,7 @@ class InNode:
             with stages("residual"):
                 sender.absorb(self._trainer.delta_slot(result.round), result.steps, result.tokens)
             with stages("compress"):
-                draft = None if terms is None else sender.speak(terms)
+                draft = None if terms is None else sender.next_delta(terms)
             self.norm = float(sender.residual.error.norm())
             return draft
 
@@ -54,13 +54,13 @@ class InTrainer:
         self._expired: list[Expired] = []
         self.norm = 0.0
 
-    def hear(self, change: Change) -> bool:
+    def on_change(self, change: Change) -> bool:
         if isinstance(change, Expired):
             self._expired.append(change)
             return False
-        return self._sender.hear(change)
+        return self._sender.on_change(change)
 
-    async def speak(
+    async def next_delta(
         self, result: RoundResult, terms: DeltaTerms | None, stages: Stages
     ) -> Draft | None:
         if self._expired:
@@ -68,13 +68,13 @@ class InTrainer:
             await self._model.compute(lambda: self._write_expired(slot))
             self._trainer.put_back()
         with stages("residual"):
-            self.norm = await self._trainer.say(result, self._model.mesh_now, terms)
+            self.norm = await self._trainer.sparsify(result, self._model.mesh_now, terms)
         if terms is None:
             return None
 
         def work() -> Draft:
             with stages("compress"):
-                kept = self._trainer.said(self._model.schema.layout, terms.kept_per_chunk)
+                kept = self._trainer.sparse_delta(self._model.schema.layout, terms.kept_per_chunk)
                 return Draft(encode(kept), terms.height, result.steps, result.tokens, kept)
 
         return await self._model.compute(work)

@@ -227,7 +227,7 @@ class RoundLoop:
         facts, size = self.facts, self._model.schema.layout.total
         terms = None if self._is_held_back() else self._model.terms
         try:
-            draft = await self._residual.speak(result, terms, stages)
+            draft = await self._residual.next_delta(result, terms, stages)
             facts.residual_norm = self._residual.norm
             if draft is None:
                 return 0
@@ -250,7 +250,7 @@ class RoundLoop:
 
     def _on_added(self, header: DeltaHeader) -> None:
         if header.tokens > KEYS_TOKENS:
-            self._pace.heard(header.sender, header.tokens, self._loop.time())
+            self._pace.record(header.sender, header.tokens, self._loop.time())
         if header.sender == self._me and self._privacy is not None:
             self._known_to_others = max(self._known_to_others, header.sequence)
             self.facts.epsilon = max(self.facts.epsilon, header.spent / 1000)
@@ -259,7 +259,7 @@ class RoundLoop:
         """Runs on the model's thread."""
         if isinstance(change, Expired):
             log.warning("round.expired", rounds=[change.header.sequence])
-        if self._residual.hear(change):
+        if self._residual.on_change(change):
             self._loop.call_soon_threadsafe(self._news.set)
 
     @property
@@ -355,7 +355,7 @@ class RoundLoop:
         start = await self._trainer.weights_slot()
 
         def keep() -> torch.Tensor | None:
-            delta = self._sender.way
+            delta = self._sender.local_update
             if self._own.wanted:
                 self._own.add(start, delta)
             if asked:

@@ -56,7 +56,7 @@ class NewestCut(NamedTuple):
     after: Anchor
 
 
-class Said(NamedTuple):
+class CutDelta(NamedTuple):
     """A delta of a cut: its increments, and those with its sender at full trust (int32 [T, 4])."""
 
     sparse: SparseDelta
@@ -64,13 +64,15 @@ class Said(NamedTuple):
     believed: NDArray[np.int32]
 
 
-def read(delta: Delta, schema: ModelSchema, settled: SettledState) -> Said:
+def read(delta: Delta, schema: ModelSchema, settled: SettledState) -> CutDelta:
     """settled: the state against which the cut was checked."""
     header, sparse, added = weigh(delta, settled, schema)
-    return Said(sparse, added, louder(added, settled.terms(header.height).trusted[header.sender]))
+    return CutDelta(
+        sparse, added, louder(added, settled.terms(header.height).trusted[header.sender])
+    )
 
 
-def without(anchor: Anchor, said: Sequence[Said]) -> Anchor:
+def without(anchor: Anchor, said: Sequence[CutDelta]) -> Anchor:
     """The model after a cut, minus the exact contribution of some deltas."""
     rest = anchor.copy()
     for each in said:
@@ -78,7 +80,7 @@ def without(anchor: Anchor, said: Sequence[Said]) -> Anchor:
     return rest
 
 
-def with_all_of(anchor: Anchor, said: Sequence[Said]) -> Anchor:
+def with_all_of(anchor: Anchor, said: Sequence[CutDelta]) -> Anchor:
     """A model plus these deltas at full trust."""
     whole = anchor.copy()
     for each in said:

@@ -44,7 +44,7 @@ from shoal.proto.inspect_pb2 import StatusReply
 __all__ = ["CheckpointFacts", "NodeState", "StatusReply", "status_reply"]
 
 CHECKPOINTS_SHOWN = 64
-CARRIERS_SHOWN = 16
+RELAYS_SHOWN = 16
 INTERVALS_KEPT = 9
 # Duplicates and late messages of honest peers, which are normal and not counted.
 ORDINARY = frozenset(
@@ -184,8 +184,8 @@ def status_reply(state: NodeState) -> StatusReply:
         resident_memory_bytes=psutil.Process().memory_info().rss,
         mesh_parameters=_mesh(state.mesh.now()),
         archived_heights=retention_of(settings).shared(state.model.height),
-        carried_connections=state.links.carrier.connections,
-        reached_through=sorted(each.hex() for each in +state.links.doors.callers)[:CARRIERS_SHOWN],
+        carried_connections=state.links.nat_relay.connections,
+        reached_through=sorted(each.hex() for each in +state.links.tunnels.callers)[:RELAYS_SHOWN],
         decided_parameters=_mesh(state.mesh.decided(replica.ledger)),
         evicted=[
             inspect_pb2.Evicted(node_id=member.hex(), why=why_out(eviction))
@@ -378,7 +378,7 @@ def _peers(state: NodeState) -> list[inspect_pb2.Peer]:
             committed_height=record.committed_height,
             pending_deltas=state.model.index.pending_of(peer),
             strikes=state.strikes.of(peer),
-            through=state.links.doors.through.get(peer, b"").hex() if record.door else "",
+            through=state.links.tunnels.through.get(peer, b"").hex() if record.tunnel else "",
         )
         if peer in opinions:
             _add_opinion(found, opinions[peer])

@@ -221,7 +221,7 @@ class TrainerProcess:
         self._rebased.clear()
         self._send({"cmd": "rebase", "round": number, "slot": self._start_in, "keep": keep})
 
-    async def say(
+    async def sparsify(
         self, result: RoundResult, mesh: MeshParameters, terms: DeltaTerms | None
     ) -> float:
         """Have the child add the delta of a round to its residual, and take out what to send;
@@ -243,7 +243,7 @@ class TrainerProcess:
             raise NonFiniteError
         return float(event["norm"])
 
-    def said(self, layout: Layout, kept_per_chunk: int) -> SparseDelta:
+    def sparse_delta(self, layout: Layout, kept_per_chunk: int) -> SparseDelta:
         """Return a copy of what was chosen."""
         return self._vectors.read_delta(layout, kept_per_chunk)
 

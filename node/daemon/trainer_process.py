@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.training.process import limit_threads, loading
 
@@ -30,7 +30,7 @@ class TrainerChild:
         the process will build a model."""
         limit_threads(threads)
         # Without a thread of its own, since the process is forked below.
-        with shown("loading", still=True), loading():
+        with progress_bar("loading", still=True), loading():
             import torch  # noqa: F401 - for both of them
 
         # Unnamed, so nothing can be left behind; it gets its size when the model is known.

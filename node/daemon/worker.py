@@ -32,8 +32,8 @@ from shoal.node.storage.certified_checkpoint import (
 )
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
+from shoal.node.storage.recovery_advice import new_key
 from shoal.node.storage.vote_memory import FORGOTTEN
-from shoal.node.storage.way_back import new_key
 from shoal.node.telemetry.run_events import CheckpointDone, Row
 
 log = structlog.get_logger()

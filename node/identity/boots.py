@@ -8,7 +8,7 @@ Nobody is evicted for that: only contradicting votes do harm, and those prove th
 
 import secrets
 
-from shoal.consensus.recall import Heard
+from shoal.consensus.recall import SeenVotes
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.signed_statements import NONCE_BYTES, Boot, parse_boot
@@ -21,12 +21,12 @@ class Boots:
     """This process's signed boot, and the newest one that each peer has sent."""
 
     def __init__(
-        self, identity: Identity, mesh_id: bytes, count: int, heard: Heard | None = None
+        self, identity: Identity, mesh_id: bytes, count: int, heard: SeenVotes | None = None
     ) -> None:
         """count: starts of this key so far; heard: keeps the newest boots of others."""
         self._mesh_id = mesh_id
         self._identity = identity
-        self._heard = heard or Heard({})
+        self._heard = heard or SeenVotes({})
         self._known = {
             boot.node_id: (boot, statement)
             for statement in self._heard.starts()

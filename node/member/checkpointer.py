@@ -208,7 +208,7 @@ class Checkpointer:
             return False
         before = self._model.terms.trusted
         yield from Commit(found.cut, outcome)
-        _tell_of_trust(before, outcome.terms.trusted)
+        _log_trust_changes(before, outcome.terms.trusted)
         for problem in outcome.problems:
             log.warning("sum.closed", height=height, why=problem)
         if outcome.step is not None:
@@ -247,7 +247,7 @@ class Checkpointer:
         yield from Resume()
 
 
-def _tell_of_trust(before: Mapping[bytes, int], after: Mapping[bytes, int]) -> None:
+def _log_trust_changes(before: Mapping[bytes, int], after: Mapping[bytes, int]) -> None:
     """Log members whose deltas oppose the others': they may be malicious, or have unusual text."""
     for member, permille in after.items():
         if permille < before.get(member, FULL_PERMILLE):

@@ -51,7 +51,7 @@ def watch_for_cuts(
             pending, since = count, now
         if model.height != height:
             height, committed_at = model.height, now
-        rounds = model.tally.deltas_wanted(model.mesh_now)
+        rounds = model.tally.deltas_per_cut(model.mesh_now)
         coming = model.height + 1
         pending_of = {each: model.index.pending_of(each) for each in replica.validators.keys}
         quorum = replica.validators.quorum

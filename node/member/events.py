@@ -19,7 +19,7 @@ from shoal.consensus.pbft.effects import (
     Submitted,
     TimerFired,
 )
-from shoal.gossip.liveness.messages import Heard
+from shoal.gossip.liveness.messages import ProbeReceived
 from shoal.gossip.relay.relay_events import (
     Announced,
     Arriving,
@@ -59,7 +59,7 @@ class SendVote:
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class SendMessage:
     """Send any other message."""
 
     peer: bytes
@@ -111,7 +111,7 @@ Event: TypeAlias = (
     | LinkDown
     | OfConsensus
     | Recorded
-    | Heard
+    | ProbeReceived
     | Announced
     | SummaryReceived
     | Arriving
@@ -120,4 +120,4 @@ Event: TypeAlias = (
 )
 InOrder = Persist | SendVote | SetTimer | CancelTimer | Decided | Restored
 Notice: TypeAlias = MaySign | CountOn | StageEnded
-Effect: TypeAlias = InOrder | Tell | Blame | Halt | Notice | Job[Any]
+Effect: TypeAlias = InOrder | SendMessage | Blame | Halt | Notice | Job[Any]

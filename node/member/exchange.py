@@ -16,6 +16,7 @@ from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.relay import Relay
 from shoal.gossip.relay.relay_events import (
     Announce,
+    DeltasNeeded,
     Event,
     Fetch,
     FetchFailed,
@@ -24,12 +25,11 @@ from shoal.gossip.relay.relay_events import (
     Refused,
     SendSummary,
     Unwanted,
-    Wanted,
 )
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import short
 from shoal.node.identity.signed_statements import delta_statement, eviction
-from shoal.node.member.events import Blame, Tell
+from shoal.node.member.events import Blame, SendMessage
 from shoal.node.member.jobs import Add, Download, Keep, Load
 from shoal.node.member.procedures import Procedure, Procedures
 from shoal.node.member.views import Model
@@ -67,10 +67,10 @@ class Exchange:
         for effect in self._relay.step(self._run.now, event):
             match effect:
                 case Announce(peer, items):
-                    self._run.emit(Tell(peer, Announced(items)))
+                    self._run.emit(SendMessage(peer, Announced(items)))
                 case SendSummary(peer):
                     summary = SummaryMessage(self._model.height, self._model.index.summary())
-                    self._run.emit(Tell(peer, summary))
+                    self._run.emit(SendMessage(peer, summary))
                 case Fetch(peer, items):
                     for item in items:
                         self._run.attempt(self._fetch(peer, item))
@@ -86,7 +86,7 @@ class Exchange:
         """Fetch a cut's deltas, from its proposer first; returns whether all arrived in time."""
         waiter = object()
         lacking = self._awaited[waiter] = set(items)
-        self.step(Wanted(tuple(items), peer))
+        self.step(DeltasNeeded(tuple(items), peer))
         arrived = yield from self._run.until(lambda: not lacking, seconds)
         del self._awaited[waiter]
         self.step(Unwanted(tuple(each.key for each in items if not self._is_awaited(each))))

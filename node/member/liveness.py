@@ -14,7 +14,7 @@ from shoal.gossip.liveness.detector import Detector, Event
 from shoal.gossip.liveness.messages import Changed, Evidence, Members, Opinion, State
 from shoal.gossip.relay.relay_events import LinkUp
 from shoal.node.identity.identity import short
-from shoal.node.member.events import Tell
+from shoal.node.member.events import SendMessage
 from shoal.node.member.procedures import Procedures
 from shoal.node.member.voting import Voting
 
@@ -75,8 +75,8 @@ class Liveness:
         """Hand an event to the detector."""
         for effect in self._detector.step(self._run.now, event):
             match effect:
-                case messages.Tell(peer, message):
-                    self._run.emit(Tell(peer, message))
+                case messages.SendProbe(peer, message):
+                    self._run.emit(SendMessage(peer, message))
                 case Changed(opinion):
                     self._changed(opinion)
 

@@ -124,7 +124,7 @@ class Member:
         match event:
             case Received() | TimerFired() | Submitted():
                 self._vote(event)
-            case probes.Heard():
+            case probes.ProbeReceived():
                 self.liveness.step(event)
             case Finished():
                 self._run.finished(event)

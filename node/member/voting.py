@@ -37,7 +37,7 @@ from shoal.consensus.pbft.effects import (
     TimerFired,
 )
 from shoal.consensus.pbft.messages import CommitProof, encode, is_attestation
-from shoal.consensus.recall import Heard
+from shoal.consensus.recall import SeenVotes
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
 from shoal.node.identity.identity import short
@@ -67,7 +67,7 @@ class Voting:
     def __init__(self, replica: Replica, attestor: Attestor, rows: Mapping[str, bytes]) -> None:
         """rows: everything ever persisted."""
         self.replica, self._attestor = replica, attestor
-        self.heard = Heard(rows)
+        self.heard = SeenVotes(rows)
         self.evidence = deque[Evidence](maxlen=EVIDENCE_MAX)
         self.linked: set[bytes] = set()
         self._me = attestor.config.me
@@ -119,7 +119,7 @@ class Voting:
                 self._inner.append((self.replica, event))
             case Started():
                 self._inner.append((self.replica, event))
-                self._tell_attestor()
+                self._notify_attestor()
             case LinkUp(peer):
                 self.linked.add(peer)
                 self._inner.append((self.replica, Linked(peer)))
@@ -146,7 +146,7 @@ class Voting:
             case Decided():
                 return self._decided(effect)
             case Restored():
-                self._tell_attestor()
+                self._notify_attestor()
                 return [effect]
             case Propose() | Check():
                 return [effect]
@@ -166,13 +166,13 @@ class Voting:
 
     def _decided(self, decided: Decided) -> list[VotingEffect]:
         if checkpoint_of(decided) is not None:
-            self._tell_attestor()
+            self._notify_attestor()
         if not (followers := sorted(self.linked.difference(self._others))):
             return [decided]
         # Members that do not vote follow by proofs; sending these now saves a request.
         proof = encode(CommitProof(decided.operation_bytes, decided.certificate))
         return [decided, SendVote(tuple(followers), proof)]
 
-    def _tell_attestor(self) -> None:
+    def _notify_attestor(self) -> None:
         ledger = self.replica.ledger
         self._inner.append((self._attestor, Committed(ledger.height, ledger.record_digest)))

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.training.flat_model import FlatModel
 from shoal.training.trial import share_of_step
 
@@ -23,7 +23,7 @@ def with_worthwhile_layers(
     Raises TrainingError as `Start.model`.
     """
     assert start.lora is not None and start.lora.layers is not None
-    tell("timing a step of the last layers")
+    report_progress("timing a step of the last layers")
     share, last = share_of_step(model), len(start.lora.layers)
     if share is not None and share <= WORTH_IT:
         found = (

@@ -17,7 +17,7 @@ from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.membership.governance import member_named, offer, own_node, refuse
 from shoal.node.membership.issue_invitation import invite_from
 from shoal.node.membership.membership import approval
-from shoal.node.storage.way_back import new_mesh
+from shoal.node.storage.recovery_advice import new_mesh
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.voters import answers, voters
 
@@ -42,7 +42,7 @@ def promote_enough(directory: Path, *, report: Report) -> str:
                 f"nothing to do: {status.consensus.validators} vote, and too few others answer and "
                 f"may vote; invite them with `shoal invite {directory} --role validator`"
             )
-        await _carry_out(directory, _promotions(coming), "promote DIR", report)
+        await _execute(directory, _promotions(coming), "promote DIR", report)
         names = ", ".join(each[:8] for each in coming)
         return f"decided: {status.consensus.validators + len(coming)} will vote, also {names}"
 
@@ -69,7 +69,7 @@ def replace(
         newcomer = await _successor(directory) if votes else ()
 
         changes = [Change(ChangeKind.EXPEL, bytes.fromhex(lost)), *_promotions(newcomer)]
-        await _carry_out(directory, changes, f"replace DIR {lost[:8]}", report)
+        await _execute(directory, changes, f"replace DIR {lost[:8]}", report)
         instead = "".join(f", and {each[:8]} will vote in its place" for each in newcomer)
         return f"{lost[:8]} is out{instead}"
 
@@ -95,7 +95,7 @@ async def _successor(directory: Path) -> tuple[str, ...]:
         await asyncio.sleep(LOOK_S)
 
 
-async def _carry_out(directory: Path, changes: list[Change], command: str, report: Report) -> None:
+async def _execute(directory: Path, changes: list[Change], command: str, report: Report) -> None:
     """Approve changes until they are decided. command: what the others have to run too."""
     has_said = False
     while True:

@@ -18,7 +18,7 @@ from shoal.gossip.errors import GossipError
 from shoal.node.common.addresses import is_sound_address
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError, UnreachableError, UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import short
 from shoal.node.membership.fetch_genesis import fetch_genesis, fetch_tokenizer
 from shoal.node.membership.verify_history import is_history_known, require_same_history
@@ -81,7 +81,7 @@ async def fetch_mesh(
     """
     async with connected(address, contact) as (contact, stub):
         try:
-            tell("fetching the genesis")
+            report_progress("fetching the genesis")
             genesis, parts, anchor = await fetch_genesis(
                 stub, invitation.mesh_id, accept, with_anchor=not follows
             )
@@ -89,7 +89,7 @@ async def fetch_mesh(
             await asyncio.to_thread(check, genesis)
             await is_history_known([(contact, address)], genesis, invitation)
             certifier = CertificateCache(genesis)
-            tell("looking for the newest checkpoint")
+            report_progress("looking for the newest checkpoint")
             others = await acquaintances(stub, genesis.mesh_id)
             # The address at which the contact was reached overrides the one that it reports.
             known = {each.node_id: each.join_address for each in others} | {contact: address}

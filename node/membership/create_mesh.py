@@ -14,10 +14,10 @@ from shoal.gossip.schema import ModelSchema, TensorSchema, choose_fraction_bits
 from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.memory import require_memory
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.adapted_layers import with_worthwhile_layers
-from shoal.node.membership.plan_kind import Plan, kind_settings
+from shoal.node.membership.plan_kind import TaskPlan, kind_settings
 from shoal.node.membership.plan_privacy import plan_privacy
 from shoal.node.membership.sequence_length import USUAL, fitting_sequence, sequence_setting
 from shoal.node.membership.training_memory import Fit, fit_sequence
@@ -27,8 +27,8 @@ from shoal.node.settings.node_settings import CONFIG_NAME, document_settings
 from shoal.node.settings.presets import Preset
 from shoal.node.storage.checkpoints import ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import (
-    Founder,
     Genesis,
+    InitialMember,
     check_tokenizer_names,
     make_document,
     parse_document,
@@ -146,7 +146,7 @@ class Start:
         return cls(chosen, reads, files, base, lora, token_cache=token_cache)
 
     @classmethod
-    def planned(cls, plan: Plan) -> Self:
+    def planned(cls, plan: TaskPlan) -> Self:
         """That of another task of transformers."""
         task = plan.task
         return cls(task.config, None, plan.files, task.kind.files, task.lora, task)
@@ -173,7 +173,7 @@ class Start:
         assert self.tokenizer is not None
 
         def told(done: int, of: int) -> None:
-            tell(f"reading {source}, MB", done // 10**6, of // 10**6)
+            report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
 
         found = local_data(source)
         masked = is_masked_lm(self.config)
@@ -222,7 +222,7 @@ def create_mesh(
     layers_are_open: bool = False,
     learned: Path | None = None,
     rate_of_all: float | None = None,
-    plan: Plan | None = None,
+    plan: TaskPlan | None = None,
     said: Preset | None = None,
 ) -> CreatedMesh:
     """Create `directory/NAME` for each founder, with a key, a node.toml and the genesis.
@@ -251,7 +251,7 @@ def create_mesh(
         size = 0 if start.task is not None else count_parameters(start.config)
         if start.task is None and lora is None:
             require_memory(size)
-        tell("creating the initial weights")
+        report_progress("creating the initial weights")
         model = start.model(seed)
         sequence = _tried_sequence(start, model, settings or {})
         layers = ""
@@ -298,7 +298,7 @@ def create_mesh(
         **({} if plan is None else kind_settings(start.config, settings or {}, nodes)),
         **_own_parts(lora, base, task),
     }
-    genesis = write_founders(
+    genesis = write_initial_members(
         directory,
         names=names,
         addresses=addresses,
@@ -322,7 +322,7 @@ def create_mesh(
     return CreatedMesh(genesis.mesh_id, about, fit, layers, spending)
 
 
-def write_founders(
+def write_initial_members(
     directory: Path,
     *,
     names: Sequence[str],
@@ -346,8 +346,8 @@ def write_founders(
         make_document(
             name=directory.name,
             schema=anchor.schema,
-            founders=tuple(
-                Founder(identity.node_id, address, count, 1000)
+            initial_members=tuple(
+                InitialMember(identity.node_id, address, count, 1000)
                 for identity, address, count in zip(identities, addresses, tokens, strict=True)
             ),
             anchor_root=anchor.root(),
@@ -403,7 +403,7 @@ def _read_sources(
     counts: dict[str, int] = {}
     summary = Summary()
     for source in sorted(set(sources)):
-        tell("counting tokens, shards", len(counts), len(set(sources)))
+        report_progress("counting tokens, shards", len(counts), len(set(sources)))
         found = start.read(source)
         if isinstance(found, Corpus):
             found.require(sequence=sequence, vocabulary_size=model.vocabulary_size)

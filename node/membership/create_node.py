@@ -26,7 +26,7 @@ from shoal.node.membership.create_mesh import Start, create_mesh, node_sources
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.membership.link_budget import meaning, meaning_masked, measure_work, with_budget
 from shoal.node.membership.plan_kind import Wishes, plan_kind, wanted_kind
-from shoal.node.membership.whom_to_ask import Asked
+from shoal.node.membership.whom_to_ask import JoinTarget
 from shoal.node.models.open_model import own_base
 from shoal.node.settings.data_sources import absolute_source, token_cache
 from shoal.node.settings.hub import local_data, local_model, model_name
@@ -299,7 +299,10 @@ def make_mesh(
         threads=settings[0].train.threads,
         privacy=promise,
         spending=created.spending,
-        end=end_of(parameters, sum(founder.shard_tokens for founder in genesis.founders)),
+        end=end_of(
+            parameters,
+            sum(initial_member.shard_tokens for initial_member in genesis.initial_members),
+        ),
         layers=created.layers,
     )
 
@@ -344,7 +347,7 @@ def require_new(directory: Path, made: Sequence[Path], host: str, port: int) -> 
 
 
 def join_and_configure(
-    asked: Asked,
+    asked: JoinTarget,
     directory: Path,
     *,
     data: str | None,
@@ -409,7 +412,7 @@ def _invited_again(
     directory: Path, invitation: Invitation, preset: Preset, flags: Mapping[str, object]
 ) -> Settings:
     """Give an existing node a new invitation and other settings; raises UserError."""
-    from shoal.node.membership.join import require_said
+    from shoal.node.membership.join import require_options
 
     genesis, _, _ = load_genesis(directory / "genesis")
     if genesis.mesh_id != invitation.mesh_id:
@@ -420,7 +423,7 @@ def _invited_again(
     keep_invitation(directory, invitation)
     apply_preset(preset, directory, flags)
     settings = load_settings(directory)
-    require_said(genesis, {f"train.{key}": value for key, value in settings.train})
+    require_options(genesis, {f"train.{key}": value for key, value in settings.train})
     return settings
 
 

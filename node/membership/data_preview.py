@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.common.terminal import printable
 from shoal.node.membership.create_mesh import Start
 from shoal.node.membership.create_node import model_parts, read_model_config
@@ -128,7 +128,7 @@ def preview(
     config = read_model_config(config_file)
 
     def told(done: int, of: int) -> None:
-        tell(f"reading {source}, MB", done // 10**6, of // 10**6)
+        report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
 
     try:
         if kind := wanted_kind(config, base, absolute_source(source), task):

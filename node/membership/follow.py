@@ -30,7 +30,7 @@ from shoal.gossip.rule.rule import Deltas
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError, UnreachableError, UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.membership.contact_mesh import (
     acquaintances,
     fetch_mesh,
@@ -82,7 +82,7 @@ async def begin_following(
             )
             break
         except UnreachableError as error:
-            tell(f"waiting for the network or the mesh: {error}")
+            report_progress(f"waiting for the network or the mesh: {error}")
             await asyncio.sleep(ALONE_S)
     await asyncio.to_thread(write_mesh, directory, fetched)
     keep_invitation(directory, invitation)

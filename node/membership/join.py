@@ -17,7 +17,7 @@ from shoal.consensus.ledger.invitations import JOINING, Invitation
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, require_memory
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.contact_mesh import FetchedMesh, fetch_mesh, write_mesh
 from shoal.node.membership.create_mesh import Start
@@ -48,7 +48,7 @@ NO_PRESET = Preset(mesh={}, settings={})
 BUILTIN_TEXT = "builtin:0/1"
 
 
-class Unsaid(UserError):
+class MissingOptionsError(UserError):
     """The mesh needs more from its members. options: of `shoal join`, which say it, each with its
     value or ""."""
 
@@ -57,7 +57,7 @@ class Unsaid(UserError):
         self.options = options
 
 
-def require_said(genesis: Genesis, chosen: Mapping[str, Any]) -> None:
+def require_options(genesis: Genesis, chosen: Mapping[str, Any]) -> None:
     """Raise Unsaid unless a member with these settings has what it needs to train."""
     if not chosen.get("train.enabled", True):
         return
@@ -78,7 +78,7 @@ def require_said(genesis: Genesis, chosen: Mapping[str, Any]) -> None:
         elif genesis.builtin_text is None:
             log.warning("join.built-in-text", why="this node has no text of its own; see --data")
     if options:
-        raise Unsaid(f"this mesh {' and '.join(unsaid)}", options)
+        raise MissingOptionsError(f"this mesh {' and '.join(unsaid)}", options)
 
 
 async def join_mesh(
@@ -118,8 +118,8 @@ async def join_mesh(
         if chosen.get("train.enabled", True):
             require_memory(genesis.schema.layout.total)
         try:
-            require_said(genesis, chosen)
-        except Unsaid:
+            require_options(genesis, chosen)
+        except MissingOptionsError:
             directory.mkdir(parents=True, exist_ok=True)
             keep_invitation(directory, invitation)
             raise
@@ -135,7 +135,7 @@ async def join_mesh(
         accept=accept,
         check=check,
     )
-    tell("checking and writing what was fetched")
+    report_progress("checking and writing what was fetched")
     await asyncio.to_thread(
         _write_directory,
         directory,

@@ -21,7 +21,7 @@ from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.density import LEVELS, budget_for
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.membership.create_mesh import Start
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.training.data import Corpus
@@ -131,7 +131,7 @@ def measure_work(
     threads = torch.get_num_threads()
     torch.set_num_threads(settings.threads)
     try:
-        tell("timing training steps for the budget")
+        report_progress("timing training steps for the budget")
         begin = start()
         model, data = begin.model(seed=0), begin.read(source)
         sequence = min(settings.sequence, model.context_length or settings.sequence)

@@ -122,8 +122,8 @@ class Membership:
         log.info("membership.granted")
         while self._belongs():
             self._require_alone()
-            self._tell_of_evictions()
-            self._tell_changes()
+            self._report_evictions()
+            self._report_changes()
             self._approve_validators()
             await asyncio.sleep(LOOK_INTERVAL_S)
         self._require_not_evicted()
@@ -197,13 +197,13 @@ class Membership:
             contacts = contacts[1:] + contacts[:1]
             await asyncio.sleep(JOIN_INTERVAL_S)
 
-    def _tell_of_evictions(self) -> None:
+    def _report_evictions(self) -> None:
         evictions = self._replica.ledger.evictions()
         for member in evictions.keys() - self._told_out:
             log.warning("member.evicted", member=short(member), why=why_out(evictions[member]))
         self._told_out = set(evictions)
 
-    def _tell_changes(self) -> None:
+    def _report_changes(self) -> None:
         """Announce a new address, or another part of a shared text, if the ledger differs."""
         known = self._replica.ledger.members.get(self._identity.node_id)
         if known is None:

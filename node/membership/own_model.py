@@ -7,7 +7,7 @@ import torch
 
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.node.common.errors import PeerError, UserError
-from shoal.node.membership.create_mesh import anchor_of, node_addresses, write_founders
+from shoal.node.membership.create_mesh import anchor_of, node_addresses, write_initial_members
 from shoal.node.membership.create_node import (
     chosen_privacy,
     host_of_new,
@@ -77,7 +77,7 @@ def found_mesh(
         if masked_sums:
             preset = with_masked_sums(preset, "found_mesh")
         base = {} if own.base is None else {"train.base": str(own.base)}
-        write_founders(
+        write_initial_members(
             place,
             names=names,
             addresses=node_addresses(host, range(port, port + nodes)),

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.membership import plan_privacy
 from shoal.node.membership.training_threads import LARGE_PARAMETERS, threads_setting
 from shoal.node.settings.hub import local_data, model_name
@@ -65,7 +65,7 @@ class Wishes(NamedTuple):
     language: str = ""
 
 
-class Plan(NamedTuple):
+class TaskPlan(NamedTuple):
     """files: of each checkpoint; mesh: its parameters; layers: which learn, as a sentence."""
 
     task: KindTask
@@ -96,7 +96,7 @@ def plan_kind(
     adapters: Mapping[str, Any] | None,
     *,
     is_private: bool = False,
-) -> Plan:
+) -> TaskPlan:
     """adapters: the [lora] of a preset, {} for the usual. Raises TrainingError or UserError."""
     if is_private:
         require_private(kind.config, {})
@@ -108,7 +108,7 @@ def plan_kind(
             )
     if wishes.labels:
         kind = _with_labels(kind, wishes.labels)
-    tell("reading the examples")
+    report_progress("reading the examples")
     with blaming(kind.name):
         files = _files(kind)
         found = {each: read_examples(kind, each) for each in map(local_data, sources)}
@@ -159,7 +159,7 @@ def plan_kind(
     mesh["epochs"] = float(round(min(max(STEPS * kind.batch / examples, EPOCHS[0]), EPOCHS[1])))
     which = f"the last {count} of {total}" if count < total else f"all {total}"
     how = f"{'' if lora is None else 'adapters of '}{which} learn {kind.name}{said}"
-    return Plan(task, files, mesh, f"{how}; --layers changes how many, 0 is all")
+    return TaskPlan(task, files, mesh, f"{how}; --layers changes how many, 0 is all")
 
 
 def kind_settings(

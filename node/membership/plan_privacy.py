@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.settings.presets import Preset
 from shoal.training.data import Source
 from shoal.training.flat_model import FlatModel
@@ -34,7 +34,7 @@ def plan_privacy(
     """Return both with what the founder has not `said`; and the choice and its gain, as sentences.
 
     sources: of each founder. Raises TrainingError."""
-    tell("timing the gradient of a record")
+    report_progress("timing the gradient of a record")
     counts = [record_gradients(model, each, 1.0, sequence=sequence).count for each in sources]
     plan = plan_spending(
         privacy, said.privacy, counts, seconds_a_record(model, sources[0], sequence)

@@ -8,7 +8,7 @@ import torch
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import PROCESSES_BYTES, gib, memory_facts
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.membership.sequence_length import SETTING, USUAL
 from shoal.node.settings.node_settings import load_settings
 from shoal.training.device import pick_device
@@ -73,7 +73,7 @@ def fit_memory(
     settings: those set by the operator, by dotted name, which stay. nodes: those that share this
     machine. Raises UserError if nothing fits.
     """
-    tell("counting what a training step needs")
+    report_progress("counting what a training step needs")
     chosen = {name: value for name, value in settings.items() if name.startswith("train.")}
     device = _device(load_settings(None, chosen).train.device)
     room = int(_memory(device) * (1 - SPARE)) // nodes

@@ -11,7 +11,7 @@ from shoal.node.membership.invitations import kept_invitation, parse_line, requi
 from shoal.node.settings.node_settings import CONFIG_NAME
 
 
-class Asked(NamedTuple):
+class JoinTarget(NamedTuple):
     """An invitation, the join port to ask, and the id that must answer there; None for any."""
 
     invitation: Invitation
@@ -27,7 +27,7 @@ def invited_to(
     trust_id: str | None,
     first_use: bool,
     mesh_id: str | None,
-) -> Asked:
+) -> JoinTarget:
     """Check what `shoal join` was given, without asking anybody.
 
     To resume an interrupted join the same token may be given, or none, since it is kept. Raises
@@ -44,7 +44,7 @@ def invited_to(
             "for one to that mesh"
         )
     require_current(invitation, now_ms())
-    return Asked(invitation, address, contact)
+    return JoinTarget(invitation, address, contact)
 
 
 def whom_to_ask(

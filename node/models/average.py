@@ -18,7 +18,7 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import Tell
+from shoal.node.common.progress import ProgressCallback
 from shoal.node.models.proofs import prove
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG
@@ -36,7 +36,7 @@ def average(
     *,
     last: int,
     trust: bytes | None = None,
-    tell: Tell = lambda what, done, of: None,
+    tell: ProgressCallback = lambda what, done, of: None,
 ) -> list[Proof]:
     """Write the mean of the `last` newest complete checkpoints in a node's directory.
 

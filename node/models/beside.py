@@ -15,8 +15,8 @@ from shoal.node.models.model_files import read_configuration
 from shoal.node.models.open_text import TextOpener
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, is_certified
-from shoal.serving.desk import Served
 from shoal.serving.requests import MODEL
+from shoal.serving.scheduler import Served
 from shoal.training.compress import low_rank
 from shoal.training.model import count_parameters
 
@@ -57,13 +57,13 @@ def open_beside(directory: Path, open_text: TextOpener, clock: Callable[[], floa
     """
     is_plain = not is_certified(directory)
     place = directory if is_plain else chosen_checkpoint(directory)
-    _require_room(place)
+    _require_memory(place)
     if is_plain:
         return uncertified(place, open_text, clock)
     return CheckpointWatcher(place, trust=None, open_text=open_text, clock=clock).first()
 
 
-def _require_room(directory: Path) -> None:
+def _require_memory(directory: Path) -> None:
     config: Mapping[str, object] = read_configuration(directory)
     if config.get("model_type") == low_rank.TYPE:
         # It is smaller than that.

@@ -5,17 +5,17 @@ from contextlib import aclosing
 from typing import Any
 
 from shoal.node.common.terminal import printable
-from shoal.serving.desk import Begun, Desk
 from shoal.serving.errors import TOO_LONG, RequestError
 from shoal.serving.requests import ChatRequest, check_request
+from shoal.serving.scheduler import ActiveRequest, Scheduler
 
 
 class Conversation:
     """What was said; the oldest is forgotten when the model can no longer look at all of it."""
 
-    def __init__(self, desk: Desk, drawing: Mapping[str, Any]) -> None:
+    def __init__(self, scheduler: Scheduler, drawing: Mapping[str, Any]) -> None:
         """drawing: fields of each request, like the temperature."""
-        self._desk = desk
+        self._scheduler = scheduler
         self._drawing = drawing
         self.messages: list[dict[str, str]] = []
 
@@ -35,12 +35,12 @@ class Conversation:
         finally:
             self.messages = [*messages, {"role": "assistant", "content": answer}]
 
-    async def _begin(self, messages: list[dict[str, str]]) -> Begun:
+    async def _begin(self, messages: list[dict[str, str]]) -> ActiveRequest:
         while True:
             given = {**self._drawing, "messages": messages, "stream": True}
             try:
                 asked = check_request(ChatRequest, given)
-                return await self._desk.begin(asked, self._desk.given.chance())
+                return await self._scheduler.begin(asked, self._scheduler.context.chance())
             except RequestError as error:
                 if error.code != TOO_LONG or len(messages) == 1:
                     raise

@@ -23,8 +23,8 @@ from shoal.node.storage.checkpoint_dirs import (
 )
 from shoal.node.verify.verify import Proof, trusted_mesh
 from shoal.serving.answers import Origin
-from shoal.serving.desk import ChatFormat, Engine, Served
 from shoal.serving.errors import RequestError
+from shoal.serving.scheduler import ChatFormat, Engine, Served
 from shoal.serving.text_format import TextFormat
 from shoal.training.chat_template import PLAIN_CHAT_STOP, Render, TemplateRefusal, plain_chat
 from shoal.training.conversations import messages_of

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.common.terminal import duration
 from shoal.node.models.average import appearing_whole, require_new
 from shoal.node.models.compress_files import DTYPES, write_model
@@ -55,7 +55,7 @@ ROUNDING = 1.005
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wanted:
+class CompressOptions:
     """What to do. Shares are of the parameters, or of the values in the matrices for zeros.
 
     size: bytes to reach as a function of the parent's, or None for exactly the other steps; without
@@ -84,7 +84,7 @@ class Compressed:
 def compress(
     directory: Path,
     target: Path,
-    wanted: Wanted,
+    wanted: CompressOptions,
     *,
     data: str | None = None,
     base: Path | None = None,
@@ -118,7 +118,7 @@ def compress(
     ]
 
     def loss(model: FlatModel) -> float:
-        tell("measuring")
+        report_progress("measuring")
         size: dict[str, Any] = {"batches": MEASURED, "batch": BATCH, "sequence": sequence}
         marks = corpus.held_out_marks
         return held_out_loss(model, model.flat, corpus.held_out, marks=marks, **size)
@@ -139,7 +139,7 @@ def compress(
             batch=batch,
             sequence=sequence,
             seed=seed,
-            told=_told,
+            told=_report_distillation,
         )
         text = source if source.startswith(("builtin", "hub:")) else "local text"
         recipe.append(
@@ -150,7 +150,7 @@ def compress(
     recipe.append(f"weights in {precision}")
     of = _parent_facts(parent)
     with appearing_whole(target) as made:
-        tell("writing")
+        report_progress("writing")
         names = {"general.name": target.name, "shoal.compressed": "; ".join(recipe)}
         names |= {f"shoal.parent.{name}": str(value) for name, value in (of or {}).items()}
         on_cpu = FlatModel(model.module, torch.device("cpu"))
@@ -173,7 +173,7 @@ def compress(
 
 
 def _smaller(
-    parent: Parent, wanted: Wanted, texts: Sequence[Any]
+    parent: Parent, wanted: CompressOptions, texts: Sequence[Any]
 ) -> tuple[FlatModel, Mapping[str, Any], str, list[str]]:
     """Return a smaller model, its configuration, the precision to write it in, and what was done.
 
@@ -182,14 +182,14 @@ def _smaller(
     model, config, recipe = parent.model, parent.config, list[str]()
     precision, sizes = wanted.precision or "f32", None
     limit = None if wanted.size is None else wanted.size(parent.bytes) * ROUNDING
-    if wanted == Wanted(steps=wanted.steps):
+    if wanted == CompressOptions(steps=wanted.steps):
         limit = USUAL_BYTES * model.size
     if limit is not None:
         precision, sizes = fitted(parent, limit, wanted.precision)
     elif wanted.prune:
         sizes = structured.fitting(model, config, int((1 - wanted.prune) * model.size))
     if sizes is not None:
-        tell("choosing what to keep")
+        report_progress("choosing what to keep")
         recipe.append(_kept(sizes, Sizes.of(config)))
         tensors = structured.prune(model, config, sizes, texts)
         config = sizes.within(config)
@@ -200,13 +200,13 @@ def _smaller(
     if wanted.low_rank:
         if precision not in DTYPES:
             raise UserError(f"{precision} files have no low-rank factors; use bf16 or f32")
-        tell("splitting matrices")
+        report_progress("splitting matrices")
         ranks = low_rank.factorise(model, int((1 - wanted.low_rank) * model.size), texts)
         model, config = FlatModel(model.module, model.device), low_rank.configuration(config, ranks)
         least, most = min(ranks.values(), default=0), max(ranks.values(), default=0)
         recipe.append(f"{len(ranks)} matrices as factors of ranks from {least} to {most}")
     if wanted.zeros:
-        tell("choosing zeros")
+        report_progress("choosing zeros")
         zeros.set_zeros(model, wanted.zeros, texts)
         model = FlatModel(model.module, model.device)
         recipe.append(f"{wanted.zeros:.0%} of the values in each matrix are zero")
@@ -225,7 +225,7 @@ def _read(source: str, parent: Parent, target: Path) -> Corpus:
     """The text of a source, as a node would read it."""
 
     def told(done: int, of: int) -> None:
-        tell(f"reading {source}, MB", done // 10**6, of // 10**6)
+        report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
 
     cache = token_cache(TrainSettings(), target.parent)
     return load(local_data(source), parent.tokenizer, cache=cache, tell=told)
@@ -251,6 +251,6 @@ def _parent_facts(parent: Parent) -> dict[str, Any] | None:
     return {"mesh": parent.proof.mesh_id.hex(), "height": record.height, "root": root}
 
 
-def _told(done: int, of: int, loss: float, left: float) -> None:
+def _report_distillation(done: int, of: int, loss: float, left: float) -> None:
     what = f"distilling, {loss:.3f} nats from its parent, {duration(left)} left; Ctrl-C ends it"
-    tell(what, done, of)
+    report_progress(what, done, of)

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.models.model_files import read_configuration
 from shoal.node.models.open_model import open_model, own_base
 from shoal.node.models.proofs import prove
@@ -55,8 +55,8 @@ def open_parent(
             raise UserError(f"{directory} has no certificate of any mesh; omit --trust")
         return _plain(directory, device)
     with reading(directory) as checkpoint:
-        (proof,) = prove([checkpoint], trust, tell)
-        tell("reading the model")
+        (proof,) = prove([checkpoint], trust, report_progress)
+        report_progress("reading the model")
         config = as_trained(read_configuration(checkpoint))
         model, _ = open_model(checkpoint, own_base(directory, base))
         if proof.adapters is not None:

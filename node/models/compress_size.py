@@ -4,7 +4,7 @@ import tempfile
 from pathlib import Path
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.models.compress_files import DTYPES, write_model
 from shoal.node.models.compress_parent import Parent, copy_of
 from shoal.node.models.gguf_writer import PRECISIONS
@@ -21,7 +21,7 @@ def fitted(parent: Parent, limit: float, given: str | None) -> tuple[str, Sizes 
 
     def measured(sizes: Sizes | None, precision: str) -> tuple[int, int]:
         """The bytes of the file, and the parameters in it."""
-        tell(f"trying {precision}")
+        report_progress(f"trying {precision}")
         model, config = parent.model, parent.config
         if sizes is not None:
             tensors = structured.prune(model, config, sizes, ())

@@ -62,9 +62,9 @@ class _Api:
         serving = await asyncio.to_thread(_serving, self._node)
         from shoal.serving.api import make_app
 
-        desk = self._opened.enter_context(serving.desk())
+        scheduler = self._opened.enter_context(serving.scheduler())
         self._opened.callback(asyncio.create_task(serving.follow(), name="follow").cancel)
-        return make_app(desk)
+        return make_app(scheduler)
 
 
 def _serving(node: Path) -> "Serving":

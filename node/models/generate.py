@@ -67,7 +67,7 @@ def continue_text(
         if temperature is not None:
             drawing["temperature"] = temperature
         before = writer.encode(shown, begin=begin)
-        tokens = min(NEW_TOKENS, writer.room(before)) if tokens is None else tokens
+        tokens = min(NEW_TOKENS, writer.tokens_left(before)) if tokens is None else tokens
         sampling = Sampling(**drawing, tokens_max=tokens, seed=seed)
         text = "".join(piece.text for piece in writer.stream(before, sampling))
     except RequestError as error:

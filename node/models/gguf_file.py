@@ -17,7 +17,7 @@ from shlex import quote
 from typing import Any
 
 from shoal.node.common.errors import DamagedError, UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.models import gguf_writer
 from shoal.node.models.checkpoint_watcher import chat_format
 from shoal.node.models.generate import text_model
@@ -92,18 +92,18 @@ def export(
         raise UserError(f"{file} already exists; name a new file")
     if adapters_alone and precision != "f32":
         raise UserError("adapters alone are written in f32; omit --quantize")
-    (proof,) = prove([checkpoint], trust, tell)
+    (proof,) = prove([checkpoint], trust, report_progress)
     file.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=file.parent, prefix=".shoal-") as place:
         made = Path(place) / "model.gguf"
-        tell("reading the model")
+        report_progress("reading the model")
         if adapters_alone:
             write_adapters(made, proof)
             made.rename(file)
             return Exported(file, proof, precision)
         model, tokenizer = open_model(proof.directory, base)
         write_gguf(made, model, tokenizer, proof, precision)
-        tell("comparing tokens")
+        report_progress("comparing tokens")
         _require_same_tokens(made, tokenizer)
         made.rename(file)
     settings = text_model(proof.directory, model, tokenizer).settings
@@ -138,7 +138,7 @@ def matches(file: Path, checkpoint: Path, *, base: Path | None, trust: bytes | N
         raise UserError(f"{file} is of recipe {recipe}, which a newer version of Shoal has")
     if (checkpoint / "checkpoints").is_dir():
         checkpoint = checkpoint / "checkpoints" / str(height)
-    (proof,) = prove([checkpoint], trust, tell)
+    (proof,) = prove([checkpoint], trust, report_progress)
     with tempfile.TemporaryDirectory() as place:
         again = Path(place) / "model.gguf"
         if "adapter.type" in fields:

@@ -39,7 +39,7 @@ FINISHES: Mapping[str, Finish] = {"eos": "stop", "word": "stop", "limit": "lengt
 
 
 class LlamaEngine:
-    """Writes texts with a server of llama.cpp (serving.desk.Engine)."""
+    """Writes texts with a server of llama.cpp (serving.scheduler.Engine)."""
 
     def __init__(
         self, process: LlamaProcess, *, context_tokens: int, ends: Collection[str] = ()
@@ -77,7 +77,7 @@ class LlamaEngine:
         """Continue a prompt; raises RequestError if the server fails."""
         asked = self._request(prompt, sampling, stream=stream)
         with self._counted():
-            async with self._cache.room(len(prompt) + sampling.tokens_max):
+            async with self._cache.reserve(len(prompt) + sampling.tokens_max):
                 try:
                     async with self._client.stream("POST", "/completion", json=asked) as response:
                         async for line in _lines(response):
@@ -169,7 +169,7 @@ class SharedCache:
         self._returned = asyncio.Event()
 
     @asynccontextmanager
-    async def room(self, tokens: int) -> AsyncIterator[None]:
+    async def reserve(self, tokens: int) -> AsyncIterator[None]:
         """Wait until there is room for so many tokens."""
         async with self._turn:
             while self._free < tokens:

@@ -9,10 +9,10 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from shoal.serving.desk import ChatFormat
 from shoal.serving.errors import RequestError
 from shoal.serving.generation_settings import GenerationSettings
 from shoal.serving.sampling import Sampling
+from shoal.serving.scheduler import ChatFormat
 from shoal.training.tokenizer import ByteTokenizer, Tokenizer
 
 # Ollama's names of what requests may leave to the model.

@@ -7,8 +7,8 @@ from pathlib import Path
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, memory_facts
 from shoal.node.models.checkpoint_watcher import UNTUNED, CheckpointWatcher
-from shoal.serving.desk import Served
 from shoal.serving.errors import RequestError
+from shoal.serving.scheduler import Served
 from shoal.training.errors import TrainingError
 
 # The newest, an older one and the base.
@@ -18,7 +18,7 @@ MEMORY_FACTOR = 4
 
 
 class OnRequest:
-    """Opens one at a time, and keeps those that were asked last (serving.desk.More)."""
+    """Opens one at a time, and keeps those that were asked last (serving.scheduler.More)."""
 
     def __init__(self, watcher: CheckpointWatcher, current: Callable[[], Served]) -> None:
         self._watcher, self._current = watcher, current
@@ -42,7 +42,7 @@ class OnRequest:
             if served is None:
                 self.close(but=OPEN_MAX - 1)
                 try:
-                    _require_room({place, others.get(UNTUNED, place)})
+                    _require_memory({place, others.get(UNTUNED, place)})
                     served = await asyncio.to_thread(self._watcher.open_other, place)
                 except (UserError, TrainingError, OSError) as error:
                     raise RequestError(f"{name}: {error}", status=503, parameter="model") from None
@@ -55,7 +55,7 @@ class OnRequest:
             self._open.pop(next(iter(self._open))).retire()
 
 
-def _require_room(directories: set[Path]) -> None:
+def _require_memory(directories: set[Path]) -> None:
     files = (file for each in directories for file in each.glob("*.safetensors"))
     needed = MEMORY_FACTOR * sum(file.stat().st_size for file in files)
     if needed > (free := memory_facts().available):

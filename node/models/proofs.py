@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from shoal.node.common.progress import Tell
+from shoal.node.common.progress import ProgressCallback
 from shoal.node.verify.verify import Proof, verify_checkpoint
 
 
 def prove(
-    parts: Sequence[Path], trust: bytes | None, tell: Tell = lambda what, done, of: None
+    parts: Sequence[Path], trust: bytes | None, tell: ProgressCallback = lambda what, done, of: None
 ) -> list[Proof]:
     """Verify checkpoints, all of the mesh `trust`, or else of the first one's mesh."""
     proofs: list[Proof] = []

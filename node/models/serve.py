@@ -26,7 +26,7 @@ from shoal.node.models.checkpoint_watcher import CheckpointWatcher, Watcher
 from shoal.node.models.on_request import OnRequest
 from shoal.node.models.text_service import start_text_server
 from shoal.serving.api import make_app
-from shoal.serving.desk import REQUESTS_MAX, Desk, Served, Surroundings
+from shoal.serving.scheduler import REQUESTS_MAX, Scheduler, Served, ServerContext
 from shoal.training.errors import TrainingError
 
 log = structlog.get_logger()
@@ -58,19 +58,19 @@ class Serving:
         self.served = first
 
     @contextlib.contextmanager
-    def desk(
+    def scheduler(
         self,
         *,
         key: str = "",
         requests_max: int = REQUESTS_MAX,
         others: Mapping[str, Served] = NOTHING,
         unchecked_s: Callable[[], float] | None = None,
-    ) -> Iterator[Desk]:
+    ) -> Iterator[Scheduler]:
         """What takes the requests, with these Surroundings; all models end with it.
 
         Without a key it accepts only the host names of this machine."""
         thread, more = OneThread("generation"), OnRequest(self._follower, lambda: self.served)
-        given = Surroundings(
+        given = ServerContext(
             current=lambda: self.served,
             run=thread.run,
             clock=time.time,
@@ -83,7 +83,7 @@ class Serving:
             unchecked_s=unchecked_s,
         )
         try:
-            yield Desk(given)
+            yield Scheduler(given)
         finally:
             more.close()
             for each in (self.served, *others.values()):
@@ -159,17 +159,17 @@ async def serve(
     grpc: host:port of the gRPC API, "" for none; raises UserError if it is not available.
     others, unchecked_s: as in Surroundings.
     """
-    with serving.desk(
+    with serving.scheduler(
         key=key, requests_max=requests_max, others=others, unchecked_s=unchecked_s
-    ) as desk:
+    ) as scheduler:
         try:
-            text = await start_text_server(desk, grpc) if grpc else None
+            text = await start_text_server(scheduler, grpc) if grpc else None
         except UserError:
             listener.close()
             raise
         try:
             await answer(
-                make_app(desk, WithHeaders(page_files(PAGE))), listener, stop, serving.follow()
+                make_app(scheduler, WithHeaders(page_files(PAGE))), listener, stop, serving.follow()
             )
         finally:
             if text is not None:

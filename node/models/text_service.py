@@ -8,9 +8,9 @@ import grpc
 
 from shoal.node.common.errors import UserError
 from shoal.proto import text_pb2, text_pb2_grpc
-from shoal.serving.desk import Desk, Key
 from shoal.serving.errors import RequestError
 from shoal.serving.requests import BODY_BYTES_MAX, CompletionRequest, check_request
+from shoal.serving.scheduler import Key, Scheduler
 
 SERVER_OPTIONS = (
     ("grpc.max_receive_message_length", BODY_BYTES_MAX),
@@ -29,21 +29,21 @@ NO_KEY = 'send the key: metadata "authorization: Bearer KEY"'
 class TextServicer(text_pb2_grpc.TextServicer):
     """Streams answers; gRPC's flow control delays the next piece until the client has read."""
 
-    def __init__(self, desk: Desk) -> None:
-        self._desk = desk
-        self._key = Key(desk.given.key)
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._key = Key(scheduler.context.key)
 
     async def Generate(
         self, request: text_pb2.GenerateRequest, context: Any
     ) -> AsyncIterator[text_pb2.GenerateReply]:
         """Stream the continuation of a prompt."""
         shown = dict(context.invocation_metadata()).get("authorization", "")
-        if not self._key.is_shown(str(shown)):
+        if not self._key.matches(str(shown)):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, NO_KEY)
         try:
             asked = check_request(CompletionRequest, _fields(request))
-            with self._desk.place():
-                begun = await self._desk.begin(asked, self._desk.given.chance())
+            with self._scheduler.place():
+                begun = await self._scheduler.begin(asked, self._scheduler.context.chance())
                 origin = begun.served.origin.to_json()
                 async with aclosing(begun.choices[0]) as pieces:
                     async for piece in pieces:
@@ -71,10 +71,10 @@ def _fields(request: text_pb2.GenerateRequest) -> dict[str, Any]:
     return {**fields, "stop": list(request.stop)}
 
 
-async def start_text_server(desk: Desk, address: str) -> grpc.aio.Server:
+async def start_text_server(scheduler: Scheduler, address: str) -> grpc.aio.Server:
     """Start a server at `address`; raises UserError if it is not available."""
     server = grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
-    text_pb2_grpc.add_TextServicer_to_server(TextServicer(desk), server)
+    text_pb2_grpc.add_TextServicer_to_server(TextServicer(scheduler), server)
     try:
         server.add_insecure_port(address)
         await server.start()

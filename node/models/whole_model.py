@@ -8,7 +8,7 @@ from pathlib import Path
 from safetensors.torch import save_file
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.models.model_files import read_configuration
 from shoal.node.models.open_model import open_kind, open_model
 from shoal.node.models.proofs import prove
@@ -24,7 +24,7 @@ def write_whole(
     """Prove a checkpoint, and write what `from_pretrained` opens; raises UserError."""
     if directory.exists():
         raise UserError(f"{directory} already exists; name a new directory")
-    (proof,) = prove([checkpoint], trust, tell)
+    (proof,) = prove([checkpoint], trust, report_progress)
     is_kind = KIND in read_configuration(checkpoint)
     module = open_kind(checkpoint, base)[1] if is_kind else open_model(checkpoint, base)[0].module
     saved = module.state_dict().keys()

@@ -14,10 +14,10 @@ import grpc
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.certificates import Leaf, host_name, issue_leaf, trust_anchor
 from shoal.node.identity.identity import Identity
-from shoal.node.network.carry_messages import carry_stub
 from shoal.node.network.checked_stubs import strict_stub
-from shoal.node.network.doors import is_door
 from shoal.node.network.link_messages import MESSAGE_BYTES_MAX
+from shoal.node.network.nat_relay_messages import nat_relay_stub
+from shoal.node.network.tunnels import is_tunnel
 
 if TYPE_CHECKING:
     from shoal.proto.carry_pb2_grpc import CarryAsyncStub
@@ -90,11 +90,11 @@ class Channels:
 
     def to(self, peer: bytes, address: str) -> grpc.aio.Channel:
         """The channel to `peer` at `address`."""
-        return self._channel(peer, address, Use.CARRIED if is_door(address) else Use.DIRECT)
+        return self._channel(peer, address, Use.CARRIED if is_tunnel(address) else Use.DIRECT)
 
-    def carry_stub(self, peer: bytes, address: str) -> "CarryAsyncStub":
+    def nat_relay_stub(self, peer: bytes, address: str) -> "CarryAsyncStub":
         """A client for connections through `peer`."""
-        return carry_stub(self._channel(peer, address, Use.CARRYING))
+        return nat_relay_stub(self._channel(peer, address, Use.CARRYING))
 
     def _channel(self, peer: bytes, address: str, use: Use) -> grpc.aio.Channel:
         key, leaf = (peer, use), self._admitted.leaf

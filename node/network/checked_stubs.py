@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import grpc
 
-from shoal.node.network.carry_messages import CONNECT, PIECES, WAIT, WAITS
 from shoal.node.network.dial_back_messages import BACK, LOOKS
 from shoal.node.network.limited_channel import StrictChannel
 from shoal.node.network.link_messages import FRAMES
 from shoal.node.network.message_screen import Screen
+from shoal.node.network.nat_relay_messages import CONNECT, PIECES, WAIT, WAITS
 from shoal.node.network.transfer_messages import (
     CHUNKS,
     FAREWELLS,

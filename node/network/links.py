@@ -20,16 +20,14 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import grpc
 import structlog
 
-from shoal.consensus.recall import Heard
+from shoal.consensus.recall import SeenVotes
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.boots import PROOF_METADATA, Boots
 from shoal.node.identity.certificates import Presented
 from shoal.node.identity.identity import Identity, link_proof_bytes, short, verify
-from shoal.node.network.carrier import Carrier
 from shoal.node.network.channels import Channels
-from shoal.node.network.doors import Doors, is_door
 from shoal.node.network.link_messages import (
     PROTOCOL_VERSION,
     Frame,
@@ -43,10 +41,12 @@ from shoal.node.network.link_messages import (
     parse_frame,
 )
 from shoal.node.network.message_screen import sound
+from shoal.node.network.nat_relay import NatRelay
 from shoal.node.network.peer_limits import PeerLimits
 from shoal.node.network.peer_record import PeerRecord
 from shoal.node.network.send_queue import SendQueue
 from shoal.node.network.tls_probe import Sight, sight_of
+from shoal.node.network.tunnels import Tunnels, is_tunnel
 
 if TYPE_CHECKING:
     from shoal.proto.mesh_pb2_grpc import MeshAsyncStub
@@ -109,7 +109,7 @@ class Links:
         join_address: str = "",
         meters: Meters,
         boot: int,
-        heard: Heard | None = None,
+        heard: SeenVotes | None = None,
         admitted: AdmittedPeers,
         on_up: Callable[[bytes], None],
         on_down: Callable[[bytes], None],
@@ -135,14 +135,14 @@ class Links:
         self._dialers: dict[tuple[str, bytes], asyncio.Task[None]] = {}
         self._hurry = asyncio.Event()
         self.peers: dict[bytes, PeerRecord] = {}
-        self.carrier = Carrier(meters)
-        self.doors = Doors(
+        self.nat_relay = NatRelay(meters)
+        self.tunnels = Tunnels(
             me=identity.node_id,
             listen=listen,
-            carrier=self.carrier,
+            nat_relay=self.nat_relay,
             dialled=self._dialled,
             preferred=validators,
-            stub=lambda peer: self._channels.carry_stub(peer, self.record(peer).address),
+            stub=lambda peer: self._channels.nat_relay_stub(peer, self.record(peer).address),
         )
 
     @property
@@ -167,8 +167,8 @@ class Links:
 
     def _place(self, peer: bytes, address: str = "") -> str:
         record = self.record(peer)
-        last = record.address if record.door is not None else ""
-        return record.door or last or address or record.address
+        last = record.address if record.tunnel is not None else ""
+        return record.tunnel or last or address or record.address
 
     def send(self, peer: bytes, message: LinkMessage) -> bool:
         """Queue `message` for `peer`; False if there is no link."""
@@ -191,7 +191,7 @@ class Links:
         for address, expected in wanted - set(self._dialers):
             record = self.record(expected)
             if record.address != address:
-                record.address, record.door = address, None
+                record.address, record.tunnel = address, None
             self._dialers[address, expected] = asyncio.create_task(
                 self._dial_forever(address, expected), name=f"dial {address}"
             )
@@ -216,7 +216,7 @@ class Links:
             task.cancel()
         await asyncio.gather(*self._dialers.values(), return_exceptions=True)
         self._dialers.clear()
-        await self.doors.close()
+        await self.tunnels.close()
         await self._channels.close()
 
     async def _dial_forever(self, address: str, peer: bytes) -> None:
@@ -224,7 +224,7 @@ class Links:
         if self._identity.node_id > peer:
             await asyncio.sleep(POLITE_DELAY_S)
         while True:
-            if await self._dial_any_way(address, peer):
+            if await self._dial_any_route(address, peer):
                 backoff_s = BACKOFF_S[0]
             try:
                 await asyncio.wait_for(self._hurry.wait(), backoff_s * random.uniform(0.8, 1.2))
@@ -233,24 +233,24 @@ class Links:
             except TimeoutError:
                 backoff_s = min(backoff_s * 1.6, BACKOFF_S[1])
 
-    async def _dial_any_way(self, address: str, peer: bytes) -> bool:
+    async def _dial_any_route(self, address: str, peer: bytes) -> bool:
         """Dial a peer where it answered last, at the address, and through another member.
 
         Returns whether there was a link.
         """
         record = self.record(peer)
-        door = await self.doors.open(peer) if self._links else ""
-        for way in dict.fromkeys((record.door or record.address, address, door)):
+        tunnel = await self.tunnels.open(peer) if self._links else ""
+        for way in dict.fromkeys((record.tunnel or record.address, address, tunnel)):
             if peer in self._links:
                 return False
-            dial = self._dial_door if is_door(way) else self._dial_once
+            dial = self._dial_tunnel if is_tunnel(way) else self._dial_once
             if way and await dial(way, peer):
                 return True
         return False
 
-    async def _dial_door(self, door: str, peer: bytes) -> bool:
+    async def _dial_tunnel(self, tunnel: str, peer: bytes) -> bool:
         """Hold a link through another member until the peer's address answers."""
-        holding = asyncio.create_task(self._dial_once(door, peer), name=f"door {short(peer)}")
+        holding = asyncio.create_task(self._dial_once(tunnel, peer), name=f"door {short(peer)}")
         looking = asyncio.create_task(self._look(peer, self.record(peer).address))
         try:
             await asyncio.wait((holding, looking), return_when=asyncio.FIRST_COMPLETED)
@@ -262,7 +262,7 @@ class Links:
 
     def _dialled(self) -> list[bytes]:
         """The neighbours that answer at their address."""
-        return [peer for peer in self._links if self.record(peer).door == ""]
+        return [peer for peer in self._links if self.record(peer).tunnel == ""]
 
     async def _look(self, peer: bytes, *addresses: str) -> None:
         """Return once a peer answers at one of these addresses; until then its door is used."""
@@ -271,9 +271,9 @@ class Links:
             for address in dict.fromkeys(addresses):
                 sight = await sight_of(address, peer, self.admitted.now(), LOOK_S)
                 if sight is Sight.ANSWERS:
-                    record.address, record.door = address, ""
+                    record.address, record.tunnel = address, ""
                     return
-            record.door = await self.doors.open(peer)
+            record.tunnel = await self.tunnels.open(peer)
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, LOOK_PAUSE_S[1])
 
@@ -288,8 +288,8 @@ class Links:
                 await self._handshake(call, peer)
                 reached = True
                 record = self.record(peer)
-                record.door = address if is_door(address) else ""
-                record.address = record.address if record.door else address
+                record.tunnel = address if is_tunnel(address) else ""
+                record.address = record.address if record.tunnel else address
                 await self._hold(_Link(peer, call, good_until))
             finally:
                 call.cancel()
@@ -314,7 +314,7 @@ class Links:
         return reached
 
     def _note_failure(self, peer: bytes, address: str, why: str) -> None:
-        if is_door(address):
+        if is_tunnel(address):
             return  # What happened at the peer's own address says more.
         record = self.record(peer)
         if record.last_error != why:

@@ -11,8 +11,8 @@ class PeerRecord:
     """State of one neighbour; it outlives the links."""
 
     address: str = ""
-    # Where this node dials it instead (doors.py): "" if its address answers, None if not known.
-    door: str | None = None
+    # Where this node dials it instead (tunnels.py): "" if its address answers, None if not known.
+    tunnel: str | None = None
     join_address: str = ""
     state: str = "unreachable"
     round_trip_ms: float = 0.0

@@ -25,12 +25,12 @@ from shoal.node.common.listening import MAY_PASS, Port, try_port
 from shoal.node.identity.boots import PROOF_METADATA
 from shoal.node.network.address_limits import Admission
 from shoal.node.network.authorization import Gate
-from shoal.node.network.carrier import serve_carrying
 from shoal.node.network.checked_stubs import StrictServer
 from shoal.node.network.dial_back import serve_looks
 from shoal.node.network.link_messages import MESSAGE_BYTES_MAX
 from shoal.node.network.links import Links
 from shoal.node.network.message_screen import sound
+from shoal.node.network.nat_relay import serve_nat_relay
 from shoal.node.network.server_backend import Backend
 from shoal.node.network.status_service import InspectServicer
 from shoal.node.network.transfer_messages import (
@@ -335,7 +335,7 @@ class Server:
         join = JoinServicer(backend, links, meters, gate)
         mesh_pb2_grpc.add_MeshServicer_to_server(join, self._newcomers)
         serve_looks(self._members, backend, links.admitted, gate)
-        serve_carrying(self._members, links.carrier, gate)
+        serve_nat_relay(self._members, links.nat_relay, gate)
         for server, status in (
             (self._members, backend.status_for_others),
             (self._local, backend.status),

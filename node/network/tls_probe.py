@@ -48,7 +48,7 @@ def unpinned_context() -> ssl.SSLContext:
     return context
 
 
-def read_shown(shown: bytes | None) -> Presented:
+def read_presented(shown: bytes | None) -> Presented:
     """Parse the leaf from a handshake, as ssl returns it; raises PeerError("bad-certificate")."""
     return read_leaf(ssl.DER_cert_to_PEM_cert(shown or b"").encode())
 
@@ -73,7 +73,7 @@ async def who_is_at(address: str, timeout_s: float) -> Presented:
         raise NothingSeen(Sight.UNREACHABLE) from None
     try:
         shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        return read_shown(shown)
+        return read_presented(shown)
     except PeerError:
         raise NothingSeen(Sight.SOMEBODY_ELSE) from None
     finally:
@@ -111,6 +111,6 @@ def who_answers(address: str, timeout_s: float) -> bytes:
             f"no node answers at {address} ({kind}); check the address and that the node is running"
         ) from None
     try:
-        return read_shown(shown).node_id
+        return read_presented(shown).node_id
     except PeerError as error:
         raise UnreachableError(f"what answers at {address} is not a node: {error}") from None

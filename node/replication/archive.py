@@ -20,7 +20,13 @@ from shoal.node.common.counters import Meters
 from shoal.node.network.transfer_messages import Description, HeldChunks
 from shoal.node.replication.chunk_store import Certify, ChunkDirectory
 from shoal.node.replication.leases import WHOLE, Leases
-from shoal.node.replication.retention import DELTA_LOG, Piece, Plan, Retention, plan_holdings
+from shoal.node.replication.retention import (
+    DELTA_LOG,
+    Piece,
+    Retention,
+    RetentionPlan,
+    plan_holdings,
+)
 from shoal.node.settings.node_settings import Settings
 from shoal.node.storage.checkpoint_dirs import best_height, unread
 
@@ -196,7 +202,7 @@ class Archive:
         """Return the heights that are kept in pieces once `newest` is committed, ascending."""
         return self._retention.archived(newest)
 
-    def mark(self, newest: int, me: bytes, members: Collection[bytes], r: int) -> Plan:
+    def mark(self, newest: int, me: bytes, members: Collection[bytes], r: int) -> RetentionPlan:
         """Plan which pieces in the archive to keep, delete, fetch and hand over."""
         retained = self.retained(newest)
         manifests, held = self.pieces({*self.archived_heights(), *retained})

@@ -19,16 +19,16 @@ from shoal.node.storage.genesis import Genesis
 
 
 @dataclass
-class Found:
+class DamageReport:
     """newest: the state of the newest checkpoint that is whole; damaged: why the others are not."""
 
     newest: tuple[Anchor, SettledState] | None = None
     damaged: dict[int, str] = field(default_factory=dict)
 
 
-def find_newest(directory: Path, genesis: Genesis, tokenizer: Mapping[str, bytes]) -> Found:
+def find_newest(directory: Path, genesis: Genesis, tokenizer: Mapping[str, bytes]) -> DamageReport:
     """Look through the whole checkpoints of a node's directory, and change nothing."""
-    found, certificates = Found(), CertificateCache(genesis)
+    found, certificates = DamageReport(), CertificateCache(genesis)
     for height in reversed(heights_in(directory / "checkpoints")):
         path = directory / "checkpoints" / str(height)
         place = ChunkDirectory(path, height, 4 * genesis.schema.layout.total)

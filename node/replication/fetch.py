@@ -19,7 +19,7 @@ from shoal.gossip.chunks.chunks import chunk_address
 from shoal.gossip.errors import GossipError
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.common.token_bucket import TokenBucket
 from shoal.node.network import transfers
 from shoal.node.network.transfer_messages import Description
@@ -89,7 +89,7 @@ class ChunkFetch:
             while not self._plan.done:
                 self._changed.clear()
                 now = loop.time()
-                tell(
+                report_progress(
                     f"fetching {_name(self._height)}, chunks",
                     len(self._sizes) - self._plan.missing,
                     len(self._sizes),

@@ -35,7 +35,7 @@ from shoal.proto.mesh_pb2 import FarewellRequest
 if TYPE_CHECKING:
     from shoal.node.network.transfers import Stub
 
-SAY_AGAIN_S = 30.0
+REMINDER_S = 30.0
 LOOK_S = 1.0
 ASK_TIMEOUT_S = 5.0
 
@@ -112,8 +112,8 @@ async def hand_over(
         told: list[bool] = []
         while True:
             if loop.time() >= say_at:
-                told = await asyncio.gather(*(_say_farewell(stub) for stub in stubs.values()))
-                say_at = loop.time() + SAY_AGAIN_S
+                told = await asyncio.gather(*(_send_farewell(stub) for stub in stubs.values()))
+                say_at = loop.time() + REMINDER_S
             answers = await asyncio.gather(
                 *(_holdings(stub, mesh_id, estate.manifests) for stub in stubs.values())
             )
@@ -130,7 +130,7 @@ async def hand_over(
             await asyncio.sleep(LOOK_S)
 
 
-async def _say_farewell(stub: "Stub") -> bool:
+async def _send_farewell(stub: "Stub") -> bool:
     try:
         await stub.Farewell(FarewellRequest(), timeout=ASK_TIMEOUT_S)
     except grpc.aio.AioRpcError:

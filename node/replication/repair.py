@@ -34,7 +34,7 @@ from shoal.node.replication.chunk_store import Certify, sizes_of
 from shoal.node.replication.fetch import ChunkFetch
 from shoal.node.replication.fetch_plan import FetchSettings
 from shoal.node.replication.handover import leaving
-from shoal.node.replication.retention import DELTA_LOG, Piece, Plan, handed_over
+from shoal.node.replication.retention import DELTA_LOG, Piece, RetentionPlan, handed_over
 from shoal.node.settings.node_settings import RetentionSettings
 from shoal.node.storage.database import Database
 
@@ -153,7 +153,7 @@ class Repair:
         async with self._archiving:
             await asyncio.to_thread(self._holdings.demote, now.newest)
 
-    async def _mark(self, now: Situation) -> Plan:
+    async def _mark(self, now: Situation) -> RetentionPlan:
         # Wait for a checkpoint that is being moved to the archive, since its files are not missing.
         async with self._archiving:
             return await asyncio.to_thread(
@@ -182,7 +182,9 @@ class Repair:
         self._meters.rejected[error.reason] += 1
         log.warning("repair.refused", peer=short(member), why=str(error))
 
-    async def _ask_around(self, plan: Plan, now: Situation) -> dict[int, dict[bytes, HeldChunks]]:
+    async def _ask_around(
+        self, plan: RetentionPlan, now: Situation
+    ) -> dict[int, dict[bytes, HeldChunks]]:
         """Ask all other members which pieces they hold of the heights that need changes."""
         said: dict[int, dict[bytes, HeldChunks]] = {
             piece.height: {} for piece in (*plan.want, *plan.hand_over)
@@ -290,7 +292,9 @@ class Repair:
         self._meters.received_bytes["bulk"] += size
         await asyncio.sleep(self._bucket.take(size, loop.time()))
 
-    async def _hand_over(self, plan: Plan, said: Mapping[int, Mapping[bytes, HeldChunks]]) -> None:
+    async def _hand_over(
+        self, plan: RetentionPlan, said: Mapping[int, Mapping[bytes, HeldChunks]]
+    ) -> None:
         """Delete the pieces that enough responsible members confirm to hold."""
         # Read again, since members may have announced their leaving since the plan was made.
         now = self._situation()

@@ -69,7 +69,7 @@ class Retention:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RetentionPlan:
     """What to do with the pieces of old heights.
 
     keep: is here and stays; drop: is here and can be deleted, since its height is not retained;
@@ -91,7 +91,7 @@ def plan_holdings(
     manifests: Mapping[int, Sequence[bytes]],
     held: Collection[Piece],
     pinned: Collection[int] = (),
-) -> Plan:
+) -> RetentionPlan:
     """Classify every piece that is here or belongs to a retained height.
 
     members: the ids in the ledger; r: copies of each piece; heights: those retained in pieces;
@@ -117,7 +117,7 @@ def plan_holdings(
         elif piece in here:
             hand_over[piece] = above
     drop = frozenset(piece for piece in here if piece.height not in retained)
-    return Plan(frozenset(keep), drop, frozenset(want), hand_over)
+    return RetentionPlan(frozenset(keep), drop, frozenset(want), hand_over)
 
 
 def handed_over(above: Sequence[bytes], confirmed: Collection[bytes], r: int) -> bool:

@@ -18,7 +18,7 @@ from typing import Literal
 import structlog
 
 from shoal.node.common.errors import UnreachableError, UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.settings.hub_splits import as_patterns, training_files
 from shoal.training.documents import FILES, OPTION_NAMES, FileDocuments
 from shoal.training.errors import TrainingError
@@ -138,7 +138,9 @@ def _to_train_on(data: str, name: str, revision: str | None, fetch: bool) -> Seq
         raise UserError(f"{data}: it has no training split; name the files to use, like #{rest[0]}")
     if rest and fetch:
         more = f" and {len(rest) - 1} more" if len(rest) > 1 else ""
-        _say(f"{data}: skipped {rest[0]}{more}, not in the training split; name files with #FILES")
+        _notify(
+            f"{data}: skipped {rest[0]}{more}, not in the training split; name files with #FILES"
+        )
     return as_patterns(chosen, files) or DATA_FILES
 
 
@@ -201,7 +203,7 @@ def _download(
     from huggingface_hub import snapshot_download
 
     if fetch:
-        tell(f"asking the hub for {name}")
+        report_progress(f"asking the hub for {name}")
     with _explained(kind, name, revision):
         path = snapshot_download(
             name,
@@ -239,7 +241,7 @@ def _explained(kind: str, name: str, revision: str | None) -> Iterator[None]:
 
 
 @once
-def _say(line: str) -> None:
+def _notify(line: str) -> None:
     """Print a notice for the operator: in a node's log, or below a command."""
     if structlog.is_configured():
         structlog.get_logger().info("hub.left_out", what=line)

@@ -29,7 +29,7 @@ from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
 )
 from shoal.node.common.errors import DamagedError, PeerError, UserError
-from shoal.node.common.progress import tell
+from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import verify
 from shoal.node.settings.parameters_in_force import follow
 from shoal.node.storage.certified_checkpoint import DIGEST_BYTES, cut_of
@@ -116,7 +116,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
     Raises Refused as `shoal verify` does, DamagedError if the previous checkpoint is not its
     parent, and a plain UserError if something was not kept.
     """
-    proof = verify_checkpoint(directory, deltas=False, tell=tell)
+    proof = verify_checkpoint(directory, deltas=False, tell=report_progress)
     record = _record(directory)
     if not (directory / "deltas.bin").exists():
         raise UserError(
@@ -270,7 +270,7 @@ def _valid(
     frame_max = rule.frame_bytes_max(max(t.kept_per_chunk for t in base.settled.recent_terms))
     blobs = read_list(directory / "deltas.bin", BLOB_OVERHEAD_BYTES + frame_max)
     for number, entry in enumerate(cut_of(record)):
-        tell(f"replaying checkpoint {record.height}, deltas", number, len(record.cut))
+        report_progress(f"replaying checkpoint {record.height}, deltas", number, len(record.cut))
         name = f"delta {entry.sequence} of {entry.member.hex()[:16]}"
         try:
             blob = next(blobs, None)

@@ -42,7 +42,7 @@ T = TypeVar("T")
 # 256 rows: a statement takes at most 32,766 values, and SQLite caches its text.
 ROW_VALUES_MAX = 3 * 256
 # SQLite copies the WAL to the database and restarts it at 1000 pages.
-ROOM_BYTES = 1024 * 4096
+WAL_BYTES = 1024 * 4096
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS rows (key TEXT PRIMARY KEY, value BLOB NOT NULL, crc INTEGER NOT NULL)
@@ -106,7 +106,7 @@ class Database:
             with transaction(self._connection):
                 self._connection.execute(_SCHEMA)
                 self._connection.execute(f"PRAGMA user_version={VERSION}")
-            self._make_room()
+            self._preallocate_wal()
         return self._count_boot(boots + 1)
 
     def _connect(self) -> apsw.Connection:
@@ -121,7 +121,7 @@ class Database:
             raise DamagedError(f"{self._path} cannot be opened with synchronous=FULL")
         return connection
 
-    def _make_room(self) -> None:
+    def _preallocate_wal(self) -> None:
         """Allocate the WAL's full size: an fsync of a growing file costs half as much again.
 
         This writes as much as the WAL may hold, so SQLite copies it to the database on commit and
@@ -130,7 +130,7 @@ class Database:
         with transaction(self._connection):
             # The table exists if the last start was interrupted between the two transactions.
             self._connection.execute("CREATE TABLE IF NOT EXISTS room (filler BLOB NOT NULL)")
-            self._connection.execute("INSERT INTO room VALUES (zeroblob(?))", (ROOM_BYTES,))
+            self._connection.execute("INSERT INTO room VALUES (zeroblob(?))", (WAL_BYTES,))
         with transaction(self._connection):
             self._connection.execute("DROP TABLE room")
 

@@ -29,7 +29,7 @@ from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import DamagedError, PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.storage.checkpoints import OWN_NAMES
-from shoal.node.storage.way_back import new_mesh
+from shoal.node.storage.recovery_advice import new_mesh
 from shoal.training.lora import Lora
 from shoal.training.model_config import KIND, is_by_programs, is_masked_lm
 from shoal.training.privacy.privacy import Privacy
@@ -55,7 +55,7 @@ PARAMETERS_MAX = 1 << 33
 
 
 @dataclass(frozen=True, slots=True)
-class Founder:
+class InitialMember:
     """One of the first validators."""
 
     node_id: bytes
@@ -72,7 +72,7 @@ class Genesis:
     schema: ModelSchema
     model_config: dict[str, Any]
     parameters: MeshParameters
-    founders: tuple[Founder, ...]
+    initial_members: tuple[InitialMember, ...]
     anchor_root: bytes
     tokenizer_hashes: dict[str, bytes]
     name: str
@@ -95,7 +95,7 @@ class Genesis:
     @cached_property
     def validators(self) -> tuple[bytes, ...]:
         """The founders' ids in ascending order, which is PBFT's replica numbering."""
-        return tuple(sorted(founder.node_id for founder in self.founders))
+        return tuple(sorted(initial_member.node_id for initial_member in self.initial_members))
 
     @property
     def kind(self) -> str:
@@ -151,7 +151,7 @@ class Genesis:
 
     def first_terms(self) -> DeltaTerms:
         """Return the terms in force until the first checkpoint."""
-        members = [(f.node_id, f.shard_tokens, f.share_permille) for f in self.founders]
+        members = [(f.node_id, f.shard_tokens, f.share_permille) for f in self.initial_members]
         return self.rule.first_terms(Roster(self.parameters, members))
 
     def read_anchor(self, data: bytes) -> Anchor:
@@ -191,7 +191,7 @@ def make_document(
     schema: ModelSchema,
     model_config: Mapping[str, Any],
     parameters: MeshParameters,
-    founders: tuple[Founder, ...],
+    initial_members: tuple[InitialMember, ...],
     anchor_root: bytes,
     tokenizer_files: Mapping[str, bytes],
     lora: Lora | None = None,
@@ -215,12 +215,12 @@ def make_document(
         "parameters": shared,
         "founders": [
             {
-                "id": founder.node_id.hex(),
-                "address": founder.address,
-                "shard_tokens": founder.shard_tokens,
-                "share_permille": founder.share_permille,
+                "id": initial_member.node_id.hex(),
+                "address": initial_member.address,
+                "shard_tokens": initial_member.shard_tokens,
+                "share_permille": initial_member.share_permille,
             }
-            for founder in founders
+            for initial_member in initial_members
         ],
         "anchor_root": anchor_root.hex(),
         "tokenizer": {
@@ -268,7 +268,9 @@ def parse_document(document: bytes) -> Genesis:
             schema=schema,
             model_config=dict(content["model"]),
             parameters=MeshParameters(**content["parameters"]),
-            founders=tuple(_parse_founder(founder) for founder in content["founders"]),
+            initial_members=tuple(
+                _parse_initial_member(initial_member) for initial_member in content["founders"]
+            ),
             anchor_root=bytes.fromhex(content["anchor_root"]),
             tokenizer_hashes={
                 str(file): bytes.fromhex(digest) for file, digest in content["tokenizer"].items()
@@ -301,8 +303,8 @@ def check_tokenizer_names(names: Collection[str]) -> None:
         )
 
 
-def _parse_founder(content: Mapping[str, Any]) -> Founder:
-    return Founder(
+def _parse_initial_member(content: Mapping[str, Any]) -> InitialMember:
+    return InitialMember(
         node_id=bytes.fromhex(content["id"]),
         address=str(content["address"]),
         shard_tokens=int(content["shard_tokens"]),
@@ -311,13 +313,13 @@ def _parse_founder(content: Mapping[str, Any]) -> Founder:
 
 
 def _check_genesis(genesis: Genesis) -> None:
-    ids = [founder.node_id for founder in genesis.founders]
+    ids = [initial_member.node_id for initial_member in genesis.initial_members]
     if not 1 <= len(ids) <= VALIDATORS_MAX or len(set(ids)) != len(ids):
         raise PeerError("genesis-founders", f"{len(ids)} founders, 1 to {VALIDATORS_MAX} allowed")
-    for founder in genesis.founders:
-        if len(founder.node_id) != 32 or not 1 <= founder.share_permille <= 1000:
+    for initial_member in genesis.initial_members:
+        if len(initial_member.node_id) != 32 or not 1 <= initial_member.share_permille <= 1000:
             raise PeerError("genesis-founders", "an id or a share is out of range")
-        if founder.shard_tokens < 1:
+        if initial_member.shard_tokens < 1:
             raise PeerError("genesis-founders", "a founder without data")
     if len(genesis.anchor_root) != 32:
         raise PeerError("genesis-malformed", "anchor_root is not 32 bytes")

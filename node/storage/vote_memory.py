@@ -15,7 +15,7 @@ from urllib.parse import quote
 import apsw
 
 from shoal.node.common.errors import DamagedError
-from shoal.node.storage.way_back import new_key
+from shoal.node.storage.recovery_advice import new_key
 
 # Stored as SQLite's user_version; 0 is that of commit 4d1828b, with the same tables. Raise it when
 # a table changes, and migrate in Database.

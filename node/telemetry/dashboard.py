@@ -34,7 +34,7 @@ async def _stream(
     """Server-sent events: the current state of the mesh, and entries new to this reader."""
     entries, told = watch.past(), watch.journal.count
     while not ending():
-        data = {"mesh": watch.picture, "entries": entries, "has_model": has_model}
+        data = {"mesh": watch.snapshot, "entries": entries, "has_model": has_model}
         yield f"data: {json.dumps(data, allow_nan=False)}\n\n"
         await watch.ticked.wait()
         entries, told = watch.journal.since(told), watch.journal.count

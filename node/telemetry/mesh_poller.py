@@ -19,7 +19,7 @@ from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import KEY_NAME
 from shoal.node.settings.node_settings import CONFIG_NAME, load_settings
 from shoal.node.telemetry.loss_curves import SHARED, LossCurves, Point, recorded_losses
-from shoal.node.telemetry.mesh_view import Answer, Picture, clean, news, picture
+from shoal.node.telemetry.mesh_view import Answer, Snapshot, clean, news, snapshot
 from shoal.node.telemetry.status_client import StatusReply, watch_status
 
 TICK_S = 0.5
@@ -88,7 +88,7 @@ class MeshWatch:
     ) -> None:
         """wall_clock: seconds since 1970, for the events. beside: losses of other runs."""
         self.journal = Journal()
-        self.picture: Picture = {"trouble": f"asking {target.address}"}
+        self.snapshot: Snapshot = {"trouble": f"asking {target.address}"}
         self.ticked = asyncio.Event()
         self._target = target
         self._home = target.node_id
@@ -138,17 +138,17 @@ class MeshWatch:
     def _look(self) -> None:
         """Update the state, and record what is new in it."""
         ids = sorted({self._home, *self._addresses} - {""})
-        after = picture(ids, self._answers, self._home)
+        after = snapshot(ids, self._answers, self._home)
         if "trouble" in after:
             after["trouble"] = f"nobody answers; is a node running at {self._target.address}?"
             if self._target.records is not None:
                 after["trouble"] += f" `shoal runs show {self._target.records}` shows its last run"
-        for tone, text in news(self.picture, after):
+        for tone, text in news(self.snapshot, after):
             self.journal.add(at=self._wall_clock(), tone=tone, text=text)
         if "trouble" not in after:
             for point in _losses(after, self._wall_clock()):
                 self._note(point)
-        self.picture = after
+        self.snapshot = after
         self.ticked.set()
         self.ticked = asyncio.Event()
 
@@ -191,7 +191,7 @@ class MeshWatch:
         self._addresses = dict(sorted(known.items())[:MEMBERS_MAX])
 
 
-def _losses(mesh: Picture, now: float) -> Iterable[Point]:
+def _losses(mesh: Snapshot, now: float) -> Iterable[Point]:
     """The newest loss of each member, and those of checkpoints."""
     for member in mesh["members"]:
         at = now if member["trains"] else 0.0

@@ -30,7 +30,7 @@ TEXT_MAX = 400
 
 EXAMPLE = ("question", "before", "now", "wanted")
 
-Picture = dict[str, Any]
+Snapshot = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ def _finite(value: float) -> float:
     return value if isfinite(value) else 0.0
 
 
-def picture(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") -> Picture:
+def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") -> Snapshot:
     """The view as JSON; `answers` by id, of all nodes that have ever answered.
 
     home: the node that is the source of single values like the epoch, as long as it answers.
@@ -130,7 +130,7 @@ def verdict(opinions: Sequence[str], *, answers: bool) -> str:
 
 def _member(
     node: str, said: Mapping[str, PeerReply], answer: Answer | None, mesh_height: int
-) -> Picture:
+) -> Snapshot:
     reply = answer.reply if answer is not None else StatusReply()
     fresh = answer is not None and answer.fresh
     trains = fresh and reply.training.state == "training"
@@ -170,7 +170,7 @@ def _member(
     }
 
 
-def _privacy(replies: Sequence[StatusReply]) -> Picture | None:
+def _privacy(replies: Sequence[StatusReply]) -> Snapshot | None:
     """What privacy has cost the member that spent most, of those that answer."""
     found = [reply.privacy for reply in replies if reply.HasField("privacy")]
     if not found:
@@ -193,7 +193,7 @@ def _words(state: str, behind: int) -> str:
     return "no status yet" if state == "unknown" else state
 
 
-def _links(ids: Sequence[str], seen: Mapping[str, Mapping[str, PeerReply]]) -> Iterator[Picture]:
+def _links(ids: Sequence[str], seen: Mapping[str, Mapping[str, PeerReply]]) -> Iterator[Snapshot]:
     """Pairs of which at least one side answers and knows the other; in a crowd, linked ones."""
     for a, b in combinations(ids, 2):
         ends = [seen[a].get(b), seen[b].get(a)]
@@ -202,7 +202,7 @@ def _links(ids: Sequence[str], seen: Mapping[str, Mapping[str, PeerReply]]) -> I
             yield {"a": a, "b": b, "up": "connected" in said}
 
 
-def _bytes(replies: Sequence[StatusReply]) -> Iterator[Picture]:
+def _bytes(replies: Sequence[StatusReply]) -> Iterator[Snapshot]:
     sent, received = Counter[str](), Counter[str]()
     for reply in replies:
         sent.update(dict(reply.sent_bytes))
@@ -217,7 +217,7 @@ def _height(replies: Sequence[StatusReply]) -> int:
     return max((height for height, n in having.items() if 2 * n > len(replies)), default=0)
 
 
-def _checkpoints(replies: Sequence[StatusReply], newest: int) -> Iterator[Picture]:
+def _checkpoints(replies: Sequence[StatusReply], newest: int) -> Iterator[Snapshot]:
     """Newest first, from the first of `replies` that has it; `roots` is the number of different
     roots, which should be 1."""
     by_height: dict[int, list[CheckpointReply]] = {}
@@ -242,7 +242,7 @@ def _checkpoints(replies: Sequence[StatusReply], newest: int) -> Iterator[Pictur
         }
 
 
-def news(before: Picture, after: Picture) -> Iterator[tuple[str, str]]:
+def news(before: Snapshot, after: Snapshot) -> Iterator[tuple[str, str]]:
     """Changes between two views, as (good, warn, bad or plain; a sentence)."""
     if "trouble" in before or "trouble" in after:
         return

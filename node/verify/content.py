@@ -31,7 +31,7 @@ from shoal.node.verify.formats import (
 )
 
 # Progress callback: what is being checked, how much is done, and out of how much (0: unknown).
-Tell = Callable[[str, int, int], None]
+ProgressCallback = Callable[[str, int, int], None]
 
 
 class DeltaFacts(NamedTuple):
@@ -176,7 +176,11 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
 
 
 def check_weights(
-    directory: Path, genesis: Genesis, record: Record, addresses: list[bytes], tell: Tell
+    directory: Path,
+    genesis: Genesis,
+    record: Record,
+    addresses: list[bytes],
+    tell: ProgressCallback,
 ) -> None:
     """Raise Refused unless the chunks match their addresses and the weights match the anchor."""
     names = {address.hex() for address in addresses}

@@ -348,7 +348,7 @@ def parse_genesis(document: bytes) -> Genesis:
         raise Refused("malformed-genesis", "genesis.json has too many lists and objects")
     try:
         content = json.loads(document)
-        keys = sorted(bytes.fromhex(founder["id"]) for founder in content["founders"])
+        keys = sorted(bytes.fromhex(initial_member["id"]) for initial_member in content["founders"])
         genesis = Genesis(
             mesh_id=mesh_id_of(document),
             validators=tuple(keys),

@@ -23,7 +23,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.verify.adapters import Adapters
 from shoal.node.verify.content import (
     DeltaFacts,
-    Tell,
+    ProgressCallback,
     check_deltas,
     check_manifest,
     check_model_files,
@@ -200,7 +200,7 @@ def verify_checkpoint(
     trust: bytes | None = None,
     *,
     deltas: bool = True,
-    tell: Tell = lambda what, done, of: None,
+    tell: ProgressCallback = lambda what, done, of: None,
 ) -> Proof:
     """Check everything in a checkpoint directory.
 

@@ -13,7 +13,7 @@ from shoal.consensus.ledger.certificate import Certificate, certify
 from shoal.consensus.ledger.changes import Approve, Change, ChangeKind
 from shoal.consensus.ledger.invitations import INVITATION_USES_MAX, Invitation, InvitedRole
 from shoal.consensus.ledger.ledger import Ledger
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.records import (
     Checkpoint,
     CheckpointRecord,
@@ -81,7 +81,7 @@ class Mesh:
         self.keys = tuple(public for public, _ in pairs)
         self.validators = Validators(MESH_ID, 0, self.keys[:n], INTERVAL)
         self.sets = [self.validators] * len(pairs)
-        members = [(public, Member("genesis:1", 100, 500)) for public in self.keys]
+        members = [(public, MemberRecord("genesis:1", 100, 500)) for public in self.keys]
         self.genesis = Ledger.genesis(MESH_ID, members, self.validators.keys, INTERVAL)
         self.settings = settings
         self.now_ms = 0
@@ -119,10 +119,10 @@ class Mesh:
         """One step of one replica; with `until`, it crashes before that effect."""
         effects = self.replicas[index].step(self.now_ms, event)
         for effect in effects[:until]:
-            self._carry_out(index, effect)
+            self._execute(index, effect)
         return effects
 
-    def _carry_out(self, index: int, effect: Effect) -> None:
+    def _execute(self, index: int, effect: Effect) -> None:
         match effect:
             case Persist(rows):
                 for key, value in rows:

@@ -8,7 +8,7 @@ from shoal.consensus.ledger.certificate import Certificate
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.epochs import EpochLink
 from shoal.consensus.ledger.ledger import Ledger, ledger_digest
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.votes import VoteKind
 from shoal.consensus.pbft.effects import Received
 from shoal.consensus.pbft.messages import (
@@ -51,7 +51,7 @@ def late_by(epochs: int, n: int = 4, **settings: int) -> Mesh:
 def forged_ledger(mesh: Mesh, sequence: int) -> tuple[Certificate, bytes]:
     """What all validators of the first epoch could sign together, long after it has ended."""
     ledger = Ledger.restore(mesh.genesis.snapshot())
-    ledger.members[bytes(32)] = Member("evil:1", 1, 1)
+    ledger.members[bytes(32)] = MemberRecord("evil:1", 1, 1)
     ledger.sequence = sequence
     snapshot = ledger.snapshot()
     digest = ledger_digest(snapshot)

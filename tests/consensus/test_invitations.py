@@ -21,7 +21,7 @@ from shoal.consensus.ledger.invitations import (
     read_issued,
 )
 from shoal.consensus.ledger.ledger import Executed, Ledger, Rejected, Result
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.records import (
     Join,
     Leave,
@@ -281,7 +281,7 @@ def test_what_no_ledger_could_have_come_to_is_not_restored(issued: Issued) -> No
     with pytest.raises(ConsensusError):
         read_issued(Reader(issued.to_bytes()))
     ledger = fresh()
-    ledger.members[bytes(32)] = Member("a:1", 1, 1, issued=issued)
+    ledger.members[bytes(32)] = MemberRecord("a:1", 1, 1, issued=issued)
     with pytest.raises(ConsensusError):
         Ledger.restore(ledger.snapshot())
 

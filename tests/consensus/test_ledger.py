@@ -17,7 +17,7 @@ from shoal.consensus.ledger.ledger import (
     Rejected,
     Result,
 )
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.records import (
     Checkpoint,
     Join,
@@ -97,7 +97,7 @@ def test_operations_execute_in_sequence_order_only() -> None:
 
 def test_a_mesh_has_a_limit_and_so_has_its_memory() -> None:
     ledger = fresh()
-    member = Member("a:1", 1, 1)
+    member = MemberRecord("a:1", 1, 1)
     ledger.members |= {i.to_bytes(32, "big"): member for i in range(MEMBERS_MAX - 4)}
     assert execute(ledger, MESH.join("ann")) == Rejected("members-full")
     for i in range(RECENT_OPERATIONS + 5):
@@ -160,7 +160,7 @@ def of(kind: ChangeKind, index: int) -> Change:
 
 def mesh_of(n: int, interval: int = INTERVAL) -> Ledger:
     """n validators, and all others of the wide mesh as members."""
-    members = [(key, Member("genesis:1", 1, 1)) for key in WIDE.keys]
+    members = [(key, MemberRecord("genesis:1", 1, 1)) for key in WIDE.keys]
     return Ledger.genesis(MESH_ID, members, WIDE.keys[:n], interval)
 
 

@@ -7,7 +7,7 @@ import pytest
 from shoal.consensus.ledger.votes import Vote, VoteKind
 from shoal.consensus.pbft.messages import PrePrepare, encode
 from shoal.consensus.pbft.state import Config
-from shoal.consensus.recall import Heard, Recall
+from shoal.consensus.recall import Recall, SeenVotes
 from shoal.consensus.replica import Replica
 from tests.simulation.cluster import build_cluster
 from tests.simulation.plan import draw_plan
@@ -46,19 +46,19 @@ def test_what_somebody_else_signed_or_nobody_can_read_stops_no_one() -> None:
 
 
 def test_only_the_newest_vote_of_a_kind_is_kept_and_written_once() -> None:
-    heard = Heard({})
+    heard = SeenVotes({})
     proposal = PrePrepare(vote(0, 5, kind=VoteKind.PRE_PREPARE), bytes(5_000))
     for message in (vote(0, 4), vote(0, 7), vote(0, 5), proposal):
         heard.note(ME.public, encode(message))
     kept = {encode(vote(0, 7)), encode(proposal.vote)}
     assert set(heard.of(ME.public)) == kept, "a proposal without its operation"
     rows = {key: row for key, row in heard.unwritten().items() if row is not None}
-    assert set(Heard(rows).of(ME.public)) == kept and not heard.unwritten()
+    assert set(SeenVotes(rows).of(ME.public)) == kept and not heard.unwritten()
 
 
 @pytest.mark.parametrize("data", [b"", b"\x03", b"\x15" + bytes(200), b"\x10" + bytes(1 << 18)])
 def test_nothing_else_is_kept(data: bytes) -> None:
-    heard = Heard({})
+    heard = SeenVotes({})
     heard.note(ME.public, data)
     assert not heard.unwritten()
 

@@ -300,14 +300,14 @@ def test_the_last_validator_cannot_leave() -> None:
 def test_parameters_come_into_force_with_the_epoch() -> None:
     mesh = Mesh(4)
     told: list[EpochStarted] = []
-    ordinary = mesh._carry_out
+    ordinary = mesh._execute
 
     def listening(index: int, effect: Effect) -> None:
         if isinstance(effect, EpochStarted) and index == 2:
             told.append(effect)
         ordinary(index, effect)
 
-    mesh._carry_out = listening  # type: ignore[method-assign]
+    mesh._execute = listening  # type: ignore[method-assign]
     mesh.decide(Change(ChangeKind.PARAMETERS, parameters=b"new"))
     assert [(e.validators.epoch, e.parameters) for e in told] == [(1, b"new")]
     mesh.order([mesh.leave(3)])

@@ -42,7 +42,7 @@ def crashing(mesh: Mesh, story: Callable[[Mesh], None], victim: int, crash_at: i
             if count - 1 == crash_at:
                 mesh.restart(victim)
                 return effects
-            mesh._carry_out(index, effect)
+            mesh._execute(index, effect)
         return effects
 
     mesh.step = counting  # type: ignore[method-assign]

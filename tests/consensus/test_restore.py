@@ -55,7 +55,7 @@ def story(mesh: Mesh, victim: int, crash_at: int | None) -> int:
                 mesh.restart(victim)
                 return effects
             count += 1
-            mesh._carry_out(index, effect)
+            mesh._execute(index, effect)
         return effects
 
     mesh.step = counting  # type: ignore[method-assign]

@@ -19,7 +19,7 @@ from shoal.consensus.ledger.ledger import (
     Ledger,
     split_snapshot,
 )
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.records import ADDRESS_BYTES_MAX
 from shoal.consensus.ledger.validators import INTERVAL_MAX
 from shoal.consensus.ledger.votes import VoteKind
@@ -65,7 +65,9 @@ def ledgers(draw: st.DrawFn) -> Ledger:
     texts = st.text(st.characters(categories=("L", "N")), min_size=1, max_size=60)
     u64s = st.integers(0, 2**64 - 1)
     flags = st.booleans()
-    member = st.builds(Member, texts, u64s, st.integers(0, 1000), u64s, flags, flags, issued(u64s))
+    member = st.builds(
+        MemberRecord, texts, u64s, st.integers(0, 1000), u64s, flags, flags, issued(u64s)
+    )
     ledger.members = dict(sorted(draw(st.dictionaries(digests, member, max_size=4)).items()))
     ledger.departed = dict(sorted(draw(st.dictionaries(digests, u64s, max_size=4)).items()))
     ledger.recent = dict.fromkeys(draw(st.lists(digests, unique=True, max_size=4)))
@@ -102,7 +104,7 @@ def test_every_part_of_the_state_is_signed(ledger: Ledger, part: str) -> None:
         case "boundary":
             ledger.boundary ^= 1
         case "right" | "floor" | "used":
-            known = ledger.members.get(b"\x01" * 32, Member("a:1", 1, 1))
+            known = ledger.members.get(b"\x01" * 32, MemberRecord("a:1", 1, 1))
             floor, used = known.issued.floor, known.issued.used
             ledger.members[b"\x01" * 32] = replace(
                 known,
@@ -126,7 +128,7 @@ def test_a_full_ledger_fits_where_it_has_to() -> None:
     ledger.epoch = replace(ledger.epoch, parameters=bytes(EPOCH_PARAMETERS_BYTES_MAX))
     address = "a" * ADDRESS_BYTES_MAX
     used = tuple((2**64 - USED_NUMBERS_MAX + i, 255) for i in range(USED_NUMBERS_MAX))
-    member = Member(address, 2**64 - 1, 1000, 2**64 - 1, issued=Issued(2**63, used))
+    member = MemberRecord(address, 2**64 - 1, 1000, 2**64 - 1, issued=Issued(2**63, used))
     ledger.members = dict.fromkeys(names(MEMBERS_MAX), member)
     ledger.departed = dict.fromkeys(names(DEPARTED_MAX), Eviction.EVIDENCE)
     ledger.recent = dict.fromkeys(names(RECENT_OPERATIONS))

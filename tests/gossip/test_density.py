@@ -11,8 +11,8 @@ from shoal.compression.layout import Layout
 from shoal.compression.select import select
 from shoal.gossip.weighting.density import (
     LEVELS,
-    SAID_MIN,
     STRETCHES,
+    TOTAL_KEPT_MIN,
     budget_for,
     copies,
     kept_per_chunk,
@@ -53,7 +53,7 @@ def test_a_small_budget_buys_rarer_deltas_instead_of_deltas_of_nothing(
     def is_enough(budget: float) -> bool:
         kept = kept_per_chunk(budget, members)
         paid = dict(LEVELS)[kept] * copies(members) <= budget
-        return paid and kept * members >= SAID_MIN
+        return paid and kept * members >= TOTAL_KEPT_MIN
 
     assert is_enough(longer * budget) or longer == STRETCHES[-1]
     assert not any(is_enough(less * budget) for less in STRETCHES if less < longer)

@@ -14,14 +14,14 @@ from shoal.gossip.liveness.messages import (
     RUMOURS_MAX,
     Alive,
     Changed,
-    Heard,
     Kind,
     Members,
     Message,
+    ProbeReceived,
     Rumour,
+    SendProbe,
     State,
     Suspicion,
-    Tell,
     Tick,
     answer_bytes,
     first_incarnation,
@@ -69,8 +69,8 @@ class Bench:
     def give(self, event: Event) -> list[Effect]:
         return self.detector.step(self.now, event)
 
-    def hear(self, peer: bytes, *rumours: Rumour, kind: Kind = Kind.NEWS) -> list[Effect]:
-        return self.give(Heard(peer, Message(kind, rumours=rumours)))
+    def receive(self, peer: bytes, *rumours: Rumour, kind: Kind = Kind.NEWS) -> list[Effect]:
+        return self.give(ProbeReceived(peer, Message(kind, rumours=rumours)))
 
     def wait(self, seconds: float, answering: Iterable[bytes] = ()) -> list[Effect]:
         """Tick on; these members answer every probe at once."""
@@ -80,15 +80,15 @@ class Bench:
             effects = self.give(Tick())
             done += effects
             for effect in effects:
-                if isinstance(effect, Tell) and effect.peer in answering:
+                if isinstance(effect, SendProbe) and effect.peer in answering:
                     self._answer(effect.peer, effect.message)
         return done
 
     def _answer(self, peer: bytes, message: Message) -> None:
         if message.kind is Kind.PROBE:
-            self.give(Heard(peer, Message(Kind.ACK, message.nonce)))
+            self.give(ProbeReceived(peer, Message(Kind.ACK, message.nonce)))
         elif message.kind is Kind.ASK:
-            self.give(Heard(peer, Message(Kind.ANSWER, message.nonce, message.member)))
+            self.give(ProbeReceived(peer, Message(Kind.ANSWER, message.nonce, message.member)))
 
     @property
     def rumours(self) -> int:
@@ -110,7 +110,7 @@ def own_words(effects: Iterable[Effect]) -> set[int]:
     return {
         rumour.incarnation
         for effect in effects
-        if isinstance(effect, Tell)
+        if isinstance(effect, SendProbe)
         for rumour in effect.message.rumours
         if isinstance(rumour, Alive) and rumour.member == ME
     }
@@ -119,7 +119,7 @@ def own_words(effects: Iterable[Effect]) -> set[int]:
 def test_accusations_alone_kill_nobody_who_answers() -> None:
     bench = Bench()
     for accuser in (B, C, D):
-        bench.hear(accuser, accusation(accuser, A, FIRST))
+        bench.receive(accuser, accusation(accuser, A, FIRST))
     bench.wait(30, answering=(A, B, C, D))
     assert bench.detector.state(A) is State.ALIVE
     assert len(bench.detector.opinions()[A].accusers) == 3
@@ -131,11 +131,11 @@ def test_an_accusation_right_after_a_good_probe_is_looked_into_all_the_same() ->
     asked: list[float] = []
     for _ in range(20):
         # Somewhere in between A has just been probed: whenever it is accused, it is probed soon.
-        bench.hear(B, alive(A, FIRST + len(asked)))
-        bench.hear(B, accusation(B, A, FIRST + len(asked)))
+        bench.receive(B, alive(A, FIRST + len(asked)))
+        bench.receive(B, accusation(B, A, FIRST + len(asked)))
         begun = bench.now
         while not any(
-            isinstance(effect, Tell) and (effect.peer, effect.message.kind) == (A, Kind.PROBE)
+            isinstance(effect, SendProbe) and (effect.peer, effect.message.kind) == (A, Kind.PROBE)
             for effect in bench.wait(TICK_S, answering=(A, B, C, D))
         ):
             assert bench.now - begun < 0.8
@@ -147,10 +147,10 @@ def test_an_own_failure_alone_kills_nobody() -> None:
     bench.wait(20, answering=(B, C, D))
     assert bench.detector.state(A) is State.SUSPECT
     assert bench.detector.opinions()[A].note == "too few others confirm it"
-    bench.hear(B, accusation(B, A, 0))
+    bench.receive(B, accusation(B, A, 0))
     bench.wait(5, answering=(B, C, D))
     assert bench.detector.state(A) is State.SUSPECT, "one is not enough"
-    bench.hear(C, accusation(C, A, 0))
+    bench.receive(C, accusation(C, A, 0))
     bench.wait(1, answering=(B, C, D))
     assert bench.detector.state(A) is State.DEAD
 
@@ -158,7 +158,7 @@ def test_an_own_failure_alone_kills_nobody() -> None:
 def test_one_liar_cannot_speak_with_two_voices() -> None:
     bench = Bench()
     forged = accusation(C, A, 0)._replace(signature=bytes(64))
-    bench.hear(B, accusation(B, A, 0), forged, accusation(B, A, 0))
+    bench.receive(B, accusation(B, A, 0), forged, accusation(B, A, 0))
     bench.wait(20, answering=(B, C, D))
     assert bench.detector.opinions()[A].accusers == (B,)
     assert bench.detector.state(A) is State.SUSPECT
@@ -166,25 +166,25 @@ def test_one_liar_cannot_speak_with_two_voices() -> None:
 
 def test_nobody_can_push_the_number_of_another_up() -> None:
     bench = Bench()
-    bench.hear(B, alive(A, FIRST))
+    bench.receive(B, alive(A, FIRST))
     forged = Alive(A, FIRST + 9, sign_as(B, Alive(A, FIRST + 9).signed_bytes(MESH)))
     invented = accusation(B, A, FIRST + 9)._replace(word=bytes(64))
-    bench.hear(B, forged, invented)
+    bench.receive(B, forged, invented)
     opinion = bench.detector.opinions()[A]
     assert opinion.incarnation == FIRST and not opinion.accusers
 
 
 def test_an_accusation_of_an_older_number_counts_for_nothing() -> None:
     bench = Bench()
-    bench.hear(A, alive(A, FIRST + 1))
-    bench.hear(B, accusation(B, A, FIRST))
+    bench.receive(A, alive(A, FIRST + 1))
+    bench.receive(B, accusation(B, A, FIRST))
     assert not bench.detector.opinions()[A].accusers
 
 
 def test_an_accuser_may_go_on_to_a_later_number() -> None:
     bench = Bench()
-    bench.hear(B, accusation(B, A, FIRST))
-    bench.hear(B, accusation(B, A, FIRST + 1))
+    bench.receive(B, accusation(B, A, FIRST))
+    bench.receive(B, accusation(B, A, FIRST + 1))
     opinion = bench.detector.opinions()[A]
     assert (opinion.incarnation, opinion.accusers) == (FIRST + 1, (B,))
 
@@ -192,8 +192,10 @@ def test_an_accuser_may_go_on_to_a_later_number() -> None:
 def test_who_asks_for_a_probe_or_is_asked_learns_of_the_own_suspicion() -> None:
     bench = Bench()
     bench.wait(30, answering=(B, C, D))
-    effects = bench.give(Heard(B, Message(Kind.ASK, 7, A))) + bench.wait(20, answering=(B, C, D))
-    about = [e.message for e in effects if isinstance(e, Tell) and e.message.member == A]
+    effects = bench.give(ProbeReceived(B, Message(Kind.ASK, 7, A))) + bench.wait(
+        20, answering=(B, C, D)
+    )
+    about = [e.message for e in effects if isinstance(e, SendProbe) and e.message.member == A]
     assert {each.kind for each in about} == {Kind.ASK, Kind.ANSWER}
     assert all(accusation(ME, A, 0) in each.rumours for each in about)
 
@@ -205,7 +207,7 @@ def test_being_accused_is_answered_but_not_as_often_as_a_liar_likes() -> None:
     for _ in range(50):
         bench.now += 0.02
         newest = max(said, default=FIRST)
-        said |= own_words(bench.hear(B, accusation(B, ME, newest)))
+        said |= own_words(bench.receive(B, accusation(B, ME, newest)))
         said |= own_words(bench.give(Tick()))
     assert FIRST < max(said) <= FIRST + 4
 
@@ -216,32 +218,32 @@ def test_a_relay_cannot_answer_for_the_dead() -> None:
     asks = [
         effect
         for effect in bench.give(LinkUp(A)) + bench.give(LinkDown(A))
-        if isinstance(effect, Tell) and effect.message.kind is Kind.ASK
+        if isinstance(effect, SendProbe) and effect.message.kind is Kind.ASK
     ]
     assert len(asks) == 3
     nonce = asks[0].message.nonce
     lie = sign_as(B, answer_bytes(MESH, ME, nonce))
-    bench.give(Heard(B, Message(Kind.ANSWER, nonce, A, lie)))
+    bench.give(ProbeReceived(B, Message(Kind.ANSWER, nonce, A, lie)))
     for relay in (C, D):
-        bench.give(Heard(relay, Message(Kind.ANSWER, nonce, A)))
+        bench.give(ProbeReceived(relay, Message(Kind.ANSWER, nonce, A)))
     assert bench.detector.state(A) is State.SUSPECT
     truth = sign_as(A, answer_bytes(MESH, ME, nonce))
-    bench.give(Heard(B, Message(Kind.ANSWER, nonce, A, truth)))
+    bench.give(ProbeReceived(B, Message(Kind.ANSWER, nonce, A, truth)))
     assert bench.detector.state(A) is State.SUSPECT, "that probe is over"
 
 
 def test_a_probe_on_behalf_of_another_is_answered_with_a_signature_for_it() -> None:
     bench = Bench()
-    (reply,) = bench.give(Heard(B, Message(Kind.PROBE, 7, C)))
-    assert isinstance(reply, Tell) and reply.peer == B and reply.message.kind is Kind.ACK
+    (reply,) = bench.give(ProbeReceived(B, Message(Kind.PROBE, 7, C)))
+    assert isinstance(reply, SendProbe) and reply.peer == B and reply.message.kind is Kind.ACK
     assert verify(ME, answer_bytes(MESH, C, 7), reply.message.signature)
 
 
 def test_a_stranger_is_not_heard() -> None:
     bench = Bench()
     stranger = name_of(77)
-    assert bench.hear(stranger, accusation(stranger, A, 0), kind=Kind.PROBE) == []
-    bench.hear(B, accusation(stranger, A, 0), accusation(B, stranger, 0))
+    assert bench.receive(stranger, accusation(stranger, A, 0), kind=Kind.PROBE) == []
+    bench.receive(B, accusation(stranger, A, 0), accusation(B, stranger, 0))
     assert not bench.detector.opinions()[A].accusers
 
 
@@ -275,7 +277,7 @@ messages = st.builds(
     st.lists(rumours, max_size=RUMOURS_MAX).map(tuple),
 )
 events = st.one_of(
-    st.builds(Heard, names, messages),
+    st.builds(ProbeReceived, names, messages),
     st.builds(LinkUp, names),
     st.builds(LinkDown, names),
     st.builds(lambda some: Members(some | {ME}, some), st.frozensets(names)),
@@ -300,7 +302,7 @@ def test_no_sequence_of_events_breaks_it_or_fills_its_memory(
             case LinkDown(peer):
                 linked.discard(peer)
         for effect in bench.give(event):
-            if isinstance(effect, Tell):
+            if isinstance(effect, SendProbe):
                 assert effect.peer in linked, "only neighbours are told anything"
                 assert len(effect.message.rumours) <= RUMOURS_MAX
             else:

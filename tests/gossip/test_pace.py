@@ -21,7 +21,7 @@ def _simulate(seconds_per_step: list[float], *, agreed: int, until_s: float) -> 
         ends.remove((now, index, steps))
         published[index].append(now)
         for pace in paces:
-            pace.heard(members[index], steps * STEP_TOKENS, now)
+            pace.record(members[index], steps * STEP_TOKENS, now)
         coming = paces[index].steps(agreed)
         ends.append((now + coming * seconds_per_step[index], index, coming))
 
@@ -48,22 +48,22 @@ def test_machines_of_one_kind_stay_equal() -> None:
 def test_who_is_silent_is_no_measure() -> None:
     pace, me, gone = Pace(b"me" * 16), b"me" * 16, b"go" * 16
     for moment in range(8):
-        pace.heard(me, 1000, float(moment))
-        pace.heard(gone, 9000, float(moment))
+        pace.record(me, 1000, float(moment))
+        pace.record(gone, 9000, float(moment))
     assert pace.steps(10) != 10
     # Long after the other's last delta there is no member left to compare with.
     for moment in range(8, 40):
-        pace.heard(me, 1000, float(moment))
+        pace.record(me, 1000, float(moment))
     assert pace.steps(10) == 10
 
 
 def test_what_a_partition_held_back_comes_in_one_bunch_and_is_no_sign_of_speed() -> None:
     pace, me, other = Pace(b"me" * 16), b"me" * 16, b"ot" * 16
     for moment in range(8):
-        pace.heard(me, 1000, float(moment))
+        pace.record(me, 1000, float(moment))
     for _ in range(8):
-        pace.heard(other, 1000, 7.5)
-    pace.heard(me, 1000, 8.0)
+        pace.record(other, 1000, 7.5)
+    pace.record(me, 1000, 8.0)
     assert pace.steps(10) == 10
 
 
@@ -77,7 +77,7 @@ def test_whatever_is_heard_the_steps_stay_in_bounds(
     pace, now = Pace(bytes(32)), 0.0
     for member, tokens, wait in heard:
         now += wait
-        pace.heard(bytes([member]) * 32, tokens, now)
+        pace.record(bytes([member]) * 32, tokens, now)
         steps = pace.steps(agreed)
         assert max(1, round(agreed / FACTOR_MAX)) <= steps <= FACTOR_MAX * agreed
         assert steps == agreed or not agreed / NEAR < steps < agreed * NEAR or agreed < 4

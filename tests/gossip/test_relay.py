@@ -14,6 +14,7 @@ from shoal.gossip.relay.relay_events import (
     Announce,
     Announced,
     Arriving,
+    DeltasNeeded,
     Effect,
     Event,
     Fetch,
@@ -26,7 +27,6 @@ from shoal.gossip.relay.relay_events import (
     SummaryReceived,
     Tick,
     Unwanted,
-    Wanted,
 )
 from shoal.gossip.relay.settled import SettledState
 from tests.gossip.builders import MESH, epoch, header, member
@@ -188,14 +188,14 @@ def test_what_was_of_no_use_is_left_alone_for_a_while() -> None:
 def test_what_a_cut_names_is_pulled_by_its_id_though_it_is_settled() -> None:
     desk = Desk(P, Q)
     lacking = desk.index.commit(names(D1), epoch(1, 4)).unknown
-    assert desk.tell(Wanted(lacking, Q)) == [Fetch(Q, names(D1))]
+    assert desk.tell(DeltasNeeded(lacking, Q)) == [Fetch(Q, names(D1))]
     assert desk.tell(Held(D1)) == [], "it is settled: no news for anybody"
     assert desk.relay.missing == 0
 
 
 def test_what_a_cut_names_is_tried_until_it_is_there() -> None:
     desk = Desk(P, Q, retry_s=1.0, summary_interval_s=1e6)
-    desk.tell(Wanted(names(D1), P))
+    desk.tell(DeltasNeeded(names(D1), P))
     assert desk.tell(FetchFailed(P, D1.key)) == []
     asked = set()
     for _ in range(20):
@@ -212,13 +212,13 @@ def test_what_a_cut_names_is_tried_until_it_is_there() -> None:
 def test_what_a_cut_names_comes_before_everything_else() -> None:
     desk = Desk(P, fetch_parallel=1)
     desk.tell(Announced(P, names(D1, D2)))
-    desk.tell(Wanted(names(D5), P))
+    desk.tell(DeltasNeeded(names(D5), P))
     assert desk.hold(D1) == [Fetch(P, names(D5))]
 
 
 def test_without_links_what_a_cut_names_waits_for_one() -> None:
     desk = Desk()
-    assert desk.tell(Wanted(names(D1))) == []
+    assert desk.tell(DeltasNeeded(names(D1))) == []
     desk.tell(LinkUp(P))
     assert desk.after(2.0) == [Fetch(P, names(D1))]
 
@@ -256,7 +256,7 @@ def test_the_same_seed_and_events_give_the_same_effects(seed: int) -> None:
                 Announced(peer, names(head)),
                 FetchFailed(peer, head.key),
                 Refused(head.key),
-                Wanted(names(head)),
+                DeltasNeeded(names(head)),
                 LinkUp(peer),
             ]
             effects += desk.tell(rng.choice(moves))

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from shoal.compression.residual import Residual
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.senders import say
+from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
     clip_scales,
@@ -143,7 +143,7 @@ def test_the_sender_takes_out_of_its_residual_what_was_heard_and_the_weighting_i
     residual = Residual(expired.clone(), 1.0)
     clip = tuple((message_norms(hashed_delta("clip")) / 4).tolist())
     parameters = replace(NORMALISED, clip=clip)
-    kept = say(residual, parameters, SCHEMA.layout, steps)
+    kept = sparsify(residual, parameters, SCHEMA.layout, steps)
     taken = (expired - residual.error).double().numpy()[kept.indices]
     scales = clip_scales(parameters, kept, steps)
     assert np.allclose(taken, kept.values(scales), atol=1e-7)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.gossip.weighting.weights import (
-    Member,
+    MemberShare,
     objective_weights,
     pace_gain,
     step_factor,
@@ -20,7 +20,7 @@ from tests.gossip.builders import member
 
 def weights(entries: list[tuple[int, int]], tokens: dict[int, int] | None = None) -> list[float]:
     """Weights of members 1, 2 ... given as (shard tokens, share permille)."""
-    listed = [Member(member(n), *entry) for n, entry in enumerate(entries, start=1)]
+    listed = [MemberShare(member(n), *entry) for n, entry in enumerate(entries, start=1)]
     result = objective_weights(listed, {member(n): t for n, t in (tokens or {}).items()})
     assert [who for who, _ in result] == [entry.member for entry in listed]
     return [weight for _, weight in result]
@@ -95,7 +95,7 @@ def test_weights_are_a_capped_distribution(
 @given(st.lists(entry, min_size=2, max_size=20), st.integers(0, 2**32))
 @settings(deadline=None)
 def test_the_order_of_the_list_does_not_matter(entries: list[tuple[int, int]], seed: int) -> None:
-    listed = [Member(member(n), *entry) for n, entry in enumerate(entries, start=1)]
+    listed = [MemberShare(member(n), *entry) for n, entry in enumerate(entries, start=1)]
     shuffled = random.Random(seed).sample(listed, len(listed))
     assert objective_weights(shuffled, {}) == objective_weights(listed, {})
 
@@ -152,7 +152,7 @@ def test_a_third_of_liars_moves_them_no_further_than_to_half_or_four_thirds(
 
 
 def shares_of(tokens: dict[bytes, int]) -> tuple[tuple[bytes, float], ...]:
-    return objective_weights([Member(each, 1000, 1000) for each in tokens], tokens)
+    return objective_weights([MemberShare(each, 1000, 1000) for each in tokens], tokens)
 
 
 def test_members_of_one_pace_have_the_gain_that_was_measured() -> None:

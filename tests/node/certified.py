@@ -36,8 +36,8 @@ from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import DAMAGED
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import (
-    Founder,
     Genesis,
+    InitialMember,
     anchor_to_bytes,
     make_document,
     parse_document,
@@ -113,13 +113,15 @@ class CertifiedMesh:
         values = random.integers(-(2**30), 2**30, SCHEMA.layout.total, dtype=np.int32)
         self.anchor = anchor or Anchor(SCHEMA, torch.from_numpy(values))
         self.tokenizer = tokenizer
-        founders = tuple(Founder(key.id, "127.0.0.1:1", 1000, 1000) for key in self.sets[0])
+        initial_members = tuple(
+            InitialMember(key.id, "127.0.0.1:1", 1000, 1000) for key in self.sets[0]
+        )
         document = make_document(
             name=name,
             schema=self.anchor.schema,
             model_config=model,
             parameters=MeshParameters(staleness=0),
-            founders=founders,
+            initial_members=initial_members,
             anchor_root=bytes(32),
             tokenizer_files=tokenizer,
             lora=lora,

@@ -10,7 +10,7 @@ import torch
 from shoal.compression.codec import encode
 from shoal.compression.residual import Residual
 from shoal.gossip.anchor import Anchor
-from shoal.gossip.rule.senders import say
+from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.membership.create_mesh import first_anchor
@@ -231,7 +231,7 @@ def bytes_of_a_round(**settings: Any) -> int:
     )
     residual = Residual(torch.zeros(session.parameters), beta=0.95)
     residual.absorb(delta)
-    return len(encode(say(residual, parameters, anchor.schema.layout, 1)))
+    return len(encode(sparsify(residual, parameters, anchor.schema.layout, 1)))
 
 
 def test_a_round_of_adapters_is_at_most_a_twentieth_of_a_round_of_the_model(

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from testing.damage import outcomes, require_way_back
+from testing.damage import outcomes, require_recovery
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -22,6 +22,6 @@ def test_a_damaged_file_is_repaired_or_named_with_a_way_back(tmp_path: Path) -> 
             assert is_told == bool(outcome.repairs), case
         way = (name, outcome.refusal.partition("; ")[2])
         if way not in ways:
-            require_way_back(outcome, tmp_path)
+            require_recovery(outcome, tmp_path)
         ways.add(way)
     assert len(ways) > 20, "all kinds of files were there"

@@ -81,8 +81,8 @@ def test_a_joiner_takes_it_from_two_members_at_once(
     served.most = pieces_of(base) * 2 // 3
 
     async def story() -> None:
-        founders = found_mesh(tmp_path / "mesh", nodes=2, model=CONFIG, base=base)
-        async with running(founders, rounds=2) as nodes:
+        initial_members = found_mesh(tmp_path / "mesh", nodes=2, model=CONFIG, base=base)
+        async with running(initial_members, rounds=2) as nodes:
             first, second = nodes
             await until(lambda: len(first.node.contacts()) == 2, nodes)
             await until(lambda: first.node.holdings.whole_heights() != [], nodes)
@@ -103,8 +103,8 @@ def test_a_join_that_is_cut_off_goes_on_with_the_pieces_that_it_has(
     base: Path, tmp_path: Path, served: Served
 ) -> None:
     async def story() -> None:
-        founders = found_mesh(tmp_path / "mesh", nodes=1, model=CONFIG, base=base)
-        async with running(founders, rounds=2) as nodes:
+        initial_members = found_mesh(tmp_path / "mesh", nodes=1, model=CONFIG, base=base)
+        async with running(initial_members, rounds=2) as nodes:
             await until(lambda: nodes[0].node.holdings.whole_heights() != [], nodes)
             directory = tmp_path / "second"
             # Some pieces are whole by then, however many were being written at once.

@@ -151,7 +151,7 @@ def test_founders_of_an_installed_task_need_no_further_word(
     genesis = genesis_of(node)
     assert genesis.task is not None and (genesis.task.name, genesis.task.version) == ("digits", "1")
     assert genesis.model_config["config"] == {"channels": 2}
-    assert genesis.founders[0].shard_tokens + genesis.founders[1].shard_tokens == 1437
+    assert genesis.initial_members[0].shard_tokens + genesis.initial_members[1].shard_tokens == 1437
     assert genesis.parameters.muon_scale == 0
     settings = load_settings(node)
     assert settings.train.task == "" and settings.train.data == "builtin:0/2"

@@ -62,19 +62,24 @@ def test_what_a_request_does_not_say_is_as_the_model_has_it() -> None:
         parse_request(CompletionRequest, json.dumps({"prompt": "a", **said}).encode())
         for said in ({}, {"temperature": 1, "top_k": 0, "max_tokens": 5, "top_p": None})
     )
-    found = silent.sampling(own, room=100, seed=1)
+    found = silent.sampling(own, tokens_left=100, seed=1)
     assert (found.temperature, found.top_k, found.top_p) == (0.6, 20, 1.0)
     assert (found.repetition_penalty, found.tokens_max) == (1.1, 30)
-    assert silent.sampling(own, room=7, seed=1).tokens_max == 7
-    found = wordy.sampling(own, room=100, seed=1)
+    assert silent.sampling(own, tokens_left=7, seed=1).tokens_max == 7
+    found = wordy.sampling(own, tokens_left=100, seed=1)
     assert (found.temperature, found.top_k, found.tokens_max) == (1, 0, 5)
     assert found.repetition_penalty == 1.1
     # Where the file says nothing, OpenAI's defaults stay; where it says not to draw, none is drawn.
-    found = silent.sampling(of(), room=100, seed=1)
+    found = silent.sampling(of(), tokens_left=100, seed=1)
     assert (found.temperature, found.top_p, found.top_k, found.tokens_max) == (1, 1, 0, 16)
     chat = b'{"messages": [{"role": "user", "content": "a"}]}'
-    assert parse_request(ChatRequest, chat).sampling(of(), room=999, seed=1).tokens_max == 512
-    assert silent.sampling(of(do_sample=False, temperature=0.6), room=9, seed=1).temperature == 0
+    assert (
+        parse_request(ChatRequest, chat).sampling(of(), tokens_left=999, seed=1).tokens_max == 512
+    )
+    assert (
+        silent.sampling(of(do_sample=False, temperature=0.6), tokens_left=9, seed=1).temperature
+        == 0
+    )
 
 
 @pytest.mark.parametrize(

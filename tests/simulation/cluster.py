@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from shoal.consensus.attest import AttestorConfig
 from shoal.consensus.ledger.ledger import Ledger
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.records import Join, operation_bytes
 from shoal.consensus.ledger.validators import Sign, Validators, Verify
 from shoal.consensus.pbft.state import WINDOW_INTERVALS, Config
@@ -71,11 +71,11 @@ def build_cluster(plan: Plan, rng: random.Random) -> Cluster:
     mesh_id = hashlib.sha256(f"mesh/{plan.seed}".encode()).digest()
     keys = tuple(public for public, _ in pairs[: plan.validators])
     validators = Validators(mesh_id, 0, keys, plan.stability_interval)
-    member = Member("genesis:1", 1000, 500)
+    member = MemberRecord("genesis:1", 1000, 500)
     hosts = make_hosts(keyring)
-    founders = [public for public, _ in pairs] + [host.public for host in hosts]
+    initial_members = [public for public, _ in pairs] + [host.public for host in hosts]
     genesis = Ledger.genesis(
-        mesh_id, [(public, member) for public in founders], keys, plan.stability_interval
+        mesh_id, [(public, member) for public in initial_members], keys, plan.stability_interval
     )
     faulty = rng.sample(range(plan.validators), len(plan.byzantine) + plan.rotten)
     strays = make_strays(keyring, mesh_id, [Inviter(*pair) for pair in pairs], rng)

@@ -32,7 +32,7 @@ class Checker:
     """Stores every vote and decision, and compares them.
 
     `keys` are the nodes' in the order of their numbers, `byzantine` the numbers of the liars,
-    `founders` the members of the genesis.
+    `initial_members` the members of the genesis.
     """
 
     def __init__(
@@ -40,14 +40,14 @@ class Checker:
         book: EpochBook,
         keys: tuple[bytes, ...],
         byzantine: frozenset[int],
-        founders: Iterable[bytes],
+        initial_members: Iterable[bytes],
     ) -> None:
         self.book = book
         self.keys = keys
         self.byzantine = byzantine
         # Those whose disk knows less than they have signed.
         self.forgetful: set[int] = set()
-        self.roll = Roll(founders, book.mesh_id, book.verify)
+        self.roll = Roll(initial_members, book.mesh_id, book.verify)
         self.state = StateChecker(book, self.problem_of)
         self._epochs: dict[int, int] = {}
         self._votes: dict[tuple[int, VoteKind, int, int, int], bytes] = {}

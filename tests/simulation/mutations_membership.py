@@ -5,7 +5,7 @@ from typing import Any
 
 from shoal.consensus.ledger import members
 from shoal.consensus.ledger.invitations import Issued
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.ledger.records import Join
 from shoal.consensus.pbft import validity
 from tests.simulation.mutation import Mutant, Patch
@@ -18,16 +18,16 @@ def reason_passed(reason: str) -> Callable[[Patch], None]:
     """Joins refused for this reason are accepted."""
 
     def apply(patch: Patch) -> None:
-        def refusal(known: MutableMapping[bytes, Member], join: Join) -> str | None:
+        def refusal(known: MutableMapping[bytes, MemberRecord], join: Join) -> str | None:
             found: str | None = original(known, join)
             return None if found == reason else found
 
-        def enter(known: MutableMapping[bytes, Member], join: Join) -> None:
+        def enter(known: MutableMapping[bytes, MemberRecord], join: Join) -> None:
             invitation = join.invitation
             if invitation is not None and invitation.inviter in known:
                 entered(known, join)
             else:
-                known[join.member] = Member(join.address, 1, 1, join.time_ms)
+                known[join.member] = MemberRecord(join.address, 1, 1, join.time_ms)
 
         original = patch.everywhere(members, "invitation_refusal", refusal)
         entered = patch.everywhere(members, "enter", enter)
@@ -49,12 +49,12 @@ def number_forgotten_at_once(patch: Patch) -> None:
 
 
 def floor_not_set(patch: Patch) -> None:
-    def enter(known: MutableMapping[bytes, Member], join: Join) -> None:
+    def enter(known: MutableMapping[bytes, MemberRecord], join: Join) -> None:
         newcomer = join.member not in known
         entered(known, join)
         if newcomer:
             it = known[join.member]
-            known[join.member] = Member(
+            known[join.member] = MemberRecord(
                 it.address,
                 it.shard_tokens,
                 it.share_permille,

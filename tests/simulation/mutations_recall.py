@@ -5,7 +5,7 @@ from typing import Any
 
 from shoal.consensus import recall, replica
 from shoal.consensus.pbft.pending import Pending
-from shoal.consensus.recall import Heard, Recall
+from shoal.consensus.recall import Recall, SeenVotes
 from shoal.consensus.replica import Replica
 from tests.simulation.mutation import Mutant, Patch, replaced
 
@@ -41,11 +41,11 @@ def others_votes_stop_one(patch: Patch) -> None:
 
 
 def nothing_is_kept(patch: Patch) -> None:
-    patch.set(Heard, "note", lambda self, sender, data: None)
+    patch.set(SeenVotes, "note", lambda self, sender, data: None)
 
 
 def nothing_is_written(patch: Patch) -> None:
-    patch.set(Heard, "unwritten", lambda self: {})
+    patch.set(SeenVotes, "unwritten", lambda self: {})
 
 
 def oldest_is_kept(patch: Patch) -> None:

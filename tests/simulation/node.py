@@ -26,7 +26,7 @@ from shoal.consensus.pbft.effects import (
     TimerFired,
 )
 from shoal.consensus.pbft.messages import is_attestation
-from shoal.consensus.recall import Heard, Recall
+from shoal.consensus.recall import Recall, SeenVotes
 from shoal.consensus.replica import Replica
 from tests.simulation.clock import Clock
 from tests.simulation.cluster import Identity
@@ -73,7 +73,7 @@ class SimulatedNode:
         self.replica: Replica | None = None
         self.attestor: Attestor | None = None
         # What the others have signed, and what they hold from this one.
-        self.heard = Heard({})
+        self.heard = SeenVotes({})
         self.recall: Recall | None = None
 
     @property
@@ -100,7 +100,7 @@ class SimulatedNode:
             self.identity.attestor_config, validators=self.replica.validators, observes=observes
         )
         self.attestor = Attestor(attests, rows, sign=sign, verify=verify)
-        self.heard = Heard(rows)
+        self.heard = SeenVotes(rows)
         me = self.identity.public
         self.recall = Recall(me, self.replica, rows, verify) if observes else None
         return self._started(local_ms)

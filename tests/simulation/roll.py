@@ -20,12 +20,12 @@ from tests.simulation.replica_state import require
 class Roll:
     """Follows the executed operations in the order of the log; those that come early wait."""
 
-    def __init__(self, founders: Iterable[bytes], mesh_id: bytes, verify: Verify) -> None:
+    def __init__(self, initial_members: Iterable[bytes], mesh_id: bytes, verify: Verify) -> None:
         self._mesh_id = mesh_id
         self._verify = verify
         self.sequence = 0
         # When each member entered.
-        self.since = dict.fromkeys(founders, 0)
+        self.since = dict.fromkeys(initial_members, 0)
         self.doubtful: set[bytes] = set()
         self._may_validate = set(self.since)
         self._used: Counter[tuple[bytes, int]] = Counter()

@@ -73,8 +73,8 @@ class World:
             for index, behaviour in zip(self.cluster.liars, plan.byzantine, strict=True)
         }
         self.network = Network(plan, self.rng)
-        founders = self.cluster.genesis.members
-        self.checker = Checker(self.book, self.cluster.keys, frozenset(liars), founders)
+        initial_members = self.cluster.genesis.members
+        self.checker = Checker(self.book, self.cluster.keys, frozenset(liars), initial_members)
         self.driver = Driver(
             plan,
             self.cluster,

@@ -143,10 +143,10 @@ def test_frozen_parameters_and_the_base_of_adapters_are_the_founders(place):
     adapters = "peft.LoraConfig(r=1, target_modules=['0'])"
     module = f"(peft := __import__('peft')).get_peft_model({base}, {adapters})"
     task = installed_task(task_config(write_line(place, module=module), {}), "line:Line")
-    founder, member = (TaskModel(task, seed) for seed in (0, 1))
+    initial_member, member = (TaskModel(task, seed) for seed in (0, 1))
     assert (len(member.gradient), member.size) == (8, 28)
-    member.flat.copy_(founder.flat)
-    assert torch.equal(member.module(torch.ones(4)), founder.module(torch.ones(4)))
+    member.flat.copy_(initial_member.flat)
+    assert torch.equal(member.module(torch.ones(4)), initial_member.module(torch.ones(4)))
 
 
 def test_the_seed_decides_the_weights_and_nobody_elses_chance(place: Path) -> None:

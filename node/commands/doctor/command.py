@@ -9,7 +9,7 @@ import typer
 
 from shoal.node.commands.doctor.findings import Finding, Report, problem
 from shoal.node.commands.options import AsJson
-from shoal.node.common.progress import shown
+from shoal.node.common.progress import progress_bar
 from shoal.node.settings.node_settings import CONFIG_NAME
 
 
@@ -32,7 +32,7 @@ def doctor(
     """
     if directory is None and Path(CONFIG_NAME).is_file():
         directory = Path()
-    with shown("looking"):
+    with progress_bar("looking"):
         report = _examine(directory)
     if as_json:
         print(json.dumps(report.as_plain(strict=strict), indent=2, allow_nan=False))

@@ -359,8 +359,10 @@ async def _members(
         return [not_checked(each, why) for each in _MEMBERS]
     seen = await asyncio.shield(here)
     genesis = patient.genesis
-    founders = [(f.node_id, f.address) for f in genesis.founders] if genesis is not None else []
-    asked = network_facts.members_to_ask(identity.node_id, seen.status, settings, founders)
+    initial_members = (
+        [(f.node_id, f.address) for f in genesis.initial_members] if genesis is not None else []
+    )
+    asked = network_facts.members_to_ask(identity.node_id, seen.status, settings, initial_members)
     peers = await asyncio.gather(
         *(network_facts.ask_member(*each, identity, clock) for each in asked)
     )
@@ -376,7 +378,7 @@ async def _members(
         else not_checked("quorum", _no_status(patient, seen))
     )
     refused = network_facts.refused_for_protocol(seen.status)
-    alone = not asked and bool(founders)
+    alone = not asked and bool(initial_members)
     advertised = settings.node.advertised
     return [
         quorum,
@@ -387,6 +389,6 @@ async def _members(
             peers,
             advertised,
             running=seen.running,
-            carriers=seen.status.reached_through if seen.status is not None else (),
+            relays=seen.status.reached_through if seen.status is not None else (),
         ),
     ]

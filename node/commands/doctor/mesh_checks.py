@@ -4,7 +4,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from shoal.node.commands.doctor.findings import Finding, fine, problem, warning
-from shoal.node.storage.way_back import new_mesh
+from shoal.node.storage.recovery_advice import new_mesh
 from shoal.node.telemetry.mesh_state import why_late
 from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.voters import Voters, voters

@@ -130,7 +130,7 @@ def members_to_ask(
     me: bytes,
     status: StatusReply | None,
     settings: Settings,
-    founders: Sequence[tuple[bytes, str]],
+    initial_members: Sequence[tuple[bytes, str]],
 ) -> list[tuple[bytes, str]]:
     """Ids and addresses of at most PEERS_ASKED_MAX other members, likeliest to answer first.
 
@@ -144,7 +144,7 @@ def members_to_ask(
                 known.setdefault(bytes.fromhex(peer.node_id), peer.address)
     if not known:
         told = [split_peer(each) for each in settings.node.peers]
-        for node_id, address in (*told, *founders):
+        for node_id, address in (*told, *initial_members):
             known.setdefault(node_id, address)
     known.pop(me, None)
     return list(known.items())[:PEERS_ASKED_MAX]

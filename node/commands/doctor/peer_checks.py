@@ -168,7 +168,7 @@ def judge_advertised(
     advertised: str,
     *,
     running: bool | None,
-    carriers: Sequence[str] = (),
+    relays: Sequence[str] = (),
 ) -> Finding:
     """Whether members reach this node at its address in the ledger.
 
@@ -197,8 +197,8 @@ def judge_advertised(
     words = _SIGHTS.get(Sight(first.outcome)) if first.outcome in set(Sight) else first.outcome
     what = f"{seen}; seen from {short(peer.node_id)} {words}"
     fix = _reach_fix(first.outcome, advertised)
-    if carriers:
-        names = ", ".join(each[:8] for each in carriers)
+    if relays:
+        names = ", ".join(each[:8] for each in relays)
         return warning("advertised", f"{what}; they reach this node through {names}", fix)
     grade = warning if len(failed) < len(counted) else problem
     return grade("advertised", what, fix)

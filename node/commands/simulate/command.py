@@ -12,7 +12,7 @@ from shoal.node.commands.options import AsJson
 from shoal.node.common.errors import UserError
 
 if TYPE_CHECKING:
-    from shoal.node.commands.simulate.plan import Plan
+    from shoal.node.commands.simulate.plan import SimulationPlan
 
 
 Stragglers = Annotated[
@@ -79,9 +79,11 @@ def simulate(
     """
     # Options with the name of a field of Plan belong to it; the others only concern this process.
     chosen = dict(locals())
-    from shoal.node.commands.simulate.plan import Plan
+    from shoal.node.commands.simulate.plan import SimulationPlan
 
-    plan = Plan(**{name: chosen[name] for name in Plan.__dataclass_fields__ if name in chosen})
+    plan = SimulationPlan(
+        **{name: chosen[name] for name in SimulationPlan.__dataclass_fields__ if name in chosen}
+    )
     plan.check()
     if plots:
         from shoal.node.commands.simulate.plots import require_matplotlib
@@ -103,7 +105,7 @@ def simulate(
         print(json.dumps({"summary": summary, "rounds": rows}))
 
 
-def _play(plan: "Plan", *, quiet: bool) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+def _play(plan: "SimulationPlan", *, quiet: bool) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     from shoal.node.commands.simulate.simulate import World, summary_of
 
     world = World(plan)

@@ -58,7 +58,7 @@ class Cuts:
         self.checked = 0
         self.committed: Anchor | None = None
 
-    def hear(self, spoken: Iterable[Any]) -> None:
+    def receive(self, outgoing: Iterable[Any]) -> None:
         """Record the messages of a round."""
 
     def close(self, states: States) -> None:
@@ -93,8 +93,8 @@ class LogCuts(Cuts):
         replicas = [replace(strategy) for _ in range(REPLICAS)]
         self._replicas = [(each, each.begin(bytes(32), genesis)) for each in replicas]
 
-    def hear(self, spoken: Iterable[Any]) -> None:
-        self._cut.extend(spoken)
+    def receive(self, outgoing: Iterable[Any]) -> None:
+        self._cut.extend(outgoing)
 
     def close(self, states: States) -> None:
         """Let each member pull the deltas that it lacks, then compare all roots."""
@@ -140,14 +140,14 @@ class SnapshotCuts(Cuts):
         genesis: Anchor,
         post: Post,
         rng: np.random.Generator,
-        lies: Callable[[Models], Models],
+        attacks: Callable[[Models], Models],
     ) -> None:
         super().__init__()
         self._strategy = strategy
         self._schema: ModelSchema = genesis.schema
         self._post = post
         self._rng = rng
-        self._lies = lies
+        self._attacks = attacks
         self._seed = genesis.root()
         self._agreed: torch.Tensor | None = None
 
@@ -155,7 +155,7 @@ class SnapshotCuts(Cuts):
         """Take snapshots and compute their median, from which all members continue."""
         self._agreed = None
         models = {me: self._strategy.model(state) for me, state in states.items()}
-        models |= self._lies(models)
+        models |= self._attacks(models)
         taken = (take_snapshot(me, self._schema, model) for me, model in models.items())
         snapshots = [snapshot for snapshot in taken if snapshot is not None]
         try:

@@ -34,7 +34,7 @@ class Repairing(Protocol):
         ...
 
 
-Spoken = Mapping[bytes, Any]
+Outgoing = Mapping[bytes, Any]
 
 
 class Post:
@@ -48,14 +48,14 @@ class Post:
         self._waiting: list[Any] = []
         self.bytes_sent = 0
 
-    def deliver(self, states: States, spoken: Spoken, rows: Mapping[bytes, Row]) -> None:
+    def deliver(self, states: States, outgoing: Outgoing, rows: Mapping[bytes, Row]) -> None:
         """Deliver a round's messages to the members present. spoken: the message of each sender."""
         if self._strategy.reach is Reach.EVERYBODY:
-            self._to_everybody(states, spoken)
+            self._to_everybody(states, outgoing)
         elif self._strategy.reach is Reach.AGREED:
-            self._to_an_agreed_set(states, spoken)
+            self._to_an_agreed_set(states, outgoing)
         else:
-            self._to_those_linked(states, spoken, rows)
+            self._to_those_linked(states, outgoing, rows)
 
     def catch_up(self, states: States) -> None:
         """Deliver all late messages, as before a cut; absent members get nothing."""
@@ -73,8 +73,8 @@ class Post:
             )
             self._count([message], times=int(tries))
 
-    def _to_everybody(self, states: States, spoken: Spoken) -> None:
-        fresh = list(spoken.values())
+    def _to_everybody(self, states: States, outgoing: Outgoing) -> None:
+        fresh = list(outgoing.values())
         for me in states:
             others = [message for message in fresh if message.sender != me]
             coming = self._late.pop(me, []) + others
@@ -83,11 +83,11 @@ class Post:
             if lost:
                 self._late[me] = lost
             heard = [m for m, here in zip(coming, arrived, strict=True) if here]
-            own = [spoken[me]] if me in spoken else []
+            own = [outgoing[me]] if me in outgoing else []
             states[me] = self._strategy.receive(states[me], own + heard, {})
 
-    def _to_an_agreed_set(self, states: States, spoken: Spoken) -> None:
-        coming = [*self._waiting, *spoken.values()]
+    def _to_an_agreed_set(self, states: States, outgoing: Outgoing) -> None:
+        coming = [*self._waiting, *outgoing.values()]
         heard = self._drawn(coming)
         # The dense vectors of a round can be summed on their way.
         reduced = any(isinstance(message, Dense) for message in coming)
@@ -98,12 +98,14 @@ class Post:
         for me in states:
             states[me] = self._strategy.receive(states[me], heard, {})
 
-    def _to_those_linked(self, states: States, spoken: Spoken, rows: Mapping[bytes, Row]) -> None:
+    def _to_those_linked(
+        self, states: States, outgoing: Outgoing, rows: Mapping[bytes, Row]
+    ) -> None:
         if isinstance(self._strategy, Repairing):
             self._repair(self._strategy, states)
         for me in states:
             row = rows.get(me, {})
-            heard = self._drawn([spoken[other] for other in row if other in spoken])
+            heard = self._drawn([outgoing[other] for other in row if other in outgoing])
             states[me] = self._strategy.receive(states[me], heard, row)
 
     def _repair(self, strategy: Repairing, states: States) -> None:

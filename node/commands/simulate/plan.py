@@ -38,7 +38,7 @@ Members = list[tuple[bytes, int, int]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class SimulationPlan:
     """Everything that determines a simulated run.
 
     density: share of the values that a message contains, None for the strategy's own rule; drop:
@@ -130,18 +130,18 @@ class Plan:
     def pull(self) -> Pull:
         """The rule that limits the pull of neighbours."""
         rule = "none" if self.robust == "auto" else self.robust
-        return robust_pull(rule, liars=max(1, self.degree // 4))
+        return robust_pull(rule, num_byzantine=max(1, self.degree // 4))
 
 
 def make_strategy(
-    plan: Plan, schema: ModelSchema, members: Members, shares: Mapping[bytes, float]
+    plan: SimulationPlan, schema: ModelSchema, members: Members, shares: Mapping[bytes, float]
 ) -> AnyStrategy:
     """The strategy that a plan names. members: as in first_terms; shares: p_i."""
     return STRATEGIES[plan.strategy].make(plan, schema, members, shares)
 
 
 def _delta_log(
-    plan: Plan, schema: ModelSchema, members: Members, shares: Mapping[bytes, float]
+    plan: SimulationPlan, schema: ModelSchema, members: Members, shares: Mapping[bytes, float]
 ) -> DeltaLog:
     del shares  # Its terms contain them.
     clip_factor = UNLIMITED if plan.robust == "none" else 2.0
@@ -165,7 +165,7 @@ def _delta_log(
 class Choice:
     """A strategy that can be simulated. reach: who receives its messages; None: nobody."""
 
-    make: Callable[[Plan, ModelSchema, Members, Mapping[bytes, float]], AnyStrategy]
+    make: Callable[[SimulationPlan, ModelSchema, Members, Mapping[bytes, float]], AnyStrategy]
     reach: Reach | None
 
 

@@ -24,10 +24,16 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.relay.topology import graph, matching
 from shoal.gossip.schema import ModelSchema, TensorSchema, choose_fraction_bits
 from shoal.gossip.weighting.pace import FACTOR_MAX
-from shoal.gossip.weighting.weights import Member, objective_weights
+from shoal.gossip.weighting.weights import MemberShare, objective_weights
 from shoal.node.commands.simulate.cuts import Adopting, Cuts, LogCuts, SnapshotCuts
 from shoal.node.commands.simulate.delivery import Post
-from shoal.node.commands.simulate.plan import ABSENT, FAST_TIMES, Members, Plan, make_strategy
+from shoal.node.commands.simulate.plan import (
+    ABSENT,
+    FAST_TIMES,
+    Members,
+    SimulationPlan,
+    make_strategy,
+)
 from shoal.node.commands.simulate.strategies.attacks import ATTACKS, Sight, dissensus
 from shoal.node.commands.simulate.strategies.delta_log import DeltaLog
 from shoal.node.commands.simulate.strategies.mixing import Row, mixing_rows, pair_row
@@ -109,7 +115,7 @@ def schema_of(model: StackedModel, weights: torch.Tensor) -> ModelSchema:
 class World:
     """All peers of one simulated run."""
 
-    def __init__(self, plan: Plan, *, strategy: AnyStrategy | None = None) -> None:
+    def __init__(self, plan: SimulationPlan, *, strategy: AnyStrategy | None = None) -> None:
         """strategy: replaces the one that the plan names; tests use this for broken ones."""
         plan.check()
         self.plan = plan
@@ -124,14 +130,14 @@ class World:
         self.genesis = self._model.initial(torch.Generator().manual_seed(plan.seed))
         self.schema = schema_of(self._model, self.genesis)
         # Liars come last, so that runs with and without them have the same honest peers.
-        self._liars = frozenset(self.ids[plan.peers - plan.attackers :])
-        absent = self._liars if plan.attack == ABSENT else frozenset()
-        self._founders = [me for me in self.ids if me not in absent]
-        members = [Member(*member) for member in self._members(self._founders)]
+        self._attackers = frozenset(self.ids[plan.peers - plan.attackers :])
+        absent = self._attackers if plan.attack == ABSENT else frozenset()
+        self._initial_members = [me for me in self.ids if me not in absent]
+        members = [MemberShare(*member) for member in self._members(self._initial_members)]
         self._shares = dict(objective_weights(members, {}))
         self.strategy = strategy or self._make_strategy()
         self.states: dict[bytes, Any] = {
-            me: self.strategy.begin(me, self.genesis) for me in self._founders
+            me: self.strategy.begin(me, self.genesis) for me in self._initial_members
         }
         self._post = Post(self.strategy, plan.drop, np.random.default_rng((plan.seed, 2)))
         slow = round(plan.stragglers * plan.peers)
@@ -162,15 +168,15 @@ class World:
         ready = [i for i, me in enumerate(self.ids) if me in self.states and self._due(i, number)]
         rows = self._rows(number)
         works, loss = self._train(ready, number)
-        works.update(self._lies(works, rows))
-        spoken = {}
+        works.update(self._attacks(works, rows))
+        outgoing = {}
         for me, work in works.items():
             self.states[me], message = self.strategy.send(self.states[me], work)
             del self._began[me]
             if message is not None:
-                spoken[me] = message
-        self._post.deliver(self.states, spoken, rows)
-        self.cuts.hear(spoken.values())
+                outgoing[me] = message
+        self._post.deliver(self.states, outgoing, rows)
+        self.cuts.receive(outgoing.values())
         waits = self.strategy.reach is not Reach.EVERYBODY and any(i in self._slow for i in ready)
         self.time += self.plan.slowdown if waits else 1
         return loss
@@ -222,38 +228,38 @@ class World:
         )
         return [schedule.at(first + step * agreed // count) for step in range(count)]
 
-    def _lies(self, works: dict[bytes, Work], rows: dict[bytes, Row]) -> dict[bytes, Work]:
+    def _attacks(self, works: dict[bytes, Work], rows: dict[bytes, Row]) -> dict[bytes, Work]:
         """The work that attackers claim to have done, instead of their real work."""
-        honest = [me for me in works if me not in self._liars]
-        liars = [me for me in works if me in self._liars]
-        if not honest or not liars:
+        honest = [me for me in works if me not in self._attackers]
+        attackers = [me for me in works if me in self._attackers]
+        if not honest or not attackers:
             return {}
         deltas = torch.stack([works[me].delta for me in honest])
-        lies = {}
-        for me in liars:
+        attacks = {}
+        for me in attackers:
             work = works[me]
             if self.plan.attack == "dissensus":
                 trained = self._divide(me, works, rows)
             else:
-                sight = Sight(work.delta, deltas, len(liars), self._noise)
+                sight = Sight(work.delta, deltas, len(attackers), self._noise)
                 trained = work.began - ATTACKS[self.plan.attack](sight)
-            lies[me] = replace(work, trained=trained)
-        return lies
+            attacks[me] = replace(work, trained=trained)
+        return attacks
 
     def _divide(self, me: bytes, works: dict[bytes, Work], rows: dict[bytes, Row]) -> torch.Tensor:
         """Dissensus against the first honest neighbour, if there is one."""
-        victims = [other for other in rows[me] if other not in self._liars]
+        victims = [other for other in rows[me] if other not in self._attackers]
         if not victims:
             return works[me].trained
         row = rows[victims[0]]
-        honest = [other for other in row if other not in self._liars]
+        honest = [other for other in row if other not in self._attackers]
         if not honest:
             return works[me].trained
         return dissensus(
             works[victims[0]].trained,
             torch.stack([works[other].trained for other in honest]),
             torch.tensor([row[other] for other in honest], dtype=torch.float64),
-            sum(weight for other, weight in row.items() if other in self._liars),
+            sum(weight for other, weight in row.items() if other in self._attackers),
         )
 
     def _rows(self, number: int) -> dict[bytes, Row]:
@@ -293,22 +299,24 @@ class World:
     def _leave_and_come_back(self) -> None:
         back, self._away = self._away, {}
         leaving = round(self.plan.churn * len(self.states))
-        honest = [me for me in self.states if me not in self._liars]
+        honest = [me for me in self.states if me not in self._attackers]
         for place in self._rng.choice(len(honest), min(leaving, len(honest) - 2), replace=False):
             me = honest[place]
             self._away[me] = getattr(self.states.pop(me), "number", 0)
             self._began.pop(me, None)
-        donors = [me for me in self.states if me not in self._liars]
-        for me, said in back.items():
+        donors = [me for me in self.states if me not in self._attackers]
+        for me, sent in back.items():
             donor = self.states[donors[int(self._rng.integers(len(donors)))]]
-            self.states[me] = self.strategy.join(me, donor, said)
+            self.states[me] = self.strategy.join(me, donor, sent)
             self._optimizer.reset(self.ids.index(me))
         self.states = {me: self.states[me] for me in self.ids if me in self.states}
 
     # --- making and measuring -----------------------------------------------------------------
 
     def _make_strategy(self) -> AnyStrategy:
-        return make_strategy(self.plan, self.schema, self._members(self._founders), self._shares)
+        return make_strategy(
+            self.plan, self.schema, self._members(self._initial_members), self._shares
+        )
 
     def _make_cuts(self) -> Cuts:
         if isinstance(self.strategy, DeltaLog):
@@ -321,7 +329,7 @@ class World:
     def _false_models(self, models: dict[bytes, torch.Tensor]) -> dict[bytes, torch.Tensor]:
         """The models that attackers claim to have, as if all since the genesis were one delta."""
         works = {me: Work(self.genesis, model, 1, 1) for me, model in models.items()}
-        return {me: work.trained for me, work in self._lies(works, self._mixing).items()}
+        return {me: work.trained for me, work in self._attacks(works, self._mixing).items()}
 
     def _members(self, ids: list[bytes]) -> Members:
         lengths = dict(zip(self.ids, self._text.lengths, strict=True))
@@ -333,7 +341,7 @@ class World:
         return text[torch.from_numpy(starts[:, None] + np.arange(length))]
 
     def _measure(self, number: int, loss_train: float | None) -> Measured:
-        honest = [me for me in self.states if me not in self._liars]
+        honest = [me for me in self.states if me not in self._attackers]
         total = torch.zeros_like(self.genesis, dtype=torch.float64)
         squares = 0.0
         for me in honest:
@@ -360,7 +368,7 @@ class World:
         )
 
 
-def summary_of(plan: Plan, last: Measured, world: World) -> dict[str, Any]:
+def summary_of(plan: SimulationPlan, last: Measured, world: World) -> dict[str, Any]:
     """A run as one flat object: the plan, its last round, and what was checked."""
     return {
         **asdict(plan),

@@ -12,13 +12,13 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.masking import ciphers
 from shoal.gossip.masking.groups import GROUP_MAX, groups_of, needed
-from shoal.gossip.masking.member import Member
+from shoal.gossip.masking.member import Masker
 from shoal.gossip.masking.messages import frame_bytes_max, parse_message
-from shoal.gossip.masking.ring import Said, pack, unpack, width_for
+from shoal.gossip.masking.ring import QuantizedUpdate, pack, unpack, width_for
 from shoal.gossip.masking.round import (
-    Heard,
     NotOpened,
     Round,
+    RoundMessages,
     Sum,
     mask_for,
     open_all,
@@ -27,7 +27,7 @@ from shoal.gossip.masking.round import (
     sign_of,
 )
 from shoal.gossip.masking.shares import PRIME, combine, split
-from shoal.gossip.masking.step import HALF_LEVEL, apply, say, step_of, take_out
+from shoal.gossip.masking.step import HALF_LEVEL, apply, quantize, step_of, take_out
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import GAIN
 from tests.gossip.builders import header
@@ -45,11 +45,11 @@ class Story:
         ids = [numbers.randbytes(32) for _ in range(members)]
         (self.group,) = groups_of(ids, 4)
         self.members = {
-            each: Member(each, draw=numbers.randbytes, shared_with=self._shared(each))
+            each: Masker(each, draw=numbers.randbytes, shared_with=self._shared(each))
             for each in self.group
         }
         self.left: set[bytes] = set()
-        self.said: dict[bytes, Said] = {}
+        self.quantized: dict[bytes, QuantizedUpdate] = {}
 
     def _shared(self, me):
         return lambda other: hashlib.sha256(b"".join(sorted((me, other)))).digest()
@@ -73,11 +73,11 @@ class Story:
             if self.members[each].is_able(begun):
                 levels = np.array([self.numbers.randint(0, 3) for _ in range(size)], dtype=np.uint8)
                 most = [self.numbers.getrandbits(26) for _ in range(T)]
-                self.said[each] = Said(levels, np.array(most, dtype=np.uint32))
-                found[each] = self.members[each].update(begun, self.said[each])
+                self.quantized[each] = QuantizedUpdate(levels, np.array(most, dtype=np.uint32))
+                found[each] = self.members[each].update(begun, self.quantized[each])
         return found
 
-    def told(self, opened):
+    def revealed(self, opened):
         return {each: self.members[each].keys(6, self.group, opened) for each in self.here}
 
 
@@ -94,15 +94,17 @@ def tell_story(members: int, numbers: random.Random) -> bool:
     }
     story.leave(most)
     opened = Round(MESH, 5, story.group, keys, updates)
-    sums, problems = open_all([opened], story.told(opened))
+    sums, problems = open_all([opened], story.revealed(opened))
     if len(story.here) < needed(members):
         assert not sums and problems
         return False
     (found,) = sums
-    said = [story.said[each] for each in updates]
+    quantized = [story.quantized[each] for each in updates]
     assert set(found.members) == set(updates)
-    assert (found.said.levels == np.sum([each.levels for each in said], axis=0)).all()
-    assert (found.said.magnitudes == np.sum([each.magnitudes for each in said], axis=0)).all()
+    assert (found.quantized.levels == np.sum([each.levels for each in quantized], axis=0)).all()
+    assert (
+        found.quantized.magnitudes == np.sum([each.magnitudes for each in quantized], axis=0)
+    ).all()
     return True
 
 
@@ -123,13 +125,13 @@ def test_what_a_member_sends_looks_random_to_all_but_many() -> None:
     victim, *others = story.group
     begun = Round(MESH, 5, story.group, keys, updates)
     for colluding in (0, 2):
-        known = updates[victim].said
+        known = updates[victim].quantized
         for place, other in enumerate(others[:colluding], start=1):
             key = pair_key(secrets[other].mask_key, keys[victim].mask_key, begun.label)
             known = known.plus(mask_for(key, known), sign=-sign_of(0, place))
         symbols = known.reduced(width_for(7)).levels
         for level in range(4):
-            counts = np.bincount(symbols[story.said[victim].levels == level], minlength=32)
+            counts = np.bincount(symbols[story.quantized[victim].levels == level], minlength=32)
             expected = counts.sum() / 32
             # Chi-square with 31 degrees of freedom: one in a thousand is above 61.1.
             assert ((counts - expected) ** 2 / expected).sum() < 61.1
@@ -141,23 +143,25 @@ def test_an_update_that_came_too_late_stays_hidden() -> None:
     updates = story.updates(keys)
     in_time = {each: update for each, update in updates.items() if each != late}
     opened = Round(MESH, 5, story.group, keys, in_time)
-    told = {place: story.told(opened)[each].told for place, each in enumerate(story.group)}
-    assert opened.open(told).members == tuple(in_time)
+    revealed = {
+        place: story.revealed(opened)[each].revealed for place, each in enumerate(story.group)
+    }
+    assert opened.open(revealed).members == tuple(in_time)
     # Everybody knows its masks with others now, but not its own mask.
-    secret = opened._secret(1, told)
-    left = updates[late].said
+    secret = opened._secret(1, revealed)
+    left = updates[late].quantized
     for place, other in enumerate(story.group):
         if place != 1:
             key = pair_key(secret, keys[other].mask_key, opened.label)
             left = left.plus(mask_for(key, left), sign=-sign_of(1, place))
-    assert (left.reduced(width_for(4)).levels != story.said[late].levels).any()
+    assert (left.reduced(width_for(4)).levels != story.quantized[late].levels).any()
     seed = story.members[late]._secrets.get(5)
     assert seed is None, "a member forgets what hid its update"
-    shares = {place: each for place, each in enumerate(told) if 1 in told[place]}
+    shares = {place: each for place, each in enumerate(revealed) if 1 in revealed[place]}
     assert len(shares) == 4
-    for place in told:
+    for place in revealed:
         dealt = keys[late].dealt[place]
-        assert rounds_print(told[place][1]) == dealt.of_key != dealt.of_seed
+        assert rounds_print(revealed[place][1]) == dealt.of_key != dealt.of_seed
 
 
 def rounds_print(share):
@@ -168,8 +172,10 @@ def test_a_wrong_share_is_left_out_and_a_wrong_dealer_named() -> None:
     story = Story(4, random.Random(7))
     keys = story.keys()
     opened = Round(MESH, 5, story.group, keys, story.updates(keys))
-    told = {place: story.told(opened)[each].told for place, each in enumerate(story.group)}
-    lies = {**told, 2: {place: bytes(33) for place in told[2]}}
+    revealed = {
+        place: story.revealed(opened)[each].revealed for place, each in enumerate(story.group)
+    }
+    lies = {**revealed, 2: {place: bytes(33) for place in revealed[2]}}
     assert opened.open(lies).members == story.group
     with pytest.raises(NotOpened, match="too-few-shares"):
         opened.open({**lies, 3: {}})
@@ -178,7 +184,7 @@ def test_a_wrong_share_is_left_out_and_a_wrong_dealer_named() -> None:
         opened.updates,
     )  # fmt: skip
     with pytest.raises(NotOpened, match=f"{story.group[0].hex()[:8]} dealt shares"):
-        wrong.open(told)
+        wrong.open(revealed)
 
 
 def _other_seed(keys):
@@ -189,7 +195,7 @@ def _other_seed(keys):
 
 def test_each_byte_of_a_key_counts() -> None:
     key = bytes(range(32))
-    like = Said(np.zeros(P, dtype=np.uint8), np.zeros(T, dtype=np.uint32))
+    like = QuantizedUpdate(np.zeros(P, dtype=np.uint8), np.zeros(T, dtype=np.uint32))
     masks = {own_mask(key, b"", like).levels.tobytes()}
     for place in range(32):
         other = bytearray(key)
@@ -254,25 +260,27 @@ def test_a_sum_moves_the_anchor_by_what_its_members_say() -> None:
     chance = torch.Generator().manual_seed(1)
     errors = [0.01 * torch.randn(P, generator=chance) for _ in range(3)]
     errors[0][: SCHEMA.tensors[0].size] = 0.0
-    said = [say(error, SCHEMA) for error in errors]
+    quantized = [quantize(error, SCHEMA) for error in errors]
     members = tuple(bytes([number]) * 32 for number in range(3))
-    levels = np.sum([each.levels for each in said], axis=0).astype(np.uint8)
-    total = Sum(members, Said(levels, np.sum([each.magnitudes for each in said], axis=0)))
+    levels = np.sum([each.levels for each in quantized], axis=0).astype(np.uint8)
+    total = Sum(
+        members, QuantizedUpdate(levels, np.sum([each.magnitudes for each in quantized], axis=0))
+    )
     step = step_of([total], [1.0] * T, SCHEMA)
     sizes = [tensor.size for tensor in SCHEMA.tensors]
     unit = torch.tensor(np.repeat(step.magnitudes, sizes), dtype=torch.float32)
     means = [torch.stack(errors)[:, part].abs().mean() for part in (slice(0, 7), slice(7, P))]
     assert step.magnitudes == pytest.approx([HALF_LEVEL * float(mean) for mean in means], rel=1e-3)
-    meant = [unit * (2.0 * torch.from_numpy(each.levels) - 3) for each in said]
+    meant = [unit * (2.0 * torch.from_numpy(each.levels) - 3) for each in quantized]
     anchor = Anchor.from_weights(SCHEMA, torch.zeros(P))
     apply(anchor, step)
     assert torch.allclose(anchor.to_weights(), -GAIN * sum(meant) / 3, atol=1e-6)
     # What is left is less than what there was, and can be put back.
     left = errors[1].clone()
-    take_out(left, said[1].levels, step, SCHEMA, 1)
+    take_out(left, quantized[1].levels, step, SCHEMA, 1)
     assert torch.allclose(left, errors[1] - meant[1], atol=1e-7)
     assert left.norm() < 0.6 * errors[1].norm()
-    take_out(left, said[1].levels, step, SCHEMA, -1)
+    take_out(left, quantized[1].levels, step, SCHEMA, -1)
     assert torch.allclose(left, errors[1], atol=1e-7)
     # Whatever members say, a magnitude stays below its limit.
     assert max(step_of([total], [1e-4] * T, SCHEMA).magnitudes) <= 1e-4
@@ -283,8 +291,8 @@ assert width_for(GROUP_MAX) == 6
 
 def test_what_was_said_for_an_earlier_round_does_not_count() -> None:
     story = Story(3, random.Random(1))
-    said = [
+    quantized = [
         (header(each, 1, height=height), story.members[each].keys(height, story.group, None))
         for each, height in zip(story.group, (3, 4, 5), strict=True)
     ]
-    assert Heard.of(5, said).keys.keys() == {story.group[1]}
+    assert RoundMessages.of(5, quantized).keys.keys() == {story.group[1]}

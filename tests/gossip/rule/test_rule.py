@@ -9,7 +9,7 @@ import torch
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import make_delta
-from shoal.gossip.masking.member import Member
+from shoal.gossip.masking.member import Masker
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.clear import ClearRule
@@ -40,7 +40,7 @@ class Mesh:
         for me in IDS:
             tally = self.rule.tally(me, DeltaIndex(MESH, self.settled), self.committed.copy())
             draw = random.Random(me).randbytes
-            member = Member(me, draw=draw, shared_with=partial(common_secret, me))
+            member = Masker(me, draw=draw, shared_with=partial(common_secret, me))
             self.tallies[me], self.senders[me] = tally, sender_of(tally, member, 0)
 
     def publish(self, me, draft):
@@ -53,7 +53,7 @@ class Mesh:
         for other, tally in self.tallies.items():
             tally.index.admit(delta.header)
             for change in tally.add(self.rule.open(delta, tally.index)):
-                self.senders[other].hear(change)
+                self.senders[other].on_change(change)
 
     def keys(self):
         for me, sender in self.senders.items():
@@ -63,7 +63,7 @@ class Mesh:
         for me, sender in self.senders.items():
             sender.start(0.3, start := torch.empty_like(TARGET))
             sender.absorb(0.2 * (start - TARGET), 5, 100)
-            self.publish(me, sender.speak(self.settled.terms(self.settled.height)))
+            self.publish(me, sender.next_delta(self.settled.terms(self.settled.height)))
 
     def earlier(self):
         return {h: self.cuts[h] for h in self.rule.looks_back_to(self.settled.height)}
@@ -79,7 +79,7 @@ class Mesh:
             assert empty or tally.is_fair(outcome)
             expired = [self.deltas[h.reference] for h in tally.index.commit(cut, terms).expired]
             for change in tally.commit(base, outcome, (), expired, self.earlier()):
-                self.senders[me].hear(change)
+                self.senders[me].on_change(change)
 
     def run(self, heights):
         for _ in range(heights):
@@ -129,7 +129,7 @@ def test_nobody_waits_for_the_only_speaker_once_it_is_dead():
     mesh.run(1)
     for me in IDS[1:]:
         # They have started again, without the secrets of the round that has begun.
-        member = Member(me, draw=random.Random(0).randbytes, shared_with=partial(common_secret, me))
+        member = Masker(me, draw=random.Random(0).randbytes, shared_with=partial(common_secret, me))
         mesh.senders[me] = sender_of(mesh.tallies[me], member, 0)
     mesh.keys()
     why_due = partial(mesh.tallies[IDS[1]].why_due, PARAMETERS, IDS, 3)

@@ -9,7 +9,7 @@ import pytest
 from shoal.node.commands import joining
 from shoal.node.common.errors import UserError
 from shoal.node.membership.invitations import as_line
-from shoal.node.membership.join import Unsaid
+from shoal.node.membership.join import MissingOptionsError
 from tests.node.inviting import invitation_of_nobody
 
 # Ends where the training process would begin, which sets how torch's threads wait.
@@ -30,7 +30,9 @@ def test_torch_is_not_loaded_before_the_training_process_sets_its_threads(tmp_pa
 
 @pytest.mark.parametrize("token", [["--token", "shoal1.AAAA"], ["--token=shoal1.AAAA"]])
 def test_what_is_missing_is_refused_with_the_command_that_has_it(token: list[str]) -> None:
-    unsaid = Unsaid("this mesh tunes a model", {"--base": "hub:me/model", "--data": ""})
+    unsaid = MissingOptionsError(
+        "this mesh tunes a model", {"--base": "hub:me/model", "--data": ""}
+    )
     with pytest.raises(UserError) as refused:
         joining._answers(unsaid, ["join", *token, "--dir", "my node"])
     command = str(refused.value).partition("for this node: ")[2]

@@ -14,7 +14,7 @@ import typer
 
 from shoal.node.commands import main
 from shoal.node.common.errors import OK, UNREACHABLE
-from shoal.node.common.progress import heard, shown, tell
+from shoal.node.common.progress import progress_bar, progress_listener, report_progress
 from shoal.node.verify.verify import verify_checkpoint
 from tests.node.certified import MESH
 from tests.node.fake_node import example_reply, fake_node
@@ -150,21 +150,21 @@ def test_what_takes_long_says_how_far_it_is(tmp_path: Path) -> None:
     )
     assert told[0] == ("checking signatures", 0, 0)
     assert told[-1] == ("checking weights, chunks", 2, 3)
-    with heard(lambda *what: told.append(what)):
-        tell("fetching", 3, 4)
-    tell("to nobody")
+    with progress_listener(lambda *what: told.append(what)):
+        report_progress("fetching", 3, 4)
+    report_progress("to nobody")
     assert told[-1] == ("fetching", 3, 4)
 
 
 def test_progress_is_for_terminals(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with shown("loading"):
-        tell("fetching", 3, 4)
+    with progress_bar("loading"):
+        report_progress("fetching", 3, 4)
     assert capsys.readouterr() == ("", "")
     monkeypatch.setenv("FORCE_COLOR", "1")
-    with shown("loading", still=True):
-        tell("fetching", 3, 4)
+    with progress_bar("loading", still=True):
+        report_progress("fetching", 3, 4)
     captured = capsys.readouterr()
     assert captured.out == ""
     assert "loading" in captured.err and "3 of 4" in captured.err

@@ -12,7 +12,7 @@ from shoal.consensus.ledger.votes import VoteKind
 from shoal.consensus.pbft.effects import Decided, Persist, Received
 from shoal.node.common.counters import Meters
 from shoal.node.daemon.driver import INBOX_BYTES_MAX, Driver
-from shoal.node.member.events import Halt, SendVote, Tell
+from shoal.node.member.events import Halt, SendMessage, SendVote
 from shoal.node.network.link_messages import ConsensusMessages
 
 PROOF = Certificate(VoteKind.COMMIT, 0, 0, 1, bytes(32), (0,), (bytes(64),))
@@ -79,7 +79,7 @@ def test_a_step_that_writes_nothing_waits_for_no_disk():
 
 
 def test_only_votes_wait_for_the_disk():
-    lines = diary_of([write("a"), A, Tell(b"peer", "alive")])
+    lines = diary_of([write("a"), A, SendMessage(b"peer", "alive")])
     assert lines == ["alive", "begin a", "durable", "say A"]
 
 

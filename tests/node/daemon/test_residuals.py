@@ -46,11 +46,11 @@ class Trainer(test_round.Trainer):
     async def weights_slot(self, used=None):
         return self.slot
 
-    async def say(self, result, mesh, terms):
+    async def sparsify(self, result, mesh, terms):
         self.told.append(("say", terms))
         return 0.5
 
-    def said(self, layout, kept_per_chunk):
+    def sparse_delta(self, layout, kept_per_chunk):
         return select(ERROR, layout, kept_per_chunk)
 
     def put_back(self):

@@ -20,7 +20,7 @@ from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.commands.simulate.strategies.attacks import Sight, sign_flip
 from shoal.node.common.errors import DamagedError
-from shoal.node.daemon.spot_checks import Said, read, with_all_of, without
+from shoal.node.daemon.spot_checks import CutDelta, read, with_all_of, without
 from shoal.node.daemon.trainer import BatchLosses, Evaluated
 from shoal.node.settings.node_settings import load_settings
 from testing import mesh
@@ -93,7 +93,7 @@ def test_what_one_member_said_is_taken_out_exactly_and_put_in_as_if_it_were_beli
     deltas = [said_by(ann, 1, "a"), said_by(ann, 2, "b")]
     rest = [said_by(bob, 1, "c")]
 
-    def heard(deltas: list[Delta], parameters: DeltaTerms) -> list[Said]:
+    def heard(deltas: list[Delta], parameters: DeltaTerms) -> list[CutDelta]:
         settled = SettledState.genesis(parameters, staleness=2)
         return [read(delta, SCHEMA, settled) for delta in deltas]
 

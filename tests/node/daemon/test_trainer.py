@@ -47,7 +47,7 @@ def test_nobody_waits_for_an_answer_of_a_process_that_has_ended() -> None:
         with pytest.raises(TrainingFailed, match="out of memory"):
             await asked_before
         with pytest.raises(TrainingFailed, match="out of memory"):
-            await trainer.say(RoundResult(1, 1.0, 5, 50, 1.0), MeshParameters(), None)
+            await trainer.sparsify(RoundResult(1, 1.0, 5, 50, 1.0), MeshParameters(), None)
         await trainer.stop()
 
     asyncio.run(asyncio.wait_for(story(), 20))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.gossip.liveness.messages import Evidence, Opinion, State
 from shoal.node.daemon.dialling import targets
 from shoal.node.member.liveness import why
@@ -95,7 +95,7 @@ def test_a_reason_names_the_probe_the_lateness_and_who_confirms() -> None:
 
 def test_places_of_dead_neighbours_are_filled() -> None:
     names = [index.to_bytes(32, "big") for index in range(40)]
-    members = {name: Member(f"10.0.0.{int(name[-1])}:1", 1, 1000) for name in names}
+    members = {name: MemberRecord(f"10.0.0.{int(name[-1])}:1", 1, 1000) for name in names}
     me, mesh_id = names[0], b"m" * 32
     whole = targets(members, names[:4], (), me=me, mesh_id=mesh_id, degree=8)
     dead = set(sorted(member for member in whole.values() if member is not None)[-3:])
@@ -108,7 +108,7 @@ def test_places_of_dead_neighbours_are_filled() -> None:
 @pytest.mark.parametrize("dead", [1, 2])
 def test_the_living_one_of_two_members_with_one_address_is_dialled(dead: int) -> None:
     names = [index.to_bytes(32, "big") for index in range(3)]
-    members = {name: Member("10.0.0.1:7400", 1, 1000) for name in names}
+    members = {name: MemberRecord("10.0.0.1:7400", 1, 1000) for name in names}
     gone = {names[dead]}
     found = targets(members, names, gone, me=names[0], mesh_id=b"m" * 32, degree=8)
     assert found == {"10.0.0.1:7400": names[3 - dead]}

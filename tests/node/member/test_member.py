@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from shoal.consensus.ledger.members import Member as Known
+from shoal.consensus.ledger.members import MemberRecord as Known
 from shoal.consensus.ledger.votes import Vote, VoteKind
 from shoal.consensus.pbft.effects import Received, Started
 from shoal.consensus.pbft.messages import encode
@@ -26,8 +26,8 @@ from shoal.node.network.transfer_messages import Recalled
 from tests.simulation.members.mesh import Mesh
 from tests.simulation.members.plan import draw_plan
 
-MESH = Mesh(replace(draw_plan(0), founders=4, masked=False))
-KEYS = sorted((each.identity for each in MESH.founders), key=lambda each: each.node_id)
+MESH = Mesh(replace(draw_plan(0), initial_members=4, masked=False))
+KEYS = sorted((each.identity for each in MESH.initial_members), key=lambda each: each.node_id)
 FIRST = MESH.auditor.outcomes[0]
 
 

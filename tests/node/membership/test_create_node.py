@@ -18,7 +18,7 @@ from shoal.node.membership.create_node import (
     read_model_config,
 )
 from shoal.node.membership.invitations import as_line
-from shoal.node.membership.join import Unsaid, require_said
+from shoal.node.membership.join import MissingOptionsError, require_options
 from shoal.node.membership.whom_to_ask import invited_to
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset
@@ -96,12 +96,14 @@ def test_a_newcomer_says_what_the_mesh_cannot_know(tmp_path: Path) -> None:
     lora = Lora(rank=8, alpha=16, target_modules=["q"], base="me/model", base_files=files)
     tuning = replace(builtin, builtin_text=False, lora=lora)
     for mesh in (builtin, replace(builtin, builtin_text=None)):
-        require_said(mesh, {})
-    with pytest.raises(Unsaid, match="me/model and learns from its members' own text") as caught:
-        require_said(tuning, {})
+        require_options(mesh, {})
+    with pytest.raises(
+        MissingOptionsError, match="me/model and learns from its members' own text"
+    ) as caught:
+        require_options(tuning, {})
     assert caught.value.options == {"--base": "hub:me/model", "--data": ""}
-    require_said(tuning, {"train.base": "model", "train.data": "text"})
-    require_said(tuning, {"train.enabled": False})
+    require_options(tuning, {"train.base": "model", "train.data": "text"})
+    require_options(tuning, {"train.enabled": False})
 
 
 def test_a_second_join_changes_the_settings_that_it_is_given(tmp_path: Path) -> None:
@@ -139,7 +141,10 @@ def test_a_host_may_be_an_ipv6_address(tmp_path: Path, host: str) -> None:
     make(tmp_path, host=host)
     assert load_settings(tmp_path / "node1").node.listen == "[::1]:7401"
     genesis, _, _ = load_genesis(tmp_path / "node1" / "genesis")
-    assert [founder.address for founder in genesis.founders] == ["[::1]:7400", "[::1]:7401"]
+    assert [initial_member.address for initial_member in genesis.initial_members] == [
+        "[::1]:7400",
+        "[::1]:7401",
+    ]
 
 
 def test_who_joins_from_another_machine_can_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -327,7 +332,7 @@ def test_a_promise_is_in_the_genesis_and_hides_the_amount_of_text(tmp_path: Path
     make(tmp_path / "mesh", data=str(tmp_path / "rows.csv"), flags=PRIVATE)
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.privacy is not None and genesis.privacy.lot == 8
-    assert {founder.shard_tokens for founder in genesis.founders} == {1 << 20}
+    assert {initial_member.shard_tokens for initial_member in genesis.initial_members} == {1 << 20}
 
 
 MASKED = {"privacy.mode": "none", "privacy.aggregation": "masked"}
@@ -339,7 +344,7 @@ def test_masked_sums_bring_the_parameters_that_they_need(tmp_path: Path) -> None
     parameters = genesis.parameters
     assert genesis.privacy.masked_sums and genesis.budget is None
     assert (parameters.rounds_per_checkpoint, parameters.trust) == (1, False)
-    assert {founder.shard_tokens for founder in genesis.founders} == {1 << 20}
+    assert {initial_member.shard_tokens for initial_member in genesis.initial_members} == {1 << 20}
 
 
 @pytest.mark.parametrize(

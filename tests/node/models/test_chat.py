@@ -10,10 +10,10 @@ import pytest
 from shoal.node.commands.main import main
 from shoal.node.models.chat import Conversation
 from shoal.serving.answers import Origin
-from shoal.serving.desk import ChatFormat, Desk, Served, Surroundings
 from shoal.serving.errors import RequestError
 from shoal.serving.generation_settings import GenerationSettings
 from shoal.serving.sampling import Sampling
+from shoal.serving.scheduler import ChatFormat, Scheduler, Served, ServerContext
 from shoal.serving.text_format import Piece, TextFormat
 from shoal.training.chat_template import plain_chat
 from shoal.training.tokenizer import ByteTokenizer
@@ -54,10 +54,10 @@ def conversation(context_tokens: int = 1000) -> tuple[Conversation, Parrot]:
         name="",
         chat=ChatFormat(plain_chat, begin=True),
     )
-    given = Surroundings(
+    given = ServerContext(
         current=lambda: served, run=asyncio.to_thread, clock=lambda: 0.0, chance=lambda: 0
     )
-    return Conversation(Desk(given), {"temperature": 0.5}), engine
+    return Conversation(Scheduler(given), {"temperature": 0.5}), engine
 
 
 async def said(conversation: Conversation, text: str) -> str:

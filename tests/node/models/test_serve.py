@@ -18,7 +18,7 @@ from shoal.node.common.terminal import printable
 from shoal.node.models.generate import continue_text
 from shoal.node.models.open_model import open_model
 from shoal.node.models.serve import bind
-from shoal.serving import desk
+from shoal.serving import scheduler
 from shoal.training.tokenizer import ByteTokenizer
 from testing.forks.python import PYTHON
 from tests.node.serving_fixtures import certify, loopback
@@ -156,7 +156,7 @@ def test_more_than_are_written_at_a_time_wait_and_a_long_queue_is_refused(
                 assert (await each).usage.completion_tokens == 3
             await here.openai.completions.create(**ask)
 
-    monkeypatch.setattr(desk, "WAITING_MAX", 1)
+    monkeypatch.setattr(scheduler, "WAITING_MAX", 1)
     asyncio.run(story())
 
 

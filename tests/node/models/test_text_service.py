@@ -14,7 +14,7 @@ from shoal.node.common.terminal import printable
 from shoal.node.models.generate import continue_text
 from shoal.proto.text_pb2 import GenerateReply, GenerateRequest
 from shoal.proto.text_pb2_grpc import TextStub
-from shoal.serving import desk
+from shoal.serving import scheduler
 from testing.mesh import any_address
 from tests.node.serving_fixtures import Loopback, certify, loopback
 
@@ -143,7 +143,7 @@ def test_who_goes_away_gives_back_a_place_that_http_shares(
             assert await waiting
             await here.until_answering(0)
 
-    monkeypatch.setattr(desk, "WAITING_MAX", 1)
+    monkeypatch.setattr(scheduler, "WAITING_MAX", 1)
     asyncio.run(story())
 
 

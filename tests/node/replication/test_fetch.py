@@ -18,9 +18,9 @@ from testing.fake_holders import (
     HEIGHT,
     MESH_ID,
     Careful,
+    CorruptingHolder,
     Flooder,
     Holder,
-    Liar,
     MadeUpCheckpoint,
     Miser,
     Mortal,
@@ -111,7 +111,7 @@ def test_one_dies_in_the_middle_and_the_other_finishes(
 def test_a_liar_is_named_and_asked_nothing_more(
     checkpoint: MadeUpCheckpoint, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    liar, honest = Liar(checkpoint), Holder(checkpoint)
+    liar, honest = CorruptingHolder(checkpoint), Holder(checkpoint)
     meters = asyncio.run(fetched(checkpoint, tmp_path, liar, honest))
     assert 1 <= meters.rejected["chunk-hash"] <= QUICK.parallel
     assert liar.served.total() <= QUICK.parallel, "what was in flight when it was found out"
@@ -131,7 +131,7 @@ def test_one_that_stalls_does_not_hold_up_the_rest(
 
 
 def test_all_of_it_at_once(checkpoint: MadeUpCheckpoint, tmp_path: Path) -> None:
-    bad = [kind(checkpoint) for kind in (Liar, Mortal, Sleeper, Flooder)]
+    bad = [kind(checkpoint) for kind in (CorruptingHolder, Mortal, Sleeper, Flooder)]
     good = [Holder(checkpoint, has=range(CHUNKS // 2)), Holder(checkpoint)]
     meters = asyncio.run(fetched(checkpoint, tmp_path, *bad, *good))
     assert meters.rejected["chunk-hash"] >= 1

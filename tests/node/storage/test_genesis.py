@@ -33,7 +33,9 @@ def document(founded: Path) -> dict[str, Any]:
 def test_what_was_written_is_what_is_read(founded: Path) -> None:
     genesis, anchor, tokenizer = load_genesis(founded / "genesis")
     assert anchor.root() == genesis.anchor_root
-    assert list(genesis.validators) == sorted(founder.node_id for founder in genesis.founders)
+    assert list(genesis.validators) == sorted(
+        initial_member.node_id for initial_member in genesis.initial_members
+    )
     assert set(tokenizer) == set(genesis.tokenizer_hashes)
     weights = dict(genesis.first_terms().weights)
     assert sum(weights.values()) == pytest.approx(1.0)
@@ -58,7 +60,7 @@ def test_both_readers_know_a_run_that_ends_and_the_layers_of_adapters(
         schema=genesis.schema,
         model_config=genesis.model_config,
         parameters=MeshParameters(ends=True, epochs=3.0),
-        founders=genesis.founders,
+        initial_members=genesis.initial_members,
         anchor_root=genesis.anchor_root,
         tokenizer_files=tokenizer,
         lora=lora,

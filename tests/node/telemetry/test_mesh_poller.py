@@ -13,7 +13,7 @@ from tests.node.fake_node import example_reply
 
 
 def shown(watch: MeshWatch, what: str) -> list[Any]:
-    return [member[what] for member in watch.picture.get("members", [])]
+    return [member[what] for member in watch.snapshot.get("members", [])]
 
 
 @played_plainly
@@ -26,8 +26,8 @@ async def test_a_directory_shows_every_member_and_who_dies(tmp_path: Path) -> No
             await until(lambda: shown(watch, "answers") == [True] * 4, nodes)
             await until(lambda: shown(watch, "shown") == ["alive"] * 4, nodes)
             height = await until_rebuilt(nodes, 1)
-            await until(lambda: watch.picture["height"] >= height, nodes)
-            signers = watch.picture["checkpoints"][0]["signers"]
+            await until(lambda: watch.snapshot["height"] >= height, nodes)
+            signers = watch.snapshot["checkpoints"][0]["signers"]
             assert len(signers) >= 3 and set(signers) <= {node.id.hex() for node in nodes}
             # The named node itself: the others go on telling of it, over their own port.
             victim = nodes.pop(0)
@@ -46,7 +46,7 @@ async def test_a_directory_shows_every_member_and_who_dies(tmp_path: Path) -> No
 
 
 def members(watch: MeshWatch) -> list[dict[str, Any]]:
-    return list(watch.picture.get("members", []))
+    return list(watch.snapshot.get("members", []))
 
 
 @played_plainly

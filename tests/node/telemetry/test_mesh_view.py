@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from shoal.node.telemetry.mesh_view import Answer, Picture, news, picture, verdict
+from shoal.node.telemetry.mesh_view import Answer, Snapshot, news, snapshot, verdict
 from shoal.node.telemetry.status_client import PeerReply
 from tests.node.fake_node import example_checkpoint, example_reply
 
@@ -43,9 +43,9 @@ def mesh(*answers: Answer) -> dict[str, Answer]:
     return {answer.reply.node_id: answer for answer in answers}
 
 
-def drawn(answers: dict[str, Answer], home: str = "") -> Picture:
+def drawn(answers: dict[str, Answer], home: str = "") -> Snapshot:
     """The picture, after it went through JSON, as the browser has it."""
-    found: Picture = json.loads(json.dumps(picture(IDS, answers, home), allow_nan=False))
+    found: Snapshot = json.loads(json.dumps(snapshot(IDS, answers, home), allow_nan=False))
     return found
 
 
@@ -135,11 +135,11 @@ def test_nobody_answers_at_all() -> None:
 
 
 def test_the_news_are_deaths_checkpoints_views_and_newcomers() -> None:
-    before = picture(IDS[:3], mesh(answering(0), answering(1)))
+    before = snapshot(IDS[:3], mesh(answering(0), answering(1)))
     later = answering(0, verdicts=("alive", "dead", "alive", "alive"), heights=(1, 2, 3))
     later.reply.consensus.view = 2
     killed = Answer(answering(1).reply, fresh=False)
-    after = picture(IDS, mesh(later, killed))
+    after = snapshot(IDS, mesh(later, killed))
     assert list(news(before, after)) == [
         ("plain", "dddddddd is a member"),
         ("bad", "node1 is dead: no answer for 2 s"),

@@ -10,7 +10,7 @@ from shoal.consensus.pbft.messages import Candidate, decode
 from shoal.gossip.delta import Delta
 from shoal.gossip.masking import step as sums
 from shoal.gossip.masking.messages import is_update, parse_message
-from shoal.gossip.masking.ring import Said
+from shoal.gossip.masking.ring import QuantizedUpdate
 from shoal.gossip.masking.round import Sum, print_of
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.node.member.voting import checkpoint_of
@@ -99,7 +99,7 @@ class Auditor:
         for each in keys.dealt:
             self._shares[each.of_key] = keys.mask_key, "key"
             self._shares[each.of_seed] = keys.mask_key, "seed"
-        for share in keys.told.values():
+        for share in keys.revealed.values():
             deal, secret = self._shares[print_of(share)]
             self._told[deal].add(secret)
             self.require(len(self._told[deal]) == 1, "both secrets of a member are told")
@@ -107,7 +107,7 @@ class Auditor:
     def said(self, member, height, residual):
         if self._mesh.plan.masked:
             self.require((member, height) not in self._said, "two updates under one mask")
-            self._said[member, height] = sums.say(residual, self._rule.schema)
+            self._said[member, height] = sums.quantize(residual, self._rule.schema)
 
     def _decided(self, found):
         height = found.height
@@ -134,7 +134,7 @@ class Auditor:
         enough = max(3, size - (size - 1) // 3)
         self.require(len(step.members) >= enough, "a sum of too few members is opened")
         said = [self._said[each, height] for each in step.members]
-        total = Said(*(np.sum(parts, axis=0) for parts in zip(*said, strict=True)))
+        total = QuantizedUpdate(*(np.sum(parts, axis=0) for parts in zip(*said, strict=True)))
         right = sums.step_of([Sum(tuple(step.members), total)], limits, self._rule.schema)
         votes = 2 * total.levels.astype(int) - 3 * len(said)
         is_right = np.array_equal(step.votes, votes) and step.magnitudes == right.magnitudes

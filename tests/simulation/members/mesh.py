@@ -1,8 +1,8 @@
 """Members on simulated machines, and what can be done to them.
 
-    with Mesh(Plan(seed=1, founders=4)) as mesh:
+    with Mesh(Plan(seed=1, initial_members=4)) as mesh:
         mesh.run(10)
-        mesh.crash(mesh.founders[0])
+        mesh.crash(mesh.initial_members[0])
 
 schedule.py does that by a seed; tests may also do it step by step.
 """
@@ -16,7 +16,7 @@ from functools import cache, lru_cache
 from structlog.testing import capture_logs
 
 from shoal.consensus.ledger.ledger import Ledger
-from shoal.consensus.ledger.members import Member
+from shoal.consensus.ledger.members import MemberRecord
 from shoal.consensus.quorum import VALIDATORS_MAX
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.manifest import Manifest
@@ -73,11 +73,13 @@ class Mesh:
             trust=not plan.masked,
             staleness=plan.staleness,
         )
-        self.founders = [Machine(f"{plan.seed}-{number}") for number in range(plan.founders)]
-        self.founders[-1].odd = plan.odd
+        self.initial_members = [
+            Machine(f"{plan.seed}-{number}") for number in range(plan.initial_members)
+        ]
+        self.initial_members[-1].odd = plan.odd
         self.newcomer = Machine(f"{plan.seed}-new") if plan.joins else None
-        self.machines = {each.id: each for each in (*self.founders, self.newcomer) if each}
-        members = sorted((each.id, 1000, 1000) for each in self.founders)
+        self.machines = {each.id: each for each in (*self.initial_members, self.newcomer) if each}
+        members = sorted((each.id, 1000, 1000) for each in self.initial_members)
         terms = self.rule().first_terms(Roster(self.parameters, members))
         anchor = Anchor.zeros(SCHEMA)
         settled = SettledState.genesis(terms, staleness=plan.staleness)
@@ -104,8 +106,10 @@ class Mesh:
         return (MaskedRule if self.plan.masked else ClearRule)(SCHEMA, verify_once)
 
     def first_ledger(self):
-        members = [(each.id, Member(each.address, 1000, 1000)) for each in self.founders]
-        validators = [each.id for each in self.founders[:VALIDATORS_MAX]]
+        members = [
+            (each.id, MemberRecord(each.address, 1000, 1000)) for each in self.initial_members
+        ]
+        validators = [each.id for each in self.initial_members[:VALIDATORS_MAX]]
         return Ledger.genesis(self.id, members, validators)
 
     def processes(self):

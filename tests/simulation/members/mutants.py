@@ -17,7 +17,7 @@ from tests.simulation.members.plan import draw_plan
 
 ROOT = Path(__file__).parents[3]
 SCHEDULES = 100
-USUAL = {"founders": 4, "masked": False, "staleness": 2, "leaves": False, "odd": ""}
+USUAL = {"initial_members": 4, "masked": False, "staleness": 2, "leaves": False, "odd": ""}
 MISCOUNTS, DIES, EQUIVOCATES = ({"odd": each} for each in ("miscounts", "dies", "equivocates"))
 JOINS = {"joins": True, "work_s": 0.2}
 FAR_BEHIND = {

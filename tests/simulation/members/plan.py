@@ -14,7 +14,7 @@ class Plan:
     and `duplication` of a message and `crashes` at an effect. Times are the longest, in seconds."""
 
     seed: int
-    founders: int
+    initial_members: int
     masked: bool = False
     staleness: int = 2
     chaos_s: float = 0.0
@@ -47,11 +47,11 @@ def draw_plan(seed):
         return chance.uniform(0, most) if chance.random() < 0.5 else 0.0
 
     masked = chance.random() < 0.25
-    founders = chance.choice((3, 4, 4, 5) if masked else (1, 2, 3, 4, 4, 4, 4, 5))
-    odd = chance.choice(("", "", *(ODD[-2:] if masked else ODD))) if founders > 3 else ""
+    initial_members = chance.choice((3, 4, 4, 5) if masked else (1, 2, 3, 4, 4, 4, 4, 5))
+    odd = chance.choice(("", "", *(ODD[-2:] if masked else ODD))) if initial_members > 3 else ""
     return Plan(
         seed=seed,
-        founders=founders,
+        initial_members=initial_members,
         masked=masked,
         chaos_s=chance.choice((5, 10, 10, 25)),
         round_s=chance.choice((1.0, 2.0)),
@@ -67,7 +67,7 @@ def draw_plan(seed):
         partitions=sometimes(0.3),
         sleeps=sometimes(0.3),
         joins=chance.random() < 0.3,
-        leaves=founders > 3 and not odd and chance.random() < 0.5,
+        leaves=initial_members > 3 and not odd and chance.random() < 0.5,
         odd=odd,
         duplication=sometimes(0.3),
         broken_lines=sometimes(0.5),

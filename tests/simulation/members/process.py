@@ -15,7 +15,7 @@ from shoal.consensus.pbft.effects import Decided
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, make_delta
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.liveness.detector import TICK_S
-from shoal.gossip.liveness.messages import Alive, Heard, Kind, Message, Suspicion
+from shoal.gossip.liveness.messages import Alive, Kind, Message, ProbeReceived, Suspicion
 from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, Tick
 from shoal.gossip.rule.rule import Expired
@@ -102,7 +102,7 @@ class Process:
         self.driver = Driver(
             self._step, worker=self, database=self.database, links=self, meters=Meters()
         )
-        secrets = masking.Member(
+        secrets = masking.Masker(
             self.me, draw=mesh.chance.randbytes, shared_with=self.machine.shared_with
         )
         sender = sender_of(self.model.tally, secrets, self.sequence)
@@ -145,7 +145,7 @@ class Process:
 
     def _slander(self, event):
         """Accuse the living at each tick, under the newest numbers that they have signed."""
-        if isinstance(event, Heard):
+        if isinstance(event, ProbeReceived):
             for each in event.message.rumours:
                 if isinstance(each, Alive) and each.member != self.me:
                     self._alive[each.member] = max(each, self._alive.get(each.member, each))
@@ -177,7 +177,7 @@ class Process:
     def _speak(self, terms):
         sender, size = self.publisher.sender, self.model.schema.layout.total
         sender.absorb(torch.tensor([self.mesh.chance.gauss(0, 1e-3) for _ in range(size)]), 1, 10)
-        if draft := sender.speak(terms):
+        if draft := sender.next_delta(terms):
             self.mesh.auditor.said(self.me, draft.height, sender.residual.error)
         return draft
 
@@ -197,7 +197,7 @@ class Process:
         self.send_all(self.mesh.machines, Announced((rival.header.reference,)))
 
     def _on_change(self, change):
-        self.publisher.sender.hear(change)
+        self.publisher.sender.on_change(change)
         if isinstance(change, Expired):
             self.returned.add(change.header.key)
             self.mesh.counts["expired deltas"] += 1

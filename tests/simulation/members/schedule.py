@@ -34,7 +34,7 @@ class Schedule(Mesh):
 
     def __init__(self, plan):
         super().__init__(plan, IMPATIENT)
-        self.leaver = self.founders[-1] if plan.leaves else None
+        self.leaver = self.initial_members[-1] if plan.leaves else None
         self._healed_at = 0.0
 
     # --- faults -----------------------------------------------------------------------------------
@@ -60,7 +60,7 @@ class Schedule(Mesh):
             self._healed_at = self.later()
         if self.happens(LOOK_S * plan.sleeps):
             self.stall(self.chance.choice(machines), min(self.later(), plan.chaos_s) - now)
-        odd = self.founders[-1]
+        odd = self.initial_members[-1]
         if odd.process in self.processes() and self.happens(LOOK_S * 2 / plan.chaos_s):
             self._misbehave(odd)
 
@@ -86,7 +86,7 @@ class Schedule(Mesh):
         if (new := self.newcomer) is None:
             return
         if new.id not in ledger.members:
-            host = Inviter(self.founders[0].id, self.founders[0].identity.sign)
+            host = Inviter(self.initial_members[0].id, self.initial_members[0].identity.sign)
             join = Join(
                 member=new.id,
                 address=new.address,
@@ -133,14 +133,14 @@ class Schedule(Mesh):
             await asyncio.sleep(LOOK_S)
 
     async def story(self):
-        auditor, odd = self.auditor, self.founders[-1]
+        auditor, odd = self.auditor, self.initial_members[-1]
         self.start(self._change_members())
         while self.time.now < self.plan.chaos_s:
             self._disturb()
             await asyncio.sleep(LOOK_S)
         self.is_calm = True
         self.network.heal()
-        if len(self.machines) == len(self.founders) == 4 and not self.leaver:
+        if len(self.machines) == len(self.initial_members) == 4 and not self.leaver:
             await self._without_quorum()
         staying = await self._until_all("members change", self._has_changed)
         made, height = {each: each.sequence for each in staying}, auditor.height
@@ -175,7 +175,7 @@ class Schedule(Mesh):
 
     async def _without_quorum(self):
         """Two members exchange all their deltas even while no cut can name them."""
-        two = self.founders[:2]
+        two = self.initial_members[:2]
         self.network.cut_off(two)
         self.trains = False
 

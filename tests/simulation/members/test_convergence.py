@@ -33,14 +33,14 @@ def until(mesh, holds):
 def test_deltas_reach_everybody_through_others(seed, graph):
     chance = random.Random(seed)
     faults = {"loss": 0.3, "duplication": 0.3, "delay_s": 0.4, "silent_s": 0.5}
-    with Mesh(Plan(seed=seed, founders=chance.randint(5, 7), **faults), IMPATIENT) as mesh:
+    with Mesh(Plan(seed=seed, initial_members=chance.randint(5, 7), **faults), IMPATIENT) as mesh:
         until(mesh, lambda: all(each.publisher.certain.is_set() for each in mesh.processes()))
-        lines = graph(chance, mesh.founders)
-        for one, other in permutations(mesh.founders, 2):
+        lines = graph(chance, mesh.initial_members)
+        for one, other in permutations(mesh.initial_members, 2):
             if {one, other} not in lines:
                 mesh.network.block([one], [other])
         mesh.run(4)
-        mesh.crash(chance.choice(mesh.founders))
+        mesh.crash(chance.choice(mesh.initial_members))
         mesh.run(2)
         mesh.trains = False
 

@@ -31,7 +31,7 @@ def delays(mesh, victim, seconds):
     since = mesh.time.now
     mesh.run(seconds)
     found = mesh.took_for_dead(victim)
-    judges = [each for each in mesh.founders if each is not victim and not each.odd]
+    judges = [each for each in mesh.initial_members if each is not victim and not each.odd]
     assert found.keys() >= set(judges), "somebody has not noticed"
     return sorted(found[each] - since for each in judges)
 
@@ -39,7 +39,7 @@ def delays(mesh, victim, seconds):
 @pytest.mark.parametrize("size", SIZES)
 def test_a_killed_process_is_dead_within_a_second(settled, size):
     mesh = settled(size, seed=size)
-    victim = mesh.founders[size // 2]
+    victim = mesh.initial_members[size // 2]
     mesh.kill(victim)
     assert median(delays(mesh, victim, 5)) < 1.0
     assert not mesh.false_deaths()
@@ -48,7 +48,7 @@ def test_a_killed_process_is_dead_within_a_second(settled, size):
 @pytest.mark.parametrize("size", SIZES)
 def test_a_silent_cut_is_dead_within_six_seconds(settled, size):
     mesh = settled(size, seed=size)
-    victim = mesh.founders[size // 2]
+    victim = mesh.initial_members[size // 2]
     mesh.network.cut_off([victim])
     assert max(delays(mesh, victim, 8)) < 6.0
     assert all(victim in (each.subject, each.judge) for each in mesh.false_deaths())
@@ -56,7 +56,7 @@ def test_a_silent_cut_is_dead_within_six_seconds(settled, size):
 
 def test_a_large_mesh_where_not_everybody_has_a_link_to_everybody(settled):
     mesh = settled(44, seed=3, seconds=20)
-    victim = mesh.founders[-1]
+    victim = mesh.initial_members[-1]
     mesh.kill(victim)
     times = delays(mesh, victim, 8)
     assert times[0] < 1.0 and times[-1] < 6.0
@@ -65,7 +65,7 @@ def test_a_large_mesh_where_not_everybody_has_a_link_to_everybody(settled):
 
 def test_who_is_cut_off_itself_calls_nobody_dead(settled):
     mesh = settled(5, seed=1)
-    alone, other = mesh.founders[:2]
+    alone, other = mesh.initial_members[:2]
     mesh.network.cut_off([alone])
     mesh.run(30)
     assert all(each.judge is not alone for each in mesh.false_deaths())
@@ -76,7 +76,7 @@ def test_who_is_cut_off_itself_calls_nobody_dead(settled):
 @pytest.mark.parametrize("everybody", [False, True])
 def test_a_blocked_loop_is_neither_dead_nor_sees_deaths(settled, seed, everybody):
     mesh = settled(5, seed)
-    for each in mesh.founders if everybody else mesh.founders[:1]:
+    for each in mesh.initial_members if everybody else mesh.initial_members[:1]:
         mesh.stall_often(each, seconds=2.0, every_s=10.0)
     mesh.run(120)
     assert any(each.state is State.SUSPECT for each in mesh.verdicts()), "it was noticed"
@@ -86,7 +86,7 @@ def test_a_blocked_loop_is_neither_dead_nor_sees_deaths(settled, seed, everybody
 @pytest.mark.parametrize("seed", range(3))
 def test_a_longer_stall_is_learned_from(settled, seed):
     mesh = settled(4, seed)
-    mesh.stall_often(mesh.founders[0], seconds=5.0, every_s=20.0)
+    mesh.stall_often(mesh.initial_members[0], seconds=5.0, every_s=20.0)
     mesh.run(60)
     early = len(mesh.false_deaths())
     mesh.run(100)
@@ -95,7 +95,7 @@ def test_a_longer_stall_is_learned_from(settled, seed):
 
 def test_what_is_learned_of_a_process_ends_with_it(settled):
     mesh = settled(4, seed=6)
-    victim, judge = mesh.founders[:2]
+    victim, judge = mesh.initial_members[:2]
 
     def timeout_after_a_stall():
         mesh.stall(victim, 5.0)
@@ -114,12 +114,12 @@ def test_what_is_learned_of_a_process_ends_with_it(settled):
 @pytest.mark.parametrize("size", [4, 7, 10])
 def test_liars_who_accuse_everybody_kill_nobody(settled, size):
     mesh = settled(size, seed=size)
-    for each in mesh.founders[: (size - 1) // 3]:
+    for each in mesh.initial_members[: (size - 1) // 3]:
         each.odd = "slanders"
-    mesh.stall_often(mesh.founders[-1], seconds=2.0, every_s=10.0)
+    mesh.stall_often(mesh.initial_members[-1], seconds=2.0, every_s=10.0)
     mesh.run(30)
     assert mesh.counts["slanders"] > 100 and not mesh.false_deaths()
-    victim = mesh.founders[-2]
+    victim = mesh.initial_members[-2]
     mesh.kill(victim)
     assert delays(mesh, victim, 10), "nor do they hide a death"
 
@@ -128,7 +128,7 @@ def test_liars_who_accuse_everybody_kill_nobody(settled, size):
 @pytest.mark.parametrize("seed", range(3))
 def test_a_line_that_is_broken_one_way_is_gone_around(settled, size, seed):
     mesh = settled(size, seed)
-    one, other = mesh.founders[:2]
+    one, other = mesh.initial_members[:2]
     mesh.network.block([one], [other])
     mesh.run(40)
     assert not mesh.false_deaths()
@@ -139,14 +139,14 @@ def test_a_line_that_is_broken_one_way_is_gone_around(settled, size, seed):
 @pytest.mark.parametrize("seed", [0, 1, 3])
 def test_loss_and_delay_make_it_slower_not_wrong(settled, seed):
     mesh = settled(10, seed, seconds=60, links={"loss": 0.2, "least_delay_s": 0.02, "delay_s": 0.3})
-    victim = mesh.founders[4]
+    victim = mesh.initial_members[4]
     mesh.network.cut_off([victim])
     assert delays(mesh, victim, 30)
 
 
 def test_who_comes_back_is_alive_at_once_under_a_higher_number(settled):
     mesh = settled(4, seed=9)
-    judge, _, victim, _ = mesh.founders
+    judge, _, victim, _ = mesh.initial_members
     mesh.kill(victim)
     mesh.run(4)
     assert mesh.opinion(judge, victim).state is State.DEAD
@@ -162,17 +162,17 @@ def test_who_comes_back_is_alive_at_once_under_a_higher_number(settled):
 
 def test_two_of_four_dead_at_once_are_both_found(settled):
     mesh = settled(4, seed=5)
-    victims = mesh.founders[:2]
+    victims = mesh.initial_members[:2]
     for each in victims:
         mesh.kill(each)
     mesh.run(5)
-    for judge in mesh.founders[2:]:
+    for judge in mesh.initial_members[2:]:
         assert judge.process.member.liveness.dead == {each.id for each in victims}
 
 
 def test_an_opinion_says_why(settled):
     mesh = settled(5, seed=2)
-    victim, judge = mesh.founders[:2]
+    victim, judge = mesh.initial_members[:2]
     mesh.network.cut_off([victim])
     mesh.run(6)
     opinion = mesh.opinion(judge, victim)
@@ -186,8 +186,8 @@ def test_patience_scales_how_long_it_takes(settled):
     times = {}
     for patience in (1.0, 2.0):
         mesh = settled(5, seed=4, patience=patience)
-        mesh.network.cut_off(mesh.founders[:1])
-        times[patience] = median(delays(mesh, mesh.founders[0], 20))
+        mesh.network.cut_off(mesh.initial_members[:1])
+        times[patience] = median(delays(mesh, mesh.initial_members[0], 20))
     assert 1.7 < times[2.0] / times[1.0] < 2.3
 
 

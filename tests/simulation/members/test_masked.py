@@ -11,18 +11,18 @@ from shoal.gossip.masking.shares import SHARE_BYTES
 from tests.simulation.members.plan import draw_plan
 from tests.simulation.members.schedule import simulate
 
-# Seeds and founders of short schedules that show every planted mistake.
+# Seeds and mesh sizes of short schedules that show every planted mistake.
 SCHEDULES = ((1, 5), (1, 4), (2, 4), (3, 4))
 
 
-def masked(seed, founders):
+def masked(seed, initial_members):
     changes = {"masked": True, "staleness": 2, "odd": "dies" * (seed % 2), "leaves": False}
-    return replace(draw_plan(seed), founders=founders, **changes)
+    return replace(draw_plan(seed), initial_members=initial_members, **changes)
 
 
-@pytest.mark.parametrize(("seed", "founders"), [*SCHEDULES, (4, 3), (5, 7), (6, 7), (7, 10)])
-def test_no_sum_is_wrong_and_sums_are_opened_again(seed, founders) -> None:
-    assert simulate(masked(seed, founders), raises=True).counts["sums"]
+@pytest.mark.parametrize(("seed", "initial_members"), [*SCHEDULES, (4, 3), (5, 7), (6, 7), (7, 10)])
+def test_no_sum_is_wrong_and_sums_are_opened_again(seed, initial_members) -> None:
+    assert simulate(masked(seed, initial_members), raises=True).counts["sums"]
 
 
 def everywhere(patch, module, name, value) -> None:
@@ -34,7 +34,7 @@ def everywhere(patch, module, name, value) -> None:
 
 
 def tells_both(patch) -> None:
-    told = member.Member._told
+    told = member.Masker._revealed_shares
 
     def wrong(self, opened):
         found = told(self, opened)
@@ -47,16 +47,16 @@ def tells_both(patch) -> None:
                 found[place] = both[:SHARE_BYTES]
         return found
 
-    patch.setattr(member.Member, "_told", wrong)
+    patch.setattr(member.Masker, "_revealed_shares", wrong)
 
 
 def reuses_masks(patch) -> None:
-    made = member.Member.__init__
+    made = member.Masker.__init__
 
     def wrong(self, me, *, draw, shared_with):
         made(self, me, draw=lambda count: me[:1] * count, shared_with=shared_with)
 
-    patch.setattr(member.Member, "__init__", wrong)
+    patch.setattr(member.Masker, "__init__", wrong)
 
 
 def ignores_the_absent(patch) -> None:

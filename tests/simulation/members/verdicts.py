@@ -22,7 +22,9 @@ class Verdict(NamedTuple):
 
 class IdleMesh(Mesh):
     def __init__(self, size, seed, *, links=LAN, patience=1.0):
-        super().__init__(Plan(seed=seed, founders=size, **links), {"gossip.patience": patience})
+        super().__init__(
+            Plan(seed=seed, initial_members=size, **links), {"gossip.patience": patience}
+        )
         self.trains = False
 
     def stall_often(self, machine, *, seconds, every_s):
@@ -36,7 +38,7 @@ class IdleMesh(Mesh):
 
     def verdicts(self):
         """All in the log; clear `lines` to forget them."""
-        named = {short(each.id): each for each in self.founders}
+        named = {short(each.id): each for each in self.initial_members}
         return [
             Verdict(line["at"], line["by"], named[line["peer"]], STATES[line["event"]])
             for line in self.lines

@@ -25,7 +25,7 @@ class Sight:
 
     own: torch.Tensor
     honest: torch.Tensor
-    liars: int
+    num_byzantine: int
     generator: torch.Generator
 
 
@@ -54,20 +54,20 @@ def little_is_enough(sight: Sight, *, z: float | None = None) -> torch.Tensor:
     """mean - z * standard deviation per coordinate: within the spread of the honest vectors, but
     all to one side (ALIE: Baruch, Baruch & Goldberg, 2019). z: None for the paper's choice,
     `alie_z`."""
-    members = len(sight.honest) + sight.liars
-    chosen = alie_z(members, sight.liars) if z is None else z
+    members = len(sight.honest) + sight.num_byzantine
+    chosen = alie_z(members, sight.num_byzantine) if z is None else z
     spread = sight.honest.std(dim=0, correction=0)
     return sight.honest.mean(dim=0) - chosen * spread
 
 
-def alie_z(members: int, liars: int) -> float:
+def alie_z(members: int, num_byzantine: int) -> float:
     """The largest z at which enough honest members are still farther out than the attackers.
 
     z = Phi^-1((n - f - s) / (n - f)) with s = floor(n/2 + 1) - f, the number of honest members
     that the attackers need for a majority. Never below 0.
     """
-    supporters = max(0, members // 2 + 1 - liars)
-    honest = members - liars
+    supporters = max(0, members // 2 + 1 - num_byzantine)
+    honest = members - num_byzantine
     share = (honest - supporters) / honest
     return max(0.0, NormalDist().inv_cdf(min(max(share, 1e-6), 1 - 1e-6)))
 
@@ -76,7 +76,7 @@ def dissensus(
     victim: torch.Tensor,
     honest: torch.Tensor,
     honest_weights: torch.Tensor,
-    liar_weight: float,
+    attacker_weight: float,
     *,
     epsilon: float = 1.5,
 ) -> torch.Tensor:
@@ -87,7 +87,7 @@ def dissensus(
     honest_weights [k]; liar_weight: the weight of all attackers next to it.
     """
     pull = honest_weights.to(honest.dtype) @ (honest - victim)
-    return victim - (epsilon / liar_weight) * pull
+    return victim - (epsilon / attacker_weight) * pull
 
 
 ATTACKS: Mapping[str, Attack] = {

@@ -99,7 +99,7 @@ class ChocoState:
     public: Anchor
     copies: Mapping[bytes, Copy]
     behind: Mapping[bytes, int]
-    said: tuple[Change, ...] = ()
+    sent: tuple[Change, ...] = ()
     number: int = 0
 
     @property
@@ -160,7 +160,7 @@ class Choco:
             public = self._plus(state.public, Framed(state.me, 0, encode(change), change.layout))
         except (NonFiniteError, DeltaError):
             return replace(state, y=state.a, momentum=torch.zeros_like(momentum)), None
-        said = Change(
+        sent = Change(
             state.me,
             state.number + 1,
             encode(change),
@@ -168,16 +168,16 @@ class Choco:
             check=public.root()[:CHECK_BYTES],
             lacking=frozenset(state.behind),
         )
-        kept = (*state.said, said)[-KEPT_MESSAGES:]
-        spoken = replace(
-            state, y=y, momentum=momentum, public=public, said=kept, number=said.number
+        kept = (*state.sent, sent)[-KEPT_MESSAGES:]
+        outgoing = replace(
+            state, y=y, momentum=momentum, public=public, sent=kept, number=sent.number
         )
-        return spoken, said
+        return outgoing, sent
 
     def answer(self, state: ChocoState, after: int | None) -> Sequence[Change | Whole]:
         """The messages that update a neighbour's copy of this node: see `ChocoState.wanted`."""
         if after is not None:
-            missing = [message for message in state.said if message.number > after]
+            missing = [message for message in state.sent if message.number > after]
             if len(missing) == state.number - after:
                 return missing
         return [Whole(state.me, state.number, state.public)]
@@ -185,14 +185,14 @@ class Choco:
     def repair(self, state: ChocoState, messages: Sequence[Change | Whole]) -> ChocoState:
         """Apply answers to the copies; the next `receive` mixes them."""
         for message in sorted(messages, key=lambda message: message.number):
-            state = self._hear(state, message)
+            state = self._receive(state, message)
         return state
 
     def receive(self, state: ChocoState, messages: Sequence[Change], row: Row) -> ChocoState:
         """Update the copies, then take one step towards those that both ends have."""
         heard = {message.sender for message in messages}
         for message in sorted(messages, key=lambda message: message.number):
-            state = self._hear(state, message)
+            state = self._receive(state, message)
         usable = {
             other: copy.anchor
             for other, copy in sorted(state.copies.items())
@@ -210,7 +210,7 @@ class Choco:
         gamma = stable_gamma(self.kept_per_chunk) if self.gamma is None else self.gamma
         return replace(state, a=state.y + gamma * self.pull(differences, weights))
 
-    def _hear(self, state: ChocoState, message: Change | Whole) -> ChocoState:
+    def _receive(self, state: ChocoState, message: Change | Whole) -> ChocoState:
         sender = message.sender
         copy = state.copies.get(sender, Copy(0, state.genesis))
         if isinstance(message, Whole):

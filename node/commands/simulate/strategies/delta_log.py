@@ -31,7 +31,7 @@ from shoal.gossip.errors import DeltaError
 from shoal.gossip.rule.clear import ClearRule, weigh
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Roster
-from shoal.gossip.rule.senders import say
+from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
@@ -138,7 +138,7 @@ class DeltaLog:
         residual = Residual(state.residual.clone(), self.mesh.beta)
         residual.absorb(work.delta)
         try:
-            kept = say(residual, state.newest, self.schema.layout, work.steps)
+            kept = sparsify(residual, state.newest, self.schema.layout, work.steps)
             frame = encode(kept)
             header = DeltaHeader(
                 mesh_id=self.mesh_id,
@@ -150,12 +150,12 @@ class DeltaLog:
                 frame_bytes=len(frame),
                 frame_sha256=hashlib.sha256(frame).digest(),
             )
-            said = LogDelta(state.me, header.sequence, frame, kept.layout, header)
-            self._table(state, said)
+            sent = LogDelta(state.me, header.sequence, frame, kept.layout, header)
+            self._table(state, sent)
         except (NonFiniteError, DeltaError):
             # It cannot be encoded, or receivers would refuse it.
             return replace(state, residual=torch.zeros_like(state.residual)), None
-        return replace(state, residual=residual.error, number=said.number), said
+        return replace(state, residual=residual.error, number=sent.number), sent
 
     def receive(self, state: LogState, messages: Sequence[LogDelta], row: Row = {}) -> LogState:  # noqa: B006
         """Add deltas to the anchor; in closed rounds the whole agreed set at once."""
@@ -165,7 +165,7 @@ class DeltaLog:
         add = self._close if self.closed else self._plus
         live = self._shared.of(state.live, names, lambda: add(state, messages))
         state = replace(state, live=live)
-        return self._unsay(state) if self.closed else state
+        return self._restore_clipped(state) if self.closed else state
 
     def turn(self, state: LogState, terms: DeltaTerms) -> LogState:
         """A cut was committed: these terms apply from now on."""
@@ -214,13 +214,13 @@ class DeltaLog:
         closed = {m.sender: (m, scale) for m, scale in zip(ordered, scales, strict=True)}
         return Live(anchor, heading, closed)
 
-    def _unsay(self, state: LogState) -> LogState:
+    def _restore_clipped(self, state: LogState) -> LogState:
         """Put back into the residual what the round's clip took off this node's own delta."""
         if state.me not in state.live.closed:
             return state
-        said, scales = state.live.closed[state.me]
+        sent, scales = state.live.closed[state.me]
         residual = Residual(state.residual.clone(), self.mesh.beta)
-        before = clip_scales(state.terms(said.header.height), said.delta, said.header.steps)
-        residual.restore(said.delta, before)
-        residual.subtract(said.delta, scales)
+        before = clip_scales(state.terms(sent.header.height), sent.delta, sent.header.steps)
+        residual.restore(sent.delta, before)
+        residual.subtract(sent.delta, scales)
         return replace(state, residual=residual.error)

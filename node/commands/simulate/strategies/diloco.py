@@ -70,8 +70,8 @@ class Diloco:
 
     def send(self, state: DilocoState, work: Work) -> tuple[DilocoState, Dense | None]:
         """Send the delta."""
-        said = dense(state.me, state.number + 1, work.delta)
-        return (state, None) if said is None else (replace(state, number=said.number), said)
+        sent = dense(state.me, state.number + 1, work.delta)
+        return (state, None) if sent is None else (replace(state, number=sent.number), sent)
 
     def receive(self, state: DilocoState, messages: Sequence[Dense], row: Row) -> DilocoState:
         """Take the outer step over the agreed set, unless it is empty."""

@@ -26,7 +26,7 @@ class MixingState:
 
     me: bytes
     model: torch.Tensor
-    said: Dense | None = None
+    sent: Dense | None = None
     number: int = 0
 
 
@@ -72,13 +72,13 @@ class Dpsgd:
 
     def send(self, state: MixingState, work: Work) -> tuple[MixingState, Dense | None]:
         """Send the model after the local steps."""
-        said = dense(state.me, state.number + 1, work.trained)
-        if said is None:
-            return replace(state, said=None), None
-        return replace(state, model=work.trained, said=said, number=said.number), said
+        sent = dense(state.me, state.number + 1, work.trained)
+        if sent is None:
+            return replace(state, sent=None), None
+        return replace(state, model=work.trained, sent=sent, number=sent.number), sent
 
     def receive(self, state: MixingState, messages: Sequence[Dense], row: Row) -> MixingState:
         """Take one step towards the neighbours' models."""
-        if state.said is None:
+        if state.sent is None:
             return state
-        return replace(state, model=state.model + pull_of(state.said, messages, row, self.pull))
+        return replace(state, model=state.model + pull_of(state.sent, messages, row, self.pull))

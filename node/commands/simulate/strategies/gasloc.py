@@ -30,7 +30,7 @@ class GaslocState:
     theta: torch.Tensor
     y: torch.Tensor | None = None
     previous: torch.Tensor | None = None
-    said: Dense | None = None
+    sent: Dense | None = None
     linked: frozenset[bytes] = frozenset()
     number: int = 0
 
@@ -69,16 +69,16 @@ class Gasloc:
     def send(self, state: GaslocState, work: Work) -> tuple[GaslocState, Dense | None]:
         """Send y."""
         y = state.theta - self.eta * work.delta
-        said = dense(state.me, state.number + 1, y)
-        if said is None:
-            return replace(state, y=None, previous=None, said=None), None
-        return replace(state, y=y, previous=state.y, said=said, number=said.number), said
+        sent = dense(state.me, state.number + 1, y)
+        if sent is None:
+            return replace(state, y=None, previous=None, sent=None), None
+        return replace(state, y=y, previous=state.y, sent=sent, number=sent.number), sent
 
     def receive(self, state: GaslocState, messages: Sequence[Dense], row: Row) -> GaslocState:
         """Mix, and add momentum in the direction of the last step."""
-        if state.y is None or state.said is None:
+        if state.y is None or state.sent is None:
             return state
-        theta = state.y + pull_of(state.said, messages, row, self.pull)
+        theta = state.y + pull_of(state.sent, messages, row, self.pull)
         linked = frozenset(row)
         if state.previous is not None and linked == state.linked:
             theta = theta + self.mu * (state.y - state.previous)

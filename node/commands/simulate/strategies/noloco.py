@@ -27,7 +27,7 @@ class NolocoState:
     me: bytes
     phi: torch.Tensor
     momentum: torch.Tensor
-    said: Dense | None = None
+    sent: Dense | None = None
     number: int = 0
 
 
@@ -63,13 +63,13 @@ class Noloco:
 
     def send(self, state: NolocoState, work: Work) -> tuple[NolocoState, Dense | None]:
         """Send both Delta and phi."""
-        said = dense(state.me, state.number + 1, -work.delta, state.phi)
-        number = state.number if said is None else said.number
-        return replace(state, said=said, number=number), said
+        sent = dense(state.me, state.number + 1, -work.delta, state.phi)
+        number = state.number if sent is None else sent.number
+        return replace(state, sent=sent, number=number), sent
 
     def receive(self, state: NolocoState, messages: Sequence[Dense], row: Row) -> NolocoState:
         """Take one outer step with the partner, whose share of the mean is in `row`."""
-        own = state.said
+        own = state.sent
         if own is None:
             return state
         momentum = self.alpha * state.momentum + self.beta * own.part(0)

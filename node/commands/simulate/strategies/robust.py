@@ -60,16 +60,16 @@ def clipped_gossip(
     return _clipped(differences, distances, weights, torch.sqrt(spread / budget))
 
 
-def robust_pull(rule: str, *, liars: int) -> Pull:
-    """The pull of this name for at most `liars` lying neighbours; b is the sum of the `liars`
-    largest weights."""
+def robust_pull(rule: str, *, num_byzantine: int) -> Pull:
+    """The pull of this name for at most `num_byzantine` lying neighbours; b is the sum of the
+    `num_byzantine` largest weights."""
     assert rule in PULLS, "a pull has one of the names of PULLS"
-    if rule == "none" or liars == 0:
+    if rule == "none" or num_byzantine == 0:
         return plain_pull
     chosen = cs_plus if rule == "cs+" else clipped_gossip
 
     def pull(differences: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-        heaviest = torch.topk(weights, min(liars, len(weights))).values
+        heaviest = torch.topk(weights, min(num_byzantine, len(weights))).values
         return chosen(differences, weights, budget=float(heaviest.sum()))
 
     return pull

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
-REMEMBERED = 32
+CACHE_SIZE = 32
 
 
 class Shared(Generic[T]):
@@ -25,6 +25,6 @@ class Shared(Generic[T]):
         if key not in self._results:
             # Keeping `before` alive ensures that no other object gets its id.
             self._results[key] = (before, work())
-            if len(self._results) > REMEMBERED:
+            if len(self._results) > CACHE_SIZE:
                 self._results.popitem(last=False)
         return self._results[key][1]

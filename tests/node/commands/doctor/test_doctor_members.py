@@ -169,12 +169,15 @@ def test_an_address_is_judged_by_those_who_looked_at_it() -> None:
 
 
 def test_whom_to_ask_comes_from_the_running_node_else_from_the_directory() -> None:
-    me, other, founder = bytes([1]) * 32, bytes([2]) * 32, bytes([3]) * 32
+    me, other, initial_member = bytes([1]) * 32, bytes([2]) * 32, bytes([3]) * 32
     settings = Settings(node=NodeSettings(peers=[f"{other.hex()}@c:2"]))
-    founders = [(me, "a:1"), (founder, "b:1")]
-    assert members_to_ask(me, None, settings, founders) == [(other, "c:2"), (founder, "b:1")]
+    initial_members = [(me, "a:1"), (initial_member, "b:1")]
+    assert members_to_ask(me, None, settings, initial_members) == [
+        (other, "c:2"),
+        (initial_member, "b:1"),
+    ]
     status = example_reply()
-    assert [address for _, address in members_to_ask(me, status, settings, founders)] == [
+    assert [address for _, address in members_to_ask(me, status, settings, initial_members)] == [
         "127.0.0.1:7401",
         "127.0.0.1:7402",
     ], "who is connected comes first"

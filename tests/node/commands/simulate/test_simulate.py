@@ -13,13 +13,13 @@ from shoal.gossip.weighting.contribution_trust import FLOOR_PERMILLE, FULL_PERMI
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.commands.main import main
 from shoal.node.commands.simulate.cuts import AnchorsDiffer
-from shoal.node.commands.simulate.plan import Plan
+from shoal.node.commands.simulate.plan import SimulationPlan
 from shoal.node.commands.simulate.simulate import Measured, World, read_texts
 from shoal.node.commands.simulate.strategies.delta_log import DeltaLog, LogState
 from shoal.node.commands.simulate.strategies.dpsgd import Dpsgd, MixingState
 from tests.gossip.builders import hashed_delta
 
-PLAN = Plan(peers=8, rounds=20, local_steps=10, hidden=24, batch=2)
+PLAN = SimulationPlan(peers=8, rounds=20, local_steps=10, hidden=24, batch=2)
 # How far below isolated training each must end, in nats, on this little work.
 GAINS = {
     "delta-log": 0.10,
@@ -33,7 +33,7 @@ TOGETHER = 0.25
 NEIGHBOURLY = ("choco", "gasloc", "noloco", "dpsgd")
 
 
-def play(plan: Plan) -> tuple[Measured, World]:
+def play(plan: SimulationPlan) -> tuple[Measured, World]:
     world = World(plan)
     for measured in world.run():
         last = measured

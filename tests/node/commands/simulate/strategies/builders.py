@@ -32,7 +32,7 @@ class Targets:
         self.genesis = hashed_weights("genesis") * 0.1
         self.targets = {me: hashed_weights(f"target {me[0]}") for me in self.ids}
         self.states: dict[bytes, Any] = {me: strategy.begin(me, self.genesis) for me in self.ids}
-        self.said: dict[bytes, Any] = {}
+        self.sent: dict[bytes, Any] = {}
 
     @property
     def best(self) -> torch.Tensor:
@@ -40,19 +40,19 @@ class Targets:
 
     def round(self, number: int, rows: Mapping[bytes, Row], arrives: Arrives = always) -> None:
         """All nodes train and send, then receive; with an empty row a node receives from all."""
-        self.said = {}
+        self.sent = {}
         for me in self.ids:
             began = self.strategy.start(self.states[me])
             self.states[me], message = self.strategy.send(
                 self.states[me], work(began, self.targets[me])
             )
             if message is not None:
-                self.said[me] = message
+                self.sent[me] = message
         for me in self.ids:
             row = rows.get(me, {})
             heard = [
                 message
-                for sender, message in self.said.items()
+                for sender, message in self.sent.items()
                 if (not row or sender in row) and arrives(number, me, sender)
             ]
             self.states[me] = self.strategy.receive(self.states[me], heard, row)

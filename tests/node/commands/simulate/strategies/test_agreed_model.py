@@ -49,17 +49,17 @@ def agreed(snapshots: list[Snapshot], seed: bytes = SEED) -> Anchor:
 
 @given(
     count=st.integers(1, 24),
-    lies=st.lists(st.integers(-MAGNITUDE_MAX, MAGNITUDE_MAX), min_size=8, max_size=8),
+    attacks=st.lists(st.integers(-MAGNITUDE_MAX, MAGNITUDE_MAX), min_size=8, max_size=8),
     seed=st.integers(0, 2**32),
 )
 @settings(deadline=None, max_examples=40)
 def test_no_order_matters_and_a_third_of_liars_never_leaves_the_honest_range(
-    count: int, lies: list[int], seed: int
+    count: int, attacks: list[int], seed: int
 ) -> None:
     rng = random.Random(seed)
-    liars = (count - 1) // 3
-    true = [honest(who) for who in range(liars + 1, count + 1)]
-    everybody = [garbage(who, lies[who - 1]) for who in range(1, liars + 1)] + true
+    num_byzantine = (count - 1) // 3
+    true = [honest(who) for who in range(num_byzantine + 1, count + 1)]
+    everybody = [garbage(who, attacks[who - 1]) for who in range(1, num_byzantine + 1)] + true
     key = rng.randbytes(8)
     found = agreed(everybody, key)
     assert agreed(rng.sample(everybody, count), key).root() == found.root()

@@ -16,10 +16,10 @@ from shoal.node.commands.simulate.strategies.attacks import (
 from shoal.node.commands.simulate.strategies.robust import plain_pull
 
 
-def sight(liars: int = 3) -> Sight:
+def sight(num_byzantine: int = 3) -> Sight:
     chance = torch.Generator().manual_seed(0)
     honest = torch.randn(13, 400, generator=chance) + 0.5
-    return Sight(honest[0], honest, liars, chance)
+    return Sight(honest[0], honest, num_byzantine, chance)
 
 
 def test_flipped_signs_point_the_other_way() -> None:
@@ -57,9 +57,11 @@ def test_a_little_stays_within_the_spread_of_the_honest() -> None:
 
 
 # Quantiles of the normal distribution at 24/38, 7/13 and 1/2.
-@pytest.mark.parametrize(("members", "liars", "z"), [(50, 12, 0.336), (16, 3, 0.0966), (3, 1, 0)])
-def test_z_is_the_quantile_of_the_paper(members: int, liars: int, z: float) -> None:
-    assert alie_z(members, liars) == pytest.approx(z, abs=1e-3)
+@pytest.mark.parametrize(
+    ("members", "num_byzantine", "z"), [(50, 12, 0.336), (16, 3, 0.0966), (3, 1, 0)]
+)
+def test_z_is_the_quantile_of_the_paper(members: int, num_byzantine: int, z: float) -> None:
+    assert alie_z(members, num_byzantine) == pytest.approx(z, abs=1e-3)
 
 
 def test_dissensus_undoes_what_the_honest_neighbours_pull_and_more() -> None:

@@ -29,7 +29,7 @@ def test_a_liar_pulls_no_farther_than_an_honest_neighbour_could(
 ) -> None:
     differences = close(6, seed)
     differences[5] = differences[5] / differences[5].norm() * size
-    pulled = robust_pull(rule, liars=1)(differences, equal(6))
+    pulled = robust_pull(rule, num_byzantine=1)(differences, equal(6))
     honest = plain_pull(differences[:5], equal(6)[:5])
     farthest = float(differences[:5].norm(dim=1).max())
     # ClippedGossip's radius grows with what the honest weigh against the liar, here 5 to 1.
@@ -43,7 +43,7 @@ def test_a_liar_pulls_no_farther_than_an_honest_neighbour_could(
 def test_what_is_no_number_does_not_pull_at_all(bad: float, rule: str) -> None:
     differences = close(6)
     differences[2, 3] = bad
-    assert torch.isfinite(robust_pull(rule, liars=1)(differences, equal(6))).all()
+    assert torch.isfinite(robust_pull(rule, num_byzantine=1)(differences, equal(6))).all()
 
 
 def test_cs_plus_clips_to_the_neighbour_that_honest_ones_must_reach() -> None:
@@ -66,5 +66,6 @@ def test_clipped_gossip_clips_to_the_spread_of_the_closest() -> None:
 def test_without_liars_everybody_is_heard_as_they_are() -> None:
     differences = close(4)
     assert torch.equal(
-        robust_pull("cs+", liars=0)(differences, equal(4)), plain_pull(differences, equal(4))
+        robust_pull("cs+", num_byzantine=0)(differences, equal(4)),
+        plain_pull(differences, equal(4)),
     )

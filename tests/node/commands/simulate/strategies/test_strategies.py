@@ -172,7 +172,7 @@ def test_what_is_not_finite_is_never_said_and_does_no_lasting_harm(name: str) ->
     rows = mixing_rows(graph("ring", world.ids)) if strategy.reach is Reach.NEIGHBOURS else {}
     for number in range(3):
         world.round(number, rows)
-        assert world.ids[0] not in world.said
+        assert world.ids[0] not in world.sent
     assert torch.isfinite(world.models()).all()
 
 
@@ -180,7 +180,7 @@ def test_what_is_not_finite_is_never_said_and_does_no_lasting_harm(name: str) ->
 def test_a_message_counts_every_byte(name: str) -> None:
     world = Targets(STRATEGIES[name], COUNT)
     world.round(0, {})
-    for message in world.said.values():
+    for message in world.sent.values():
         if isinstance(message, Framed):
             assert message.size_bytes >= len(message.frame) + 128 + 64
         else:

@@ -7,15 +7,15 @@ import warnings
 import pytest
 
 from shoal.node.common.counters import Meters
-from shoal.node.network.carrier import Carrier
-from shoal.node.network.doors import Doors
+from shoal.node.network.nat_relay import NatRelay
+from shoal.node.network.tunnels import Tunnels
 
 
-def doors_of_a_node() -> Doors:
-    return Doors(
+def tunnels_of_a_node() -> Tunnels:
+    return Tunnels(
         me=b"me",
         listen="127.0.0.1:1",
-        carrier=Carrier(Meters()),
+        nat_relay=NatRelay(Meters()),
         dialled=list,
         preferred=list,
         stub=lambda member: pytest.fail(f"{member!r} is called"),
@@ -26,12 +26,12 @@ def doors_of_a_node() -> Doors:
 @pytest.mark.parametrize("turns", range(1, 12))
 def test_closing_ends_a_connection_however_far_it_has_come(turns: int) -> None:
     async def story() -> None:
-        doors = doors_of_a_node()
-        path = (await doors.open(b"member")).removeprefix("unix:")
+        tunnels = tunnels_of_a_node()
+        path = (await tunnels.open(b"member")).removeprefix("unix:")
         reader, writer = await asyncio.open_unix_connection(path)
         for _ in range(turns):
             await asyncio.sleep(0)
-        await doors.close()
+        await tunnels.close()
         async with asyncio.timeout(5):
             assert await reader.read() == b""
         writer.close()
@@ -42,13 +42,13 @@ def test_closing_ends_a_connection_however_far_it_has_come(turns: int) -> None:
 @pytest.mark.parametrize("turns", range(4))
 def test_a_door_is_closed_though_whoever_opened_it_did_not_wait(turns: int) -> None:
     async def story() -> None:
-        doors = doors_of_a_node()
-        opening = asyncio.create_task(doors.open(b"member"))
+        tunnels = tunnels_of_a_node()
+        opening = asyncio.create_task(tunnels.open(b"member"))
         for _ in range(turns):
             await asyncio.sleep(0)
         opening.cancel()
         await asyncio.gather(opening, return_exceptions=True)
-        await doors.close()
+        await tunnels.close()
 
     with warnings.catch_warnings(record=True) as left_open:
         warnings.simplefilter("always", ResourceWarning)

@@ -9,9 +9,9 @@ import pytest
 
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
-from shoal.node.network import carrier as carrying
-from shoal.node.network.carrier import CONNECTIONS_OF_ONE_MAX, Carrier, Read
-from shoal.node.network.doors import Doors, is_door
+from shoal.node.network import nat_relay as relay_module
+from shoal.node.network.nat_relay import CONNECTIONS_OF_ONE_MAX, NatRelay, Read
+from shoal.node.network.tunnels import Tunnels, is_tunnel
 from testing.mesh import RunningNode, any_address, found_mesh, running, until, until_rebuilt
 
 # Types of TLS records, and the versions that TLS 1.3 writes in their headers.
@@ -40,9 +40,9 @@ def take_time(nodes: list[RunningNode]) -> None:
 class Eavesdropper:
     """Notes what a carrier passes on, and alters one byte of a connection."""
 
-    def __init__(self, carrier: Carrier) -> None:
-        self._connect = carrier.connect
-        carrier.connect = self.connect  # type: ignore[method-assign]
+    def __init__(self, nat_relay: NatRelay) -> None:
+        self._connect = nat_relay.connect
+        nat_relay.connect = self.connect  # type: ignore[method-assign]
         self.heard: list[tuple[bytearray, bytearray]] = []
         self.open: set[int] = set()
         self.altered: int | None = None
@@ -89,13 +89,15 @@ def test_validators_that_only_dial_out_commit_through_the_one_that_does_not(tmp_
     async def story() -> None:
         async with running(directories, rounds=0) as nodes:
             take_time(nodes)
-            ear = Eavesdropper(nodes[0].node.links.carrier)
+            ear = Eavesdropper(nodes[0].node.links.nat_relay)
             await until(lambda: all_linked(nodes), nodes)
             await until_rebuilt(nodes, 2)
             meters = nodes[0].node.meters
-            assert meters.sent_bytes["carried"] > 0 and nodes[0].node.links.carrier.connections >= 3
-            doors = [nodes[1].node.links.record(node.id).door for node in (nodes[0], nodes[2])]
-            assert doors[0] == "" and is_door(doors[1] or "")
+            assert (
+                meters.sent_bytes["carried"] > 0 and nodes[0].node.links.nat_relay.connections >= 3
+            )
+            tunnels = [nodes[1].node.links.record(node.id).tunnel for node in (nodes[0], nodes[2])]
+            assert tunnels[0] == "" and is_tunnel(tunnels[1] or "")
 
             used = [number for number in ear.open if len(ear.heard[number][0]) > 1000]
             assert used
@@ -130,18 +132,18 @@ def test_another_member_carries_when_one_dies(tmp_path: Path) -> None:
 
 
 def test_a_member_has_a_limited_number_of_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(carrying, "ANSWER_S", 0.2)
-    caller, callee, carrier = b"a" * 32, b"b" * 32, Carrier(Meters())
+    monkeypatch.setattr(relay_module, "ANSWER_S", 0.2)
+    caller, callee, nat_relay = b"a" * 32, b"b" * 32, NatRelay(Meters())
 
     async def nothing() -> bytes:
         return b""
 
     async def call(member: bytes) -> list[bytes]:
-        return [piece async for piece in carrier.connect(caller, member, nothing)]
+        return [piece async for piece in nat_relay.connect(caller, member, nothing)]
 
     async def story() -> None:
         assert await call(callee) == [], "it does not wait here"
-        waiting = carrier.wait(callee)
+        waiting = nat_relay.wait(callee)
         summons = asyncio.ensure_future(anext(waiting))
         await asyncio.sleep(0)
         calls = [asyncio.create_task(call(callee)) for _ in range(CONNECTIONS_OF_ONE_MAX)]
@@ -149,27 +151,27 @@ def test_a_member_has_a_limited_number_of_connections(monkeypatch: pytest.Monkey
         with pytest.raises(PeerError, match="busy"):
             await call(callee)
         assert await asyncio.gather(*calls) == [[]] * CONNECTIONS_OF_ONE_MAX, "nobody answered"
-        assert carrier.connections == 0
+        assert nat_relay.connections == 0
 
     asyncio.run(story())
 
 
 def test_closed_doors_stay_closed() -> None:
     async def story() -> None:
-        doors = Doors(
+        tunnels = Tunnels(
             me=b"a" * 32,
             listen=any_address(),
-            carrier=Carrier(Meters()),
+            nat_relay=NatRelay(Meters()),
             dialled=list,
             preferred=list,
             stub=lambda member: pytest.fail(f"nobody can carry to {member!r}"),
         )
-        address = await doors.open(b"b" * 32)
+        address = await tunnels.open(b"b" * 32)
         reader, writer = await asyncio.open_unix_connection(address.removeprefix("unix:"))
-        await doors.close()
+        await tunnels.close()
         with suppress(ConnectionResetError):
             assert await reader.read() == b"", "also where the door had not looked yet"
-        assert await doors.open(b"c" * 32) == ""
+        assert await tunnels.open(b"c" * 32) == ""
         writer.close()
 
     asyncio.run(story())

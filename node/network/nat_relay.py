@@ -18,8 +18,8 @@ from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.common.token_bucket import TokenBucket
 from shoal.node.network.authorization import Gate
-from shoal.node.network.carry_messages import Piece, Summons, WaitRequest
 from shoal.node.network.message_screen import sound
+from shoal.node.network.nat_relay_messages import Piece, Summons, WaitRequest
 from shoal.proto import carry_pb2_grpc
 
 # Connections: of all members, and of each that asks for them.
@@ -44,7 +44,7 @@ class _Line:
         self.answered, self.ended = asyncio.Event(), asyncio.Event()
 
 
-class Carrier:
+class NatRelay:
     """The members that wait here, and the connections between members."""
 
     def __init__(self, meters: Meters) -> None:
@@ -157,15 +157,15 @@ class Carrier:
 class CarryServicer(carry_pb2_grpc.CarryServicer):
     """The service for other members; the gate turns a PeerError into a refusal."""
 
-    def __init__(self, carrier: Carrier, gate: Gate) -> None:
-        self._carrier = carrier
+    def __init__(self, nat_relay: NatRelay, gate: Gate) -> None:
+        self._nat_relay = nat_relay
         self._gate = gate
 
     async def Wait(self, request: WaitRequest, context: Any) -> AsyncIterator[Summons]:
         """Tell the caller of connections to it."""
         sound(request)
         member = self._gate.caller(context).node_id
-        async with aclosing(self._carrier.wait(member)) as summons:
+        async with aclosing(self._nat_relay.wait(member)) as summons:
             async for each in summons:
                 yield each
 
@@ -181,14 +181,14 @@ class CarryServicer(carry_pb2_grpc.CarryServicer):
         if first is grpc.aio.EOF:
             raise PeerError("malformed-message", "a connection without a first message")
         if sound(first).WhichOneof("to") == "ticket":
-            replies = self._carrier.answer(caller, first.ticket, read)
+            replies = self._nat_relay.answer(caller, first.ticket, read)
         else:
-            replies = self._carrier.connect(caller, first.member, read)
+            replies = self._nat_relay.connect(caller, first.member, read)
         async with aclosing(replies):
             async for piece in replies:
                 yield Piece(data=piece)
 
 
-def serve_carrying(server: grpc.aio.Server, carrier: Carrier, gate: Gate) -> None:
+def serve_nat_relay(server: grpc.aio.Server, nat_relay: NatRelay, gate: Gate) -> None:
     """Register the service; `server` is the members' port, behind the gate."""
-    carry_pb2_grpc.add_CarryServicer_to_server(CarryServicer(carrier, gate), server)
+    carry_pb2_grpc.add_CarryServicer_to_server(CarryServicer(nat_relay, gate), server)

@@ -89,7 +89,7 @@ class Served:
             self.engine.retire()
 
 
-class More(Protocol):
+class LazyModels(Protocol):
     """Models that are opened when a request names them."""
 
     def names(self) -> list[str]:
@@ -100,7 +100,7 @@ class More(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
+class ServerContext:
     """What the application needs from its environment.
 
     current: returns the checkpoint to serve; run: runs blocking work in one thread, in order;
@@ -119,12 +119,12 @@ class Surroundings:
     hosts: Collection[str] = ()
     requests_max: int = REQUESTS_MAX
     others: Mapping[str, Served] = field(default_factory=dict)
-    more: More | None = None
+    more: LazyModels | None = None
     unchecked_s: Callable[[], float] | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class ActiveRequest:
     """A request in progress: its model, the number of prompt tokens, and the choices.
 
     choices: the pieces of each text; must be closed (`contextlib.aclosing`), even if read to the
@@ -142,7 +142,7 @@ class Key:
     def __init__(self, key: str) -> None:
         self._digest = hashlib.sha256(key.encode()).digest() if key else b""
 
-    def is_shown(self, authorization: str) -> bool:
+    def matches(self, authorization: str) -> bool:
         """Whether this header or metadata value contains the key."""
         kind, _, shown = authorization.partition(" ")
         # Compare hashes, so that the time does not reveal the key's length.
@@ -152,23 +152,23 @@ class Key:
         )
 
 
-class Desk:
+class Scheduler:
     """Accepts requests; those that cannot be answered at once wait for their turn."""
 
-    def __init__(self, given: Surroundings) -> None:
-        self.given = given
+    def __init__(self, context: ServerContext) -> None:
+        self.context = context
         self.busy = 0
-        self._places = asyncio.Semaphore(given.requests_max)
+        self._places = asyncio.Semaphore(context.requests_max)
 
     def models(self) -> dict[str, Served]:
         """The models by name, that of the node first."""
-        return {MODEL: self.given.current(), **self.given.others}
+        return {MODEL: self.context.current(), **self.context.others}
 
     async def model(self, name: str) -> Served:
         """Return the model of this name; raises RequestError."""
         found = self.models()
         if name not in found:
-            if self.given.more is not None and (opened := await self.given.more.open(name)):
+            if self.context.more is not None and (opened := await self.context.more.open(name)):
                 return opened
             known = " and ".join(f'"{each}"' for each in found)
             raise RequestError(
@@ -182,7 +182,7 @@ class Desk:
     @contextmanager
     def place(self) -> Iterator[None]:
         """Count a request; raises RequestError if too many wait."""
-        if self.busy >= self.given.requests_max + WAITING_MAX:
+        if self.busy >= self.context.requests_max + WAITING_MAX:
             raise RequestError(
                 f"{self.busy} requests are in progress, which is the maximum; try again soon",
                 status=429,
@@ -194,7 +194,7 @@ class Desk:
         finally:
             self.busy -= 1
 
-    async def begin(self, asked: Request, seed: int) -> Begun:
+    async def begin(self, asked: Request, seed: int) -> ActiveRequest:
         """Start the response to a request that was counted; raises RequestError.
 
         seed: used if the request has none; each further choice has the next one.
@@ -210,7 +210,7 @@ class Desk:
             for prompt, sampling in prompts
             for number in range(asked.n)
         ]
-        return Begun(served, sum(len(prompt) for prompt, _ in prompts), choices)
+        return ActiveRequest(served, sum(len(prompt) for prompt, _ in prompts), choices)
 
     async def _choice(
         self, served: Served, asked: Request, prompt: list[int], sampling: Sampling
@@ -236,18 +236,18 @@ class Desk:
         likelihoods: list[Likelihood] = []
         if top is not None:
             parts = model.score(prompt, top)
-            while (part := await self.given.run(lambda: next(parts, None))) is not None:
+            while (part := await self.context.run(lambda: next(parts, None))) is not None:
                 likelihoods += part
         return Piece(model.decode(prompt), 0, 0, "", tuple(likelihoods))
 
     async def _in_turns(self, stream: Stream) -> AsyncGenerator[Piece, None]:
         """Advance a stream in the computing thread, and close it there."""
         try:
-            while (piece := await self.given.run(lambda: next(stream, None))) is not None:
+            while (piece := await self.context.run(lambda: next(stream, None))) is not None:
                 yield piece
         finally:
             # Runs even if this task is cancelled, and after the work in progress.
-            await self.given.run(stream.close)
+            await self.context.run(stream.close)
 
 
 def _prepare(served: Served, asked: Request, seed: int) -> list[tuple[list[int], Sampling]]:
@@ -273,7 +273,12 @@ def _prepare(served: Served, asked: Request, seed: int) -> list[tuple[list[int],
             model.encode(prompt) if isinstance(prompt, str) else prompt for prompt in asked.prompt
         ]
     found = [
-        (prompt, asked.sampling(model.settings, room=model.room(prompt), seed=seed, stop=stop))
+        (
+            prompt,
+            asked.sampling(
+                model.settings, tokens_left=model.tokens_left(prompt), seed=seed, stop=stop
+            ),
+        )
         for prompt in prompts
     ]
     if asked.schema_wanted is not None and not all(

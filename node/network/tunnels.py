@@ -1,8 +1,8 @@
 """Reach members that cannot be dialled, and be reached without accepting connections.
 
 For each such member there is a local socket, its door. A connection to it goes through another
-member that both can reach (carrier.py), so everything that dials an address works over it as it is.
-To be reachable in the same way, this node keeps calls open to a few members that it can dial.
+member that both can reach (nat_relay.py), so everything that dials an address works over it as it
+is. To be reachable in the same way, this node keeps calls open to a few members that it can dial.
 """
 
 import asyncio
@@ -20,12 +20,12 @@ import structlog
 from shoal.node.common.addresses import is_wildcard, split_address
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import short
-from shoal.node.network.carrier import ANSWER_S, Carrier
-from shoal.node.network.carry_messages import DATA_BYTES_MAX, Piece, Summons, WaitRequest
 from shoal.node.network.message_screen import sound
+from shoal.node.network.nat_relay import ANSWER_S, NatRelay
+from shoal.node.network.nat_relay_messages import DATA_BYTES_MAX, Piece, Summons, WaitRequest
 
 if TYPE_CHECKING:
-    from shoal.node.network.carry_messages import Stub
+    from shoal.node.network.nat_relay_messages import Stub
 
 log = structlog.get_logger()
 
@@ -38,12 +38,12 @@ PAUSE_S = 15.0
 _LOCAL = "unix:"
 
 
-def is_door(address: str) -> bool:
+def is_tunnel(address: str) -> bool:
     """Whether an address leads to a member through another."""
     return address.startswith(_LOCAL)
 
 
-class Doors:
+class Tunnels:
     """The doors of one node to other members, and its own through others."""
 
     def __init__(
@@ -51,7 +51,7 @@ class Doors:
         *,
         me: bytes,
         listen: str,
-        carrier: Carrier,
+        nat_relay: NatRelay,
         dialled: Callable[[], Collection[bytes]],
         preferred: Callable[[], Collection[bytes]],
         stub: Callable[[bytes], "Stub"],
@@ -61,7 +61,7 @@ class Doors:
         """
         self._me = me
         self._listen = listen
-        self._carrier = carrier
+        self._nat_relay = nat_relay
         self._dialled = dialled
         self._preferred = preferred
         self._stub = stub
@@ -143,17 +143,17 @@ class Doors:
             key=lambda each: (each not in preferred, hashlib.sha256(member + each).digest()),
         )
 
-    async def _wait_at(self, carrier: bytes) -> None:
+    async def _wait_at(self, relay_id: bytes) -> None:
         try:
-            async for summons in self._stub(carrier).Wait(WaitRequest()):
-                self._spawn(self._answer(carrier, sound(summons)))
+            async for summons in self._stub(relay_id).Wait(WaitRequest()):
+                self._spawn(self._answer(relay_id, sound(summons)))
         except (grpc.aio.AioRpcError, PeerError) as error:
-            log.debug("carry.not-waiting", carrier=short(carrier), why=_why(error))
+            log.debug("carry.not-waiting", nat_relay=short(relay_id), why=_why(error))
         # Gone, or a version without this service.
-        await asyncio.sleep(PAUSE_S if carrier in self._dialled() else 0)
-        self._waits.pop(carrier, None)
+        await asyncio.sleep(PAUSE_S if relay_id in self._dialled() else 0)
+        self._waits.pop(relay_id, None)
 
-    async def _answer(self, carrier: bytes, summons: Summons) -> None:
+    async def _answer(self, relay_id: bytes, summons: Summons) -> None:
         """Connect a caller to this node's own port."""
         host, port = split_address(self._listen)
         if is_wildcard(self._listen):
@@ -161,39 +161,39 @@ class Doors:
         with suppress(OSError):
             reader, writer = await asyncio.open_connection(host, port)
             if not self.callers:  # The first one ever.
-                log.info("node.reached-through", carrier=short(carrier))
-            self.callers[carrier] += 1
+                log.info("node.reached-through", nat_relay=short(relay_id))
+            self.callers[relay_id] += 1
             try:
                 first = Piece(ticket=summons.ticket)
-                await self._through(carrier, first, reader, writer)
+                await self._through(relay_id, first, reader, writer)
             finally:
-                self.callers[carrier] -= 1
+                self.callers[relay_id] -= 1
                 writer.close()
 
     async def _enter(
         self, member: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Connect somebody at a door to its member."""
-        if self._carrier.is_waiting(member):
-            carried = self._carrier.connect(self._me, member, lambda: reader.read(DATA_BYTES_MAX))
+        if self._nat_relay.is_waiting(member):
+            carried = self._nat_relay.connect(self._me, member, lambda: reader.read(DATA_BYTES_MAX))
             if await _join(carried, writer):
                 self.through[member] = self._me
                 return
-        for carrier in self._in_order(member)[:ASKED_MAX]:
+        for relay_id in self._in_order(member)[:ASKED_MAX]:
             first = Piece(member=member)
-            if carrier != member and await self._through(carrier, first, reader, writer):
-                self.through[member] = carrier
+            if relay_id != member and await self._through(relay_id, first, reader, writer):
+                self.through[member] = relay_id
                 return
 
     async def _through(
         self,
-        carrier: bytes,
+        relay_id: bytes,
         first: Piece,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> bool:
         """Hold one end of a connection through a member; returns whether the other end came."""
-        call = self._stub(carrier).Connect()
+        call = self._stub(relay_id).Connect()
 
         async def pass_on() -> None:
             while data := await reader.read(DATA_BYTES_MAX):

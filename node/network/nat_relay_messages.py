@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     # The type for other modules, which need no generated code.
     Stub = CarryAsyncStub
 
-__all__ = ["Piece", "Summons", "WaitRequest", "carry_stub"]
+__all__ = ["Piece", "Summons", "WaitRequest", "nat_relay_stub"]
 
 WAIT, CONNECT = "/shoal.v1.Carry/Wait", "/shoal.v1.Carry/Connect"
 DATA_BYTES_MAX = 64 * 1024
@@ -24,7 +24,7 @@ SUMMONS = Screen(Summons, Summons.FromString, bytes_max=64)
 PIECES = Screen(Piece, Piece.FromString, bytes_max=DATA_BYTES_MAX + 64)
 
 
-def carry_stub(channel: grpc.aio.Channel) -> "CarryAsyncStub":
+def nat_relay_stub(channel: grpc.aio.Channel) -> "CarryAsyncStub":
     """A client of Carry that validates every reply."""
     strict: Any = StrictChannel(channel, {WAIT: SUMMONS, CONNECT: PIECES})
     stub: CarryAsyncStub = CarryStub(strict)
