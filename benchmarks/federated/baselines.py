@@ -1,0 +1,205 @@
+"""The three baselines, pooled training, the best member alone and FedAvg, and their tuning.
+
+Trained weights are kept in the work directory, so no run is made twice.
+"""
+
+import json
+import math
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import asdict
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
+
+from benchmarks.federated.activations import cached, skip_frozen_layers
+from benchmarks.federated.experiment import Experiment
+from benchmarks.federated.fedavg import fedavg
+from benchmarks.federated.learner import Tensors
+from benchmarks.federated.pretrained import Encoder
+from benchmarks.federated.processes import ROOT
+from benchmarks.federated.results import Result, Results
+from benchmarks.federated.trainer import Trainer, set_weights, weights_of
+
+RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1, 3e-1, 1.0, 3.0)
+# The pooled run saves its weights so many times if a milestone has to be found.
+PARTS = 24
+TUNING_SEED = 0
+
+
+def search(first: float, badness: Callable[[float], tuple[float, ...]]) -> float:
+    """Walk along RATES until both neighbours of the best rate have been tried; returns it."""
+    best = RATES.index(first)
+    tried = {best: badness(first)}
+    while untried := [i for i in (best - 1, best + 1) if 0 <= i < len(RATES) and i not in tried]:
+        tried[untried[0]] = badness(RATES[untried[0]])
+        best = min(tried, key=tried.__getitem__)
+    return RATES[best]
+
+
+class Baselines:
+    """Runs the baselines of one workload. Each method returns the fields of a result."""
+
+    def __init__(self, experiment: Experiment, results: Results) -> None:
+        self._experiment, self._results = experiment, results
+        self._learner, self._workload = experiment.learner, experiment.workload
+        self._is_cached = isinstance(self._learner, Encoder)
+        self._parts: dict[str, tuple[list[Tensors], float]] = {}
+
+    def pooled(self, split: str, seed: int, *, use_cache: bool = False) -> Result:
+        """Train on all members' data in one place."""
+        rate = self._tuned("pooled")
+        use_cache = use_cache and self._is_cached
+        files = [self._pooled_cached(rate, seed)] if use_cache else self._script(rate, seed)
+        result = self._result(files[-1], split, seed) | {"rate": rate, "cached": use_cache}
+        if (milestone := self._workload.milestone) and not use_cache:
+            reached = (
+                f for f in files if self._learner.value(self._scored(f, "test")) >= milestone
+            )
+            result["milestone_cpu_s"] = next((_costs(file)["cpu_s"] for file in reached), None)
+        return result
+
+    def alone(self, split: str, seed: int) -> Result:
+        """Train each member alone at pooled's rate; report the best one on the validation data."""
+        rate = self._tuned("pooled")
+        files = [
+            self._trained(f"alone-{split}-{index}", rate, seed, self._plain(data, rate, seed))
+            for index, data in enumerate(self._members(split, seed))
+        ]
+        best = min(files, key=lambda file: self._badness(self._validated(file)))
+        return self._result(best, split, seed) | {"rate": rate, "cached": self._is_cached}
+
+    def fedavg(self, split: str, seed: int) -> Result:
+        """Train with FedAvg."""
+        rate = self._tuned("fedavg")
+        file = self._fedavg(split, rate, seed)
+        return self._result(file, split, seed) | {"rate": rate, "cached": self._is_cached}
+
+    def _tuned(self, method: str) -> float:
+        """The best rate on the validation data. FedAvg's search starts at pooled's rate."""
+
+        def badness(rate: float) -> tuple[float, float]:
+            key = {"trial": method, "workload": self._workload.name, "rate": rate}
+            if not self._results.find(**key):
+                if method == "fedavg":
+                    file = self._fedavg(self._workload.hardest_split, rate, TUNING_SEED)
+                elif self._is_cached:
+                    file = self._pooled_cached(rate, TUNING_SEED)
+                else:
+                    file = self._script(rate, TUNING_SEED)[-1]
+                self._results.add(key | self._validated(file) | _costs(file))
+            return self._badness(self._results.find(**key)[-1])
+
+        first = self._workload.first_rate if method == "pooled" else self._tuned("pooled")
+        return search(first, badness)
+
+    def _validated(self, file: Path) -> Result:
+        scored = self._scored(file, "validation")
+        value, loss = self._learner.value(scored), float(scored[:, 2].mean())
+        if not math.isfinite(loss):
+            return {"validation": None}
+        return {"validation": round(value, 4), "validation_loss": round(loss, 4)}
+
+    def _badness(self, trial: Result) -> tuple[float, float]:
+        """The metric decides, and the loss breaks ties. A run that diverged is the worst."""
+        if trial["validation"] is None:
+            return math.inf, math.inf
+        return self._learner.badness(trial["validation"]), trial["validation_loss"]
+
+    def _result(self, file: Path, split: str, seed: int) -> Result:
+        return self._experiment.figures(self._scored(file, "test"), split, seed) | _costs(file)
+
+    def _script(self, rate: float, seed: int) -> list[Path]:
+        """Run the ordinary script; returns its weights after each part of the run."""
+        folder = self._experiment.work / f"script-{rate:g}-{seed}"
+        parts = PARTS if self._workload.milestone else 1
+        files = [folder / f"{part}.safetensors" for part in range(1, parts + 1)]
+        if not files[-1].exists():
+            kind = type(self._learner)
+            job = {"module": kind.__module__, "class": kind.__name__, "parts": parts}
+            job |= {"learner": asdict(self._learner), "rate": rate, "seed": seed}
+            folder.mkdir(exist_ok=True)
+            path = folder / "job.json"
+            path.write_text(json.dumps(job | {"examples": self._experiment.data.train}))
+            command = [sys.executable, "-m", "benchmarks.federated.pooled", str(path)]
+            subprocess.run(command, check=True, cwd=ROOT)
+        return files
+
+    def _pooled_cached(self, rate: float, seed: int) -> Path:
+        return self._trained("pooled", rate, seed, self._plain(self._part("train")[0], rate, seed))
+
+    def _plain(self, data: list[Tensors], rate: float, seed: int) -> Callable[[Any], int]:
+        def train(model: Any) -> int:
+            trainer = Trainer(self._learner, model, data, rate=rate, seed=seed)
+            trainer.train(trainer.steps)
+            return 0
+
+        return train
+
+    def _fedavg(self, split: str, rate: float, seed: int) -> Path:
+        clients = self._members(split, seed)
+
+        def train(model: Any) -> int:
+            return fedavg(self._learner, model, clients, rate=rate, seed=seed)
+
+        return self._trained(f"fedavg-{split}", rate, seed, train)
+
+    def _trained(self, name: str, rate: float, seed: int, train: Callable[[Any], int]) -> Path:
+        """Return the file with the weights of a run in this process. `train` returns bytes sent."""
+        file = self._experiment.work / f"{name}-{rate:g}-{seed}.safetensors"
+        if not file.exists():
+            began = time.process_time()
+            torch.manual_seed(seed)
+            model = self._build()
+            sent = train(model)
+            spent = time.process_time() - began + self._part("train")[1]
+            save_file(weights_of(model), file, {"cpu_s": str(spent), "bytes": str(sent)})
+        return file
+
+    def _members(self, split: str, seed: int) -> list[list[Tensors]]:
+        train = self._part("train")[0]
+        members = self._experiment.members(split, seed)
+        return [[train[index] for index in each if index < len(train)] for each in members]
+
+    def _part(self, name: str) -> tuple[list[Tensors], float]:
+        """The encoded train, validation or test data, and the CPU seconds of its frozen layers."""
+        if name not in self._parts:
+            encoded = self._learner.encode(getattr(self._experiment.data, name))
+            path = self._experiment.work / f"activations-{name}.safetensors"
+            self._parts[name] = (
+                cached(self._learner, encoded, path)
+                if isinstance(self._learner, Encoder)
+                else (encoded, 0.0)
+            )
+        return self._parts[name]
+
+    def _scored(self, file: Path, part: str) -> Any:
+        """The scored examples of a part of the data, which are kept beside the weights."""
+        path = file.with_suffix(f".{part}")
+        if not path.exists():
+            set_weights(self._scorer, load_file(file))
+            rows = self._learner.score(self._scorer, self._part(part)[0])
+            save_file({"rows": torch.from_numpy(rows)}, path)
+        return load_file(path)["rows"].numpy()
+
+    @cached_property
+    def _scorer(self) -> Any:
+        return self._build()
+
+    def _build(self) -> Any:
+        model = self._learner.build()
+        if self._is_cached:
+            skip_frozen_layers(model)
+        return model
+
+
+def _costs(file: Path) -> Result:
+    with safe_open(file, "pt") as weights:
+        costs = weights.metadata()
+    return {"cpu_s": round(float(costs["cpu_s"]), 1), "bytes": int(costs.get("bytes", 0))}

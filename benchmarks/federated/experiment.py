@@ -1,0 +1,40 @@
+"""A workload with its data loaded: the members' shares, and the figures of a scored model."""
+
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.federated.datasets import Data
+from benchmarks.federated.rows import MEMBERS, Workload
+from shoal.training.partition import partition
+
+
+class Experiment:
+    """What all methods share. `work` is the directory for this workload's files."""
+
+    def __init__(self, workload: Workload, data: Data, work: Path) -> None:
+        self.workload, self.data, self.work = workload, data, work
+        self.learner = replace(workload.learner, labels=workload.learner.labels_in(data.owned))
+        work.mkdir(parents=True, exist_ok=True)
+
+    def members(self, split: str, seed: int) -> list[list[int]]:
+        """Return each member's indices into `data.owned`."""
+        return partition([each.group for each in self.data.owned], MEMBERS, split, seed)
+
+    def figures(self, scored: np.ndarray, split: str, seed: int) -> dict[str, float]:
+        """Return the test metric, and that of the member whom the model serves worst.
+
+        For a member, a test example weighs as much as the share of its group that the member owns.
+        """
+        groups = [each.group for each in self.data.owned]
+        totals, values = Counter(groups), []
+        for indices in self.members(split, seed):
+            own = Counter(groups[index] for index in indices)
+            weights = [own[each.group] / max(1, totals[each.group]) for each in self.data.test]
+            values.append(self.learner.value(scored, np.array(weights)))
+        return {
+            "value": round(self.learner.value(scored), 4),
+            "worst_member": round(max(values, key=self.learner.badness), 4),
+        }

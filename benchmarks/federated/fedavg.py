@@ -1,0 +1,55 @@
+"""FedAvg in one process: the clients take turns, and Flower's strategy aggregates their weights."""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from benchmarks.federated.learner import Learner, Tensors
+from benchmarks.federated.trainer import Trainer, set_weights, trainable
+
+# Shoal's default.
+LOCAL_STEPS = 5
+
+
+def fedavg(
+    learner: Learner, model: Any, clients: Sequence[Sequence[Tensors]], *, rate: float, seed: int
+) -> int:
+    """Train the model for the learner's epochs; returns the bytes sent to and from the server.
+
+    All clients take part in every round and keep their optimiser state, as Shoal's members do.
+    Only trained tensors are sent.
+    """
+    try:
+        from flwr.common import Code, FitRes, Status, ndarrays_to_parameters, parameters_to_ndarrays
+        from flwr.server.strategy import FedAvg
+    except ImportError as error:
+        raise SystemExit(f"FedAvg needs Flower ({error}); see --help") from None
+
+    examples_per_round = len(clients) * LOCAL_STEPS * learner.batch
+    rounds = math.ceil(learner.epochs * sum(map(len, clients)) / examples_per_round)
+    trainers = [
+        Trainer(learner, model, data, rate=rate, seed=seed + index, steps=rounds * LOCAL_STEPS)
+        for index, data in enumerate(clients)
+    ]
+
+    def serialised() -> Any:
+        return ndarrays_to_parameters([each.detach().numpy() for each in trainable(model).values()])
+
+    def deserialised(parameters: Any) -> Tensors:
+        tensors = map(torch.from_numpy, parameters_to_ndarrays(parameters))
+        return dict(zip(trainable(model), tensors, strict=True))
+
+    strategy, shared, sent = FedAvg(fit_metrics_aggregation_fn=lambda _: {}), serialised(), 0
+    for number in range(1, rounds + 1):
+        weights, replies = deserialised(shared), list[Any]()
+        for trainer, data in zip(trainers, clients, strict=True):
+            set_weights(model, weights)
+            trainer.train(LOCAL_STEPS)
+            reply = FitRes(Status(Code.OK, ""), serialised(), len(data), {})
+            replies.append((None, reply))
+            sent += sum(map(len, (*shared.tensors, *reply.parameters.tensors)))
+        shared, _ = strategy.aggregate_fit(number, replies, [])
+    set_weights(model, deserialised(shared))
+    return sent

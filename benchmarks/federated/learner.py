@@ -1,0 +1,107 @@
+"""What the benchmark needs to know about a task: its model, loss, metric and file format."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+from torch.nn.utils.rnn import pad_sequence
+
+from benchmarks.federated.datasets import Example
+
+Tensors = dict[str, torch.Tensor]
+# The label of padding and of other positions that have no loss.
+IGNORED = -100
+
+
+@dataclass(frozen=True)
+class Learner(ABC):
+    """A task with its model (a name on the hub or a directory) and the baselines' run length.
+
+    Every metric is a ratio of two sums over examples, so that it can be weighted for a member.
+    """
+
+    model: str
+    epochs: int
+    batch: int
+    labels: Sequence[str] = ()
+
+    metric: ClassVar[str] = "accuracy"
+    # The ending of a member's data file.
+    suffix: ClassVar[str] = ".jsonl"
+    scoring_batch: ClassVar[int] = 32
+
+    @abstractmethod
+    def build(self) -> Any:
+        """Return the initial model, in which only the fine-tuned parameters require gradients."""
+
+    @abstractmethod
+    def encode(self, examples: Sequence[Example]) -> list[Tensors]:
+        """Return the tensors of each example, without padding."""
+
+    @abstractmethod
+    def loss(self, model: Any, batch: Tensors) -> torch.Tensor:
+        """Return the mean loss of a batch."""
+
+    @abstractmethod
+    def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
+        """Return a row for each example: the metric's numerator and denominator, and the loss."""
+
+    @abstractmethod
+    def write(self, examples: Sequence[Example], path: Path) -> None:
+        """Write a member's data as Shoal reads it."""
+
+    @abstractmethod
+    def init_options(self) -> list[str]:
+        """Return the options of `shoal init` that select this task and model."""
+
+    @abstractmethod
+    def score_checkpoint(self, checkpoint: Path, examples: Sequence[Example]) -> np.ndarray:
+        """Like `score`, for a checkpoint of Shoal."""
+
+    def labels_in(self, examples: Sequence[Example]) -> list[str]:
+        """Return the labels that the model has to tell apart."""
+        return []
+
+    def score(self, model: Any, encoded: Sequence[Tensors]) -> np.ndarray:
+        """Return the rows of `judge` for all examples, in their order."""
+        order = sorted(range(len(encoded)), key=lambda index: length(encoded[index]))
+        rows = np.zeros((len(encoded), 3))
+        model.eval()
+        with torch.no_grad():
+            for indices in chunks(order, self.scoring_batch):
+                rows[indices] = self.judge(model, collate([encoded[i] for i in indices])).numpy()
+        return rows
+
+    def value(self, rows: np.ndarray, weights: np.ndarray | None = None) -> float:
+        """Return the metric of scored examples."""
+        numerator, denominator, _ = np.average(rows, axis=0, weights=weights)
+        ratio = float(numerator / denominator) if denominator else 0.0
+        return float(np.sqrt(ratio)) if self.metric == "RMSE" else ratio
+
+    def badness(self, value: float) -> float:
+        """Order values of the metric so that the best is the smallest; NaN is the worst."""
+        return np.inf if np.isnan(value) else value if self.metric in ("loss", "RMSE") else -value
+
+
+def length(example: Tensors) -> int:
+    """The number of tokens of an example; 0 if it is not text."""
+    return len(example.get("input_ids", ()))
+
+
+def chunks(indices: list[int], size: int) -> Iterator[list[int]]:
+    """Consecutive parts of at most `size` indices."""
+    return (indices[start : start + size] for start in range(0, len(indices), size))
+
+
+def collate(examples: Sequence[Tensors]) -> Tensors:
+    """Stack examples into a batch, padded on the right."""
+    batch = {}
+    for name, first in examples[0].items():
+        column = [example[name] for example in examples]
+        padding = IGNORED if name == "labels" else 0
+        batch[name] = pad_sequence(column, True, padding) if first.dim() else torch.stack(column)
+    return batch

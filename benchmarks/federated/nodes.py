@@ -1,0 +1,190 @@
+"""Shoal's column: four real nodes on this machine, started with the documented commands."""
+
+import asyncio
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from benchmarks.federated.experiment import Experiment
+from benchmarks.federated.pretrained import Encoder, Pretrained
+from benchmarks.federated.processes import Process
+from benchmarks.federated.results import Result
+from benchmarks.federated.rows import MEMBERS, Row
+from shoal.node.common.errors import UnreachableError, UserError
+from shoal.node.common.free_ports import free_ports
+from shoal.node.storage.checkpoint_dirs import checkpoint_directories, chosen_checkpoint
+from shoal.node.telemetry.status_client import as_plain, fetch_status
+
+POLL_S = 0.25
+# Answering costs the nodes CPU time, so they are asked for their status less often.
+STATUS_S = 2.0
+RUN_MAX_S = 3600
+
+
+class Mesh:
+    """The processes of one run, and what has been seen of its nodes.
+
+    keeps_checkpoints: link each of the first node's checkpoints into kept/, since nodes prune them.
+    """
+
+    def __init__(self, folder: Path, *, keeps_checkpoints: bool) -> None:
+        self.folder, self._keeps_checkpoints = folder, keeps_checkpoints
+        self.nodes = [folder / "mesh" / f"node{index}" for index in range(MEMBERS)]
+        self.statuses: dict[Process, dict[str, Any]] = {}
+        # The CPU seconds of all processes when each checkpoint appeared.
+        self.checkpoints: dict[Path, float] = {}
+        self.stack = ExitStack()
+        self._processes: list[Process] = []
+        self._running: dict[Process, Path] = {}
+        self._deadline, self._asked = time.monotonic() + RUN_MAX_S, 0.0
+
+    @property
+    def cpu_s(self) -> float:
+        """The CPU seconds of all commands so far."""
+        return round(sum(process.cpu_s for process in self._processes), 1)
+
+    def command(self, name: str, *words: object) -> str:
+        """Run a command to its end; returns its output."""
+        process = self._start(self.folder / f"{name}.log", name, *words)
+        self.finish([process])
+        return process.log.read_text()
+
+    def node(self, directory: Path, *words: object) -> Process:
+        """Start a command that runs the node in `directory`."""
+        process = self._start(self.folder / f"{directory.name}.log", *words)
+        self._running[process] = directory
+        return process
+
+    def finish(self, processes: Sequence[Process]) -> None:
+        """Wait until these processes have ended."""
+        self.wait(lambda: not any(process.is_running() for process in processes))
+
+    def wait(self, condition: Callable[[], bool]) -> None:
+        """Watch the nodes until a condition holds."""
+        is_met = False
+        while not is_met:
+            if time.monotonic() > self._deadline:
+                raise SystemExit(f"the run in {self.folder} did not end within {RUN_MAX_S} s")
+            time.sleep(POLL_S)
+            is_met = condition()
+            running = [process for process in self._processes if process.is_running()]
+            for process in self._processes:
+                process.check()
+            self._keep_checkpoints()
+            if time.monotonic() - self._asked >= STATUS_S:
+                self._ask([process for process in running if process in self._running])
+
+    def _start(self, log: Path, *words: object) -> Process:
+        self._processes.append(process := Process(log, *words))
+        self.stack.callback(process.stop)
+        return process
+
+    def _ask(self, processes: Sequence[Process]) -> None:
+        for process in processes:
+            with suppress(UnreachableError, UserError):
+                status = as_plain(asyncio.run(fetch_status(str(self._running[process]))))
+                self.statuses[process] = status
+                process.log.with_suffix(".json").write_text(json.dumps(status))
+        self._asked = time.monotonic()
+
+    def _keep_checkpoints(self) -> None:
+        for height, checkpoint in checkpoint_directories(self.nodes[0]).items():
+            kept = self.folder / "kept" / str(height)
+            if self._keeps_checkpoints and kept not in self.checkpoints:
+                shutil.copytree(checkpoint, kept, copy_function=os.link)
+                self.checkpoints[kept] = self.cpu_s
+
+
+def run_shoal(experiment: Experiment, row: Row, seed: int, options: Sequence[str]) -> Result:
+    """Train a row with real nodes, and score the first node's best checkpoint on the test data."""
+    learner, milestone = experiment.learner, row.workload.milestone
+    folder = experiment.work / f"shoal-{row.name}-{seed}"
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
+    data, owned = f"{folder}/member{{index}}{learner.suffix}", experiment.data.owned
+    for index, share in enumerate(experiment.members(row.split, seed)):
+        learner.write([owned[each] for each in share], Path(data.format(index=index)))
+
+    # Only rows with default settings are timed to the milestone, since scoring is slow.
+    is_timed = milestone is not None and not (row.settings or row.joins_late)
+    mesh, began = Mesh(folder, keeps_checkpoints=is_timed), time.monotonic()
+    with mesh.stack:
+        _train(mesh, experiment, row, data, [f"--seed={seed}", *options])
+    seconds = round(time.monotonic() - began)
+
+    best = chosen_checkpoint(mesh.nodes[0])
+    statuses = [*mesh.statuses.values()]
+    result = experiment.figures(_scored(experiment, best), row.split, seed) | {
+        "cpu_s": mesh.cpu_s,
+        "bytes": sum(sum(status["sent_bytes"].values()) for status in statuses),
+        "seconds": seconds,
+        "height": int(best.name),
+        "reported": _reported(statuses[-1], learner.metric),
+    }
+    if milestone is not None and is_timed:
+        result["milestone_cpu_s"] = None
+        for checkpoint, cpu_s in mesh.checkpoints.items() if result["value"] >= milestone else ():
+            if learner.value(_scored(experiment, checkpoint)) >= milestone:
+                return result | {"milestone_cpu_s": cpu_s}
+    return result
+
+
+def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: list[str]) -> None:
+    learner, first = experiment.learner, mesh.nodes[0]
+    options = [*(f"--set={each}" for each in ("train.threads=1", *row.settings)), *options]
+    founders, ports = 1 if row.joins_late else MEMBERS, free_ports(MEMBERS)
+    # A mesh needs its labels named if not all data is there yet, or if the data is private.
+    names_labels = row.joins_late or any("epsilon" in each for each in options)
+    labels = ["--labels", ",".join(learner.labels)] if names_labels else []
+    mesh.command(
+        "init", first.parent, "--nodes", founders, "--host", "127.0.0.1", "--port", ports[0],
+        "--data", data, *learner.init_options(), *labels, *options,
+    )  # fmt: skip
+    mesh.finish([mesh.node(node, "run", node, "--until-done") for node in mesh.nodes[:founders]])
+    if not row.joins_late:
+        return
+    host = mesh.node(first, "run", first)
+    mesh.wait(lambda: host in mesh.statuses)
+    invitation = mesh.command("invite", first, "--role", "validator", "--uses", MEMBERS - 1)
+    token = next(word for word in invitation.split() if word.startswith("shoal1."))
+    own_settings = [each for each in options if each.startswith("--set=train.")]
+    joiners = [
+        mesh.node(
+            node, "join", "--token", token, "--dir", node, "--data", data.format(index=index),
+            "--listen", f"127.0.0.1:{ports[index]}", "--until-done", *own_settings,
+        )
+        for index, node in enumerate(mesh.nodes[1:], start=1)
+    ]  # fmt: skip
+    mesh.finish(joiners)
+
+
+def _scored(experiment: Experiment, checkpoint: Path) -> np.ndarray:
+    learner = experiment.learner
+    if isinstance(learner, Encoder) and (checkpoint / "adapter_config.json").exists():
+        checkpoint = _merged(learner, checkpoint)
+    return learner.score_checkpoint(checkpoint, experiment.data.test)
+
+
+def _merged(learner: Pretrained, checkpoint: Path) -> Path:
+    """Export adapters and their base as one model for transformers."""
+    merged = checkpoint.parents[1] / f"merged-{checkpoint.name}"
+    words = ("export", checkpoint, "--transformers", merged, "--base", learner.location)
+    process = Process(merged.with_suffix(".log"), *words)
+    while process.is_running():
+        time.sleep(POLL_S)
+    process.check()
+    return merged
+
+
+def _reported(status: dict[str, Any], metric: str) -> float | None:
+    """The metric as the run itself reports it."""
+    metrics = {each["name"]: each["value"] for each in status["training"]["metrics"]}
+    value = metrics.get(f"held_out_{metric.lower()}", metrics.get(metric.lower()))
+    return None if value is None else round(value, 4)

@@ -1,0 +1,255 @@
+"""The tasks that fine-tune a pretrained model, written with plain transformers and peft."""
+
+import json
+import shutil
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+import transformers
+from torch.nn.functional import cross_entropy
+
+from benchmarks.federated.datasets import Example
+from benchmarks.federated.learner import IGNORED, Learner, Tensors
+
+LORA_RANK, LORA_ALPHA = 8, 16
+
+
+class Pretrained(Learner):
+    """A task that Shoal has built in."""
+
+    auto_model: ClassVar[str]
+    auto_processor: ClassVar[str] = "AutoTokenizer"
+
+    @cached_property
+    def processor(self) -> Any:
+        """The tokenizer or the image processor."""
+        return getattr(transformers, self.auto_processor).from_pretrained(self.model)
+
+    @property
+    def location(self) -> str:
+        """The model as Shoal's command line names it."""
+        return self.model if Path(self.model).is_dir() else f"hub:{self.model}"
+
+    def load(self, source: str | Path, **options: Any) -> Any:
+        """Return a model in float32."""
+        logging: Any = transformers.logging
+        logging.set_verbosity_error()
+        logging.disable_progress_bar()
+        factory = getattr(transformers, self.auto_model)
+        return factory.from_pretrained(source, dtype=torch.float32, **options)
+
+
+class Encoder(Pretrained):
+    """An encoder with a new head. The head and the top layers are trained."""
+
+    trained_share: ClassVar[float] = 1 / 3
+
+    def build(self) -> Any:
+        model = self.load(self.model, num_labels=len(self.labels), ignore_mismatched_sizes=True)
+        model.base_model.requires_grad_(False)
+        layers = layers_of(model)
+        layers[-max(1, round(self.trained_share * len(layers))) :].requires_grad_()
+        if (pooler := getattr(model.base_model, "pooler", None)) is not None:
+            pooler.requires_grad_()
+        return model
+
+    def labels_in(self, examples: Sequence[Example]) -> list[str]:
+        return sorted({example.target for example in examples})
+
+    def loss(self, model: Any, batch: Tensors) -> torch.Tensor:
+        loss: torch.Tensor = model(**batch).loss
+        return loss
+
+    def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
+        logits, labels = model(**batch).logits, batch["labels"]
+        losses = cross_entropy(logits, labels, reduction="none")
+        return torch.stack([logits.argmax(-1) == labels, torch.ones(len(labels)), losses], dim=1)
+
+    def init_options(self) -> list[str]:
+        return ["--model", self.location]
+
+    def score_checkpoint(self, checkpoint: Path, examples: Sequence[Example]) -> np.ndarray:
+        model = self.load(checkpoint)
+        labels = [label for _, label in sorted(model.config.id2label.items())]
+        learner = replace(self, model=str(checkpoint), labels=labels)
+        return learner.score(model, learner.encode(examples))
+
+
+class TextClassifier(Encoder):
+    """One label for a text."""
+
+    auto_model = "AutoModelForSequenceClassification"
+
+    def encode(self, examples: Sequence[Example]) -> list[Tensors]:
+        ids = self.processor([example.input for example in examples], truncation=True).input_ids
+        return [
+            _text(each, self.labels.index(example.target))
+            for each, example in zip(ids, examples, strict=True)
+        ]
+
+    def write(self, examples: Sequence[Example], path: Path) -> None:
+        _write_lines(path, ({"text": each.input, "label": each.target} for each in examples))
+
+
+class Tagger(Encoder):
+    """IOB tags, read from the first token of each word. An entity counts if it matches exactly."""
+
+    auto_model = "AutoModelForTokenClassification"
+    metric = "F1"
+
+    def labels_in(self, examples: Sequence[Example]) -> list[str]:
+        return sorted({tag for example in examples for tag in example.target})
+
+    def encode(self, examples: Sequence[Example]) -> list[Tensors]:
+        encoded = []
+        for words, tags, _ in examples:
+            tokens = self.processor(words, is_split_into_words=True, truncation=True)
+            owners = tokens.word_ids()
+            labels = [
+                IGNORED if word in (None, previous) else self.labels.index(tags[word])
+                for previous, word in zip([None, *owners], owners, strict=False)
+            ]
+            encoded.append(_text(tokens.input_ids, labels))
+        return encoded
+
+    def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
+        rows = []
+        for logits, labels in zip(model(**batch).logits, batch["labels"], strict=True):
+            predicted, expected = (
+                entities([self.labels[tag] for tag in tags[labels != IGNORED].tolist()])
+                for tags in (logits.argmax(-1), labels)
+            )
+            loss = float(cross_entropy(logits, labels, reduction="sum"))
+            rows.append((2 * len(predicted & expected), len(predicted) + len(expected), loss))
+        return torch.tensor(rows)
+
+    def write(self, examples: Sequence[Example], path: Path) -> None:
+        _write_lines(path, ({"tokens": each.input, "tags": each.target} for each in examples))
+
+
+class ImageClassifier(Encoder):
+    """One label for a photo."""
+
+    auto_model, auto_processor = "AutoModelForImageClassification", "AutoImageProcessor"
+    trained_share, suffix, scoring_batch = 1 / 12, "", 4
+
+    def encode(self, examples: Sequence[Example]) -> list[Tensors]:
+        from PIL import Image
+
+        encoded = []
+        for path, label, _ in examples:
+            with Image.open(path) as image:
+                pixels = self.processor(image.convert("RGB"), return_tensors="pt").pixel_values[0]
+            encoded.append(
+                {"pixel_values": pixels, "labels": torch.tensor(self.labels.index(label))}
+            )
+        return encoded
+
+    def write(self, examples: Sequence[Example], path: Path) -> None:
+        for image, label, _ in examples:
+            (path / label).mkdir(parents=True, exist_ok=True)
+            shutil.copy(image, path / label)
+
+
+class Chat(Pretrained):
+    """A chat model with LoRA on all linear layers. The metric is the loss per answer token."""
+
+    auto_model = "AutoModelForCausalLM"
+    metric, scoring_batch = "loss", 8
+
+    def build(self) -> Any:
+        import peft
+
+        config = peft.LoraConfig(r=LORA_RANK, lora_alpha=LORA_ALPHA, target_modules="all-linear")
+        return peft.get_peft_model(self.load(self.model), config).get_base_model()
+
+    def encode(self, examples: Sequence[Example]) -> list[Tensors]:
+        encoded = []
+        for messages, target, _ in examples:
+            text = self.processor.apply_chat_template(
+                messages, add_generation_prompt=True, tokenize=False
+            )
+            prompt, answer = self.processor([text, target], add_special_tokens=False).input_ids
+            answer.append(self.processor.eos_token_id)
+            encoded.append(_text(prompt + answer, [IGNORED] * len(prompt) + answer))
+        return encoded
+
+    def loss(self, model: Any, batch: Tensors) -> torch.Tensor:
+        logits, labels, _ = self.answers(model, batch)
+        return cross_entropy(logits, labels)
+
+    def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
+        logits, labels, counts = self.answers(model, batch)
+        losses = cross_entropy(logits, labels, reduction="none").split(counts)
+        return torch.tensor([(each.sum(), len(each), each.sum()) for each in losses])
+
+    def answers(self, model: Any, batch: Tensors) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
+        """Return the logits and labels of all answer tokens, and their number in each example."""
+        states = model.base_model(batch["input_ids"], use_cache=False).last_hidden_state
+        labels = batch["labels"][:, 1:]
+        is_answer = labels != IGNORED
+        logits = model.get_output_embeddings()(states[:, :-1][is_answer])
+        return logits, labels[is_answer], is_answer.sum(1).tolist()
+
+    def write(self, examples: Sequence[Example], path: Path) -> None:
+        chats = ([*each.input, {"role": "assistant", "content": each.target}] for each in examples)
+        _write_lines(path, ({"messages": messages} for messages in chats))
+
+    def init_options(self) -> list[str]:
+        return ["--model", self.location, "--lora"]
+
+    def score_checkpoint(self, checkpoint: Path, examples: Sequence[Example]) -> np.ndarray:
+        import peft
+
+        model = peft.PeftModel.from_pretrained(self.load(self.model), checkpoint)
+        return self.score(model.get_base_model(), self.encode(examples))
+
+
+class Instruction(Chat):
+    """A chat task with one correct answer, which counts if greedy decoding would produce it.
+
+    That is so when each of its tokens is the most likely one, so one forward pass is enough.
+    """
+
+    metric = "accuracy"
+
+    def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
+        logits, labels, counts = self.answers(model, batch)
+        hits = (logits.argmax(-1) == labels).split(counts)
+        losses = cross_entropy(logits, labels, reduction="none").split(counts)
+        return torch.tensor(
+            [(float(hit.all()), 1, loss.sum()) for hit, loss in zip(hits, losses, strict=True)]
+        )
+
+
+def layers_of(model: Any) -> Any:
+    """The list of an encoder's transformer layers."""
+    return next(each for each in model.modules() if isinstance(each, torch.nn.ModuleList))
+
+
+def entities(tags: Sequence[str]) -> set[tuple[str, int, int]]:
+    """The type, start and end of each entity. As in CoNLL's scorer, a stray I- tag starts one."""
+    found, current, start = set(), "", 0
+    for index, tag in enumerate([*tags, "O"]):
+        if tag != f"I-{current}":
+            if current:
+                found.add((current, start, index))
+            current, start = tag[2:], index
+    return found
+
+
+def _text(ids: list[int], labels: int | list[int]) -> Tensors:
+    return {
+        "input_ids": torch.tensor(ids),
+        "attention_mask": torch.ones(len(ids), dtype=torch.long),
+        "labels": torch.tensor(labels),
+    }
+
+
+def _write_lines(path: Path, rows: Iterable[object]) -> None:
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))

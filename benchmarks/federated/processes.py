@@ -1,0 +1,63 @@
+"""Run commands of Shoal, and measure the CPU time of each with all its descendants."""
+
+import os
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+ROOT = Path(__file__).parents[2]
+SHOAL = (sys.executable, "-m", "shoal.node")
+STOP_S = 60
+
+
+class Process:
+    """A `shoal` command that writes its output to `log`."""
+
+    def __init__(self, log: Path, *words: object) -> None:
+        self.log, self.cpu_s = log, 0.0
+        with log.open("ab") as file:
+            self._process = subprocess.Popen(
+                [*SHOAL, *map(str, words)],
+                stdout=file,
+                stderr=file,
+                cwd=ROOT,
+                env=os.environ | {"OMP_NUM_THREADS": "1"},
+            )
+        self._own_cpu_s: dict[int, float] = {}
+
+    def is_running(self) -> bool:
+        """Update `cpu_s`, and say whether the command still runs."""
+        if self._process.returncode is not None:
+            return False
+        with suppress(psutil.Error):
+            parent = psutil.Process(self._process.pid)
+            for each in (parent, *parent.children(recursive=True)):
+                self._own_cpu_s[each.pid] = sum(each.cpu_times()[:2])
+        pid, status, usage = os.wait4(self._process.pid, os.WNOHANG)
+        # The kernel's total misses children that were not waited for, and the samples miss the end.
+        self.cpu_s = max(
+            sum(self._own_cpu_s.values()), usage.ru_utime + usage.ru_stime if pid else 0
+        )
+        if pid:
+            self._process.returncode = os.waitstatus_to_exitcode(status)
+        return not pid
+
+    def check(self) -> None:
+        """End the benchmark if the command has failed."""
+        if self._process.returncode:
+            tail = "\n".join(self.log.read_text(errors="replace").splitlines()[-15:])
+            raise SystemExit(f"{tail}\na command of Shoal failed; its output is in {self.log}")
+
+    def stop(self) -> None:
+        """Ask the command to end, and kill it if it does not."""
+        deadline = time.monotonic() + STOP_S
+        if self.is_running():
+            self._process.terminate()
+        while self.is_running():
+            time.sleep(0.1)
+            if time.monotonic() > deadline:
+                self._process.kill()

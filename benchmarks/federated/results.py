@@ -1,0 +1,37 @@
+"""The results file: one JSON object per line, to which several processes may append."""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.federated.rows import Row
+
+Result = dict[str, Any]
+METHODS = ("pooled", "fedavg", "alone", "shoal")
+
+
+def key_of(row: Row, method: str, options: Sequence[str] = ()) -> Result:
+    """What identifies a result, besides its seed. Rows with the same split share baselines."""
+    key = {"method": method, "workload": row.workload.name, "split": row.split}
+    return key | {"row": row.name, "options": [*options]} if method == "shoal" else key
+
+
+class Results:
+    """Results and learning-rate trials. A later line replaces an earlier one with the same key."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def find(self, **key: Any) -> list[Result]:
+        """Return the lines that have these values, oldest first."""
+        lines = self.path.read_text().splitlines() if self.path.exists() else []
+        return [each for each in map(json.loads, lines) if key.items() <= each.items()]
+
+    def add(self, result: Result) -> None:
+        """Append a line, and print it."""
+        line = json.dumps(result)
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        with self.path.open("a") as file:
+            file.write(line + "\n")
+        print(line, flush=True)

@@ -1,0 +1,122 @@
+"""The benchmark's workloads (a dataset with a model) and its rows (a workload with a split)."""
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.federated import datasets
+from benchmarks.federated.datasets import Data
+from benchmarks.federated.learner import Learner
+from benchmarks.federated.pretrained import (
+    Chat,
+    ImageClassifier,
+    Instruction,
+    Tagger,
+    TextClassifier,
+)
+
+MEMBERS = 4
+IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
+MINILM = "sentence-transformers/all-MiniLM-L6-v2"
+SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+class Workload(NamedTuple):
+    """A dataset and how to learn it. The baselines' epochs are those that Shoal chooses."""
+
+    name: str
+    title: str
+    source: str
+    read: Callable[[Path], Data]
+    learner: Learner
+    # Where the search for a learning rate starts.
+    first_rate: float
+    # The split on which FedAvg is tuned.
+    hardest_split: str = BY_GROUP
+    # The CPU time at which the test metric first reaches this value is recorded.
+    milestone: float | None = None
+
+
+class Row(NamedTuple):
+    """A line of the table. `settings` and `joins_late` affect only Shoal."""
+
+    name: str
+    title: str
+    workload: Workload
+    split: str
+    settings: tuple[str, ...] = ()
+    joins_late: bool = False
+
+
+BANKING77 = Workload(
+    "banking77",
+    "Banking77, MiniLM",
+    "banking77",
+    datasets.banking77,
+    TextClassifier(MINILM, epochs=3, batch=16),
+    first_rate=1e-3,
+    milestone=0.85,
+)
+DISTILBERT = Workload(
+    "banking77-distilbert",
+    "Banking77 (1,540 examples), DistilBERT",
+    "banking77",
+    partial(datasets.banking77, size=1540, spare=350),
+    TextClassifier("distilbert/distilbert-base-uncased", epochs=3, batch=16),
+    first_rate=1e-3,
+)
+NCBI = Workload(
+    "ncbi",
+    "NCBI-disease NER (2,000 sentences), MiniLM",
+    "ncbi-disease",
+    partial(datasets.ncbi_disease, size=2000, spare=400),
+    Tagger(MINILM, epochs=3, batch=16),
+    first_rate=1e-3,
+    hardest_split=IID,
+)
+MEDQUAD = Workload(
+    "medquad",
+    "MedQuAD (160 shortened answers), SmolLM2 with LoRA",
+    "medquad",
+    partial(datasets.medquad, size=40, spare=8, test=30),
+    Chat(SMOLLM, epochs=2, batch=4),
+    first_rate=1e-3,
+)
+MTS_DIALOG = Workload(
+    "mts-dialog",
+    "MTS-Dialog (200 shortened dialogues), SmolLM2 with LoRA",
+    "mts-dialog",
+    partial(datasets.mts_dialog, size=200, spare=60),
+    Instruction(SMOLLM, epochs=2, batch=4),
+    first_rate=1e-3,
+    hardest_split=IID,
+)
+CLOTHING = Workload(
+    "clothing",
+    "Clothing (341 photos), ViT",
+    "clothing",
+    datasets.clothing,
+    ImageClassifier("google/vit-base-patch16-224", epochs=4, batch=8),
+    first_rate=1e-3,
+)
+
+_SECURE = ("privacy.mode=none", "privacy.aggregation=masked")
+ROWS = {
+    row.name: row
+    for row in (
+        Row("banking77-iid", "IID", BANKING77, IID),
+        Row("banking77-dirichlet", "Dirichlet 0.1", BANKING77, DIRICHLET),
+        Row("banking77-label", "disjoint labels", BANKING77, BY_GROUP),
+        Row("banking77-late", "disjoint labels, three join late", BANKING77, BY_GROUP, (), True),
+        Row(
+            "banking77-secure", "disjoint labels, secure aggregation", BANKING77, BY_GROUP, _SECURE
+        ),
+        Row("banking77-dp", "IID, Shoal with epsilon 8", BANKING77, IID, ("privacy.epsilon=8",)),
+        Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
+        Row("ncbi", "IID", NCBI, IID),
+        Row("medquad", "by source site", MEDQUAD, BY_GROUP),
+        Row("mts-dialog", "IID", MTS_DIALOG, IID),
+        Row("clothing", "disjoint labels", CLOTHING, BY_GROUP),
+    )
+}

@@ -1,0 +1,89 @@
+"""The results as Markdown tables: quality, cost, and the time to a milestone."""
+
+from collections.abc import Callable, Iterable, Sequence
+from statistics import fmean
+
+from benchmarks.federated.results import Result, Results, key_of
+from benchmarks.federated.rows import Row
+
+NAMES = {"pooled": "Pooled", "alone": "Best member alone", "fedavg": "FedAvg", "shoal": "Shoal"}
+MISSING = "not run"
+Runs = list[Result]
+
+
+def table(rows: Sequence[Row], results: Results) -> str:
+    """Return the tables. A cell is the mean of the latest result of each seed."""
+    quality, cost, milestones, shoal = [], [], [], Runs()
+    for row in rows:
+        title, metric = f"{row.workload.title}: {row.title}", row.workload.learner.metric
+        runs = {
+            method: [*{each["seed"]: each for each in results.find(**key_of(row, method))}.values()]
+            for method in NAMES
+        }
+        shoal += runs["shoal"]
+        percent = metric in ("accuracy", "F1")
+        number = (lambda value: f"{100 * value:.1f}") if percent else "{:.3f}".format
+        quality.append(
+            [
+                title,
+                f"{metric}, %" if percent else metric,
+                *(_quality(runs[method], number) for method in NAMES),
+                _mean(runs["shoal"], "reported", number, "none"),
+                str(len(runs["shoal"])),
+            ]
+        )
+        cost.append(
+            [
+                title,
+                *(_seconds(runs[method]) for method in NAMES),
+                *(_mean(runs[method], "bytes", _megabytes) for method in ("fedavg", "shoal")),
+            ]
+        )
+        if any("milestone_cpu_s" in each for each in runs["shoal"]):
+            times = (
+                _mean(runs[method], "milestone_cpu_s", "{:,.0f}".format, "not reached")
+                for method in ("pooled", "shoal")
+            )
+            milestones.append([title, number(row.workload.milestone or 0), *times])
+    names = [*NAMES.values()]
+    parts = [
+        "Test metric, with the worst member's in parentheses:",
+        _markdown(["Data, model and split", "Metric", *names, "Shoal reports", "Seeds"], quality),
+        "CPU seconds (* with cached activations), and megabytes sent by all participants:",
+        _markdown(["Data, model and split", *names, "FedAvg, MB", "Shoal, MB"], cost),
+    ]
+    if milestones:
+        parts += [
+            "CPU seconds until a test accuracy is first reached:",
+            _markdown(["Data, model and split", "Accuracy, %", "Pooled", "Shoal"], milestones),
+        ]
+    if shoal:
+        commits, dates = (sorted({each[name] for each in shoal}) for name in ("commit", "date"))
+        parts.append(f"Shoal was measured at commit {', '.join(commits)} ({dates[-1]}).")
+    return "\n\n".join(parts)
+
+
+def _mean(runs: Runs, name: str, text: Callable[[float], str], lacking: str = MISSING) -> str:
+    if not runs:
+        return MISSING
+    values = [each[name] for each in runs if each.get(name) is not None]
+    return text(fmean(values)) if len(values) == len(runs) else lacking
+
+
+def _quality(runs: Runs, number: Callable[[float], str]) -> str:
+    if not runs:
+        return MISSING
+    return f"{_mean(runs, 'value', number)} ({_mean(runs, 'worst_member', number)})"
+
+
+def _seconds(runs: Runs) -> str:
+    return _mean(runs, "cpu_s", "{:,.0f}".format) + "*" * any(run.get("cached") for run in runs)
+
+
+def _megabytes(count: float) -> str:
+    return f"{count / 1e6:,.0f}" if count >= 1e7 else f"{count / 1e6:.2f}"
+
+
+def _markdown(header: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    rule = ["---", *["--:"] * (len(header) - 1)]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, rule, *lines))

@@ -1,0 +1,82 @@
+"""The training loop of all baselines: AdamW, linear warm-up and decay, batches of like length."""
+
+import math
+import random
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+
+from benchmarks.federated.learner import Learner, Tensors, chunks, collate, length
+
+WARMUP_SHARE = 0.05
+WEIGHT_DECAY = 0.01
+GRADIENT_NORM_MAX = 1.0
+# Examples are sorted by length within so many batches, as `group_by_length` of transformers does.
+GROUPED_BATCHES = 20
+
+
+class Trainer:
+    """Trains a model for `steps` steps, or else for the learner's number of epochs."""
+
+    def __init__(
+        self,
+        learner: Learner,
+        model: Any,
+        encoded: Sequence[Tensors],
+        *,
+        rate: float,
+        seed: int,
+        steps: int | None = None,
+    ) -> None:
+        self.steps = steps or learner.epochs * math.ceil(len(encoded) / learner.batch)
+        self._learner, self._model, self._rate, self._done = learner, model, rate, 0
+        self._batches = batches(encoded, learner.batch, random.Random(seed))
+        self._parameters = [*trainable(model).values()]
+        self._optimizer = torch.optim.AdamW(self._parameters, weight_decay=WEIGHT_DECAY, fused=True)
+
+    def train(self, steps: int) -> None:
+        """Make the next steps."""
+        for module in self._model.modules():
+            # Frozen layers run without dropout, so that caching their output changes nothing.
+            if parameters := [*module.parameters()]:
+                module.train(any(each.requires_grad for each in parameters))
+        for _ in range(steps):
+            warmup = (self._done + 1) / (WARMUP_SHARE * self.steps)
+            decay = (1 - self._done / self.steps) / (1 - WARMUP_SHARE)
+            self._optimizer.param_groups[0]["lr"] = self._rate * min(warmup, decay, 1.0)
+            self._learner.loss(self._model, next(self._batches)).backward()  # type: ignore[no-untyped-call]
+            torch.nn.utils.clip_grad_norm_(self._parameters, GRADIENT_NORM_MAX)
+            self._optimizer.step()
+            self._optimizer.zero_grad()
+            self._done += 1
+
+
+def batches(encoded: Sequence[Tensors], size: int, generator: random.Random) -> Iterator[Tensors]:
+    """Yield batches without end. Each epoch has every example once."""
+    while True:
+        order = generator.sample(range(len(encoded)), len(encoded))
+        epoch = [
+            indices
+            for group in chunks(order, GROUPED_BATCHES * size)
+            for indices in chunks(sorted(group, key=lambda index: length(encoded[index])), size)
+        ]
+        generator.shuffle(epoch)
+        yield from (collate([encoded[index] for index in indices]) for indices in epoch)
+
+
+def trainable(model: Any) -> Tensors:
+    """The parameters that are trained, by name."""
+    return {name: each for name, each in model.named_parameters() if each.requires_grad}
+
+
+def weights_of(model: Any) -> Tensors:
+    """A copy of the trained parameters."""
+    return {name: each.detach().clone() for name, each in trainable(model).items()}
+
+
+def set_weights(model: Any, weights: Tensors) -> None:
+    """Overwrite the trained parameters."""
+    with torch.no_grad():
+        for name, each in trainable(model).items():
+            each.copy_(weights[name])

@@ -1,0 +1,114 @@
+"""Compare Shoal with pooled training, FedAvg and members training alone, on public datasets.
+
+    python -m benchmarks.public run                   # everything that has no result yet
+    python -m benchmarks.public run --rows banking77-label --methods shoal --seeds 0 1 2
+    python -m benchmarks.public run --rows ncbi --methods shoal --set mesh.learning_rate=1e-3
+    python -m benchmarks.public table                 # the Markdown for RESULTS.md
+
+The datasets are downloaded from GitHub and checked against their hashes. With --data FOLDER they
+are read from FOLDER/banking77, FOLDER/ncbi-disease and so on instead (see federated/sources.py).
+
+Each result and each learning-rate trial is appended to the results file as one line of JSON, and
+is not measured again; --again repeats Shoal's runs. Runs with --set or --init are recorded too,
+but stay out of the table. The nodes' directories, logs and last status stay in the work directory.
+
+FedAvg needs Flower, which pins other versions of protobuf and typer than Shoal does. Its strategy
+works without them: pip install --no-deps flwr==1.41.0 pycryptodome iterators tomli tomli-w
+"""
+
+import argparse
+import shlex
+import subprocess
+from datetime import UTC, datetime
+from itertools import groupby, product
+from pathlib import Path
+
+import torch
+
+from benchmarks.federated.baselines import Baselines
+from benchmarks.federated.experiment import Experiment
+from benchmarks.federated.nodes import run_shoal
+from benchmarks.federated.processes import ROOT
+from benchmarks.federated.results import METHODS, Results, key_of
+from benchmarks.federated.rows import ROWS, Row
+from benchmarks.federated.sources import fetch
+from benchmarks.federated.table import table
+
+
+def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespace) -> None:
+    """Add the missing results of one workload's rows."""
+    results = Results(arguments.results)
+    baselines = Baselines(experiment, results)
+    options = [*(f"--set={each}" for each in arguments.set), *shlex.split(arguments.init)]
+    for method, row, seed in product(arguments.methods, rows, arguments.seeds):
+        key = key_of(row, method, options) | {"seed": seed}
+        if results.find(**key) and not (arguments.again and method == "shoal"):
+            continue
+        commit = _commit()
+        if method == "shoal":
+            result = run_shoal(experiment, row, seed, options)
+        elif method == "pooled":
+            result = baselines.pooled(row.split, seed, use_cache=arguments.cached_pooled)
+        else:
+            result = getattr(baselines, method)(row.split, seed)
+        date = datetime.now(UTC).date().isoformat()
+        metric = experiment.learner.metric
+        results.add(key | {"metric": metric} | result | {"commit": commit, "date": date})
+
+
+def parser() -> argparse.ArgumentParser:
+    """The command line."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("command", choices=("run", "table"))
+    add("--rows", nargs="+", choices=ROWS, default=[*ROWS], metavar="ROW", help=", ".join(ROWS))
+    add("--methods", nargs="+", choices=METHODS, default=METHODS)
+    add("--seeds", nargs="+", type=int, default=[0], help="of the split and of the training")
+    add("--data", type=Path, metavar="FOLDER", help="read the datasets from here")
+    add(
+        "--results",
+        type=Path,
+        default=ROOT / "benchmarks/data/public.jsonl",
+        metavar="FILE",
+        help="default: benchmarks/data/public.jsonl",
+    )
+    add(
+        "--work",
+        type=Path,
+        default=ROOT / "runs/public",
+        metavar="FOLDER",
+        help="for datasets, activations, weights and nodes; default: runs/public",
+    )
+    add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of Shoal")
+    add("--init", default="", metavar="OPTIONS", help='for shoal init, as in --init="--layers 3"')
+    add("--again", action="store_true", help="run Shoal even where it has a result")
+    add(
+        "--cached-pooled",
+        action="store_true",
+        help="time pooled training on cached activations instead of as an ordinary script",
+    )
+    return parser
+
+
+def main() -> None:
+    """See the top of this file."""
+    arguments = parser().parse_args()
+    rows, work = [ROWS[name] for name in arguments.rows], arguments.work.resolve()
+    if arguments.command == "table":
+        print(table(rows, Results(arguments.results)))
+        return
+    torch.set_num_threads(1)
+    for workload, its_rows in groupby(rows, key=lambda row: row.workload):
+        data = workload.read(fetch(workload.source, arguments.data, work / "data"))
+        measure(Experiment(workload, data, work / workload.name), [*its_rows], arguments)
+
+
+def _commit() -> str:
+    command = ["git", "describe", "--always", "--dirty"]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
+
+
+if __name__ == "__main__":
+    main()

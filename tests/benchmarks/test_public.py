@@ -1,0 +1,200 @@
+"""The harness of the public benchmark, on generated data and tiny models."""
+
+import io
+import json
+import math
+import random
+import subprocess
+import sys
+import tarfile
+import time
+from itertools import islice
+
+import numpy as np
+import pytest
+import torch
+import zstandard
+from PIL import Image
+
+from benchmarks import public
+from benchmarks.federated import datasets, pooled, processes, sources
+from benchmarks.federated.activations import cached, skip_frozen_layers
+from benchmarks.federated.baselines import RATES, Baselines, search
+from benchmarks.federated.datasets import Example, divided
+from benchmarks.federated.experiment import Experiment
+from benchmarks.federated.learner import IGNORED
+from benchmarks.federated.nodes import run_shoal
+from benchmarks.federated.pretrained import ImageClassifier, Tagger, TextClassifier, entities
+from benchmarks.federated.results import Results, key_of
+from benchmarks.federated.rows import Row, Workload
+from benchmarks.federated.table import table
+from benchmarks.federated.trainer import batches
+from testing.processes import SHOAL
+from tests.kinds.tiny import PHRASES, THINGS, pretrained
+
+EXAMPLES = [Example(" ".join(words), words[2], words[2]) for words in PHRASES]
+
+
+@pytest.fixture
+def experiment(tmp_path):
+    learner = TextClassifier(str(pretrained(tmp_path / "bert", "bert")), epochs=3, batch=4)
+    workload = Workload("things", "Things", "none", None, learner, 1e-2, milestone=0.01)
+    return Experiment(workload, divided(EXAMPLES * 3, [], EXAMPLES), tmp_path / "work")
+
+
+@pytest.fixture
+def script_in_this_process(monkeypatch):
+    def run(command, **_):
+        if "benchmarks.federated.pooled" in command:
+            pooled.main(public.Path(command[-1]))
+        return subprocess.CompletedProcess(command, 0, "abc")
+
+    monkeypatch.setattr(subprocess, "run", run)
+
+
+@pytest.mark.parametrize("kind", ["files", "packed", "download"])
+def test_a_dataset_is_fetched_and_verified(tmp_path, monkeypatch, kind):
+    files = {"train.csv": b"text,category\n"}
+    source = sources.Source("a/b", "0" * 40, "inner/", ("*.csv",), sources.digest(files))
+    monkeypatch.setitem(sources.SOURCES, "toy", source)
+    (tmp_path / "toy").mkdir()
+
+    def fetched(content, cache):
+        archive = io.BytesIO()
+        with tarfile.open(fileobj=archive, mode="w") as tar:
+            for name in ("train.csv", "LICENSE"):
+                entry = tarfile.TarInfo(f"top/{'inner/' * (kind == 'download')}{name}")
+                entry.size = len(content)
+                tar.addfile(entry, io.BytesIO(content))
+        archive.seek(0)
+        monkeypatch.setattr("urllib.request.urlopen", lambda *_, **__: archive)
+        if kind == "packed":
+            (tmp_path / "toy/toy.tar.zst").write_bytes(zstandard.compress(archive.getvalue()))
+        else:
+            (tmp_path / "toy/train.csv").write_bytes(content)
+        return sources.fetch("toy", None if kind == "download" else tmp_path, tmp_path / cache)
+
+    folder = fetched(files["train.csv"], "good")
+    assert {path.name: path.read_bytes() for path in folder.iterdir()} == files
+    with pytest.raises(SystemExit, match="SHA-256"):
+        fetched(b"something else", "bad")
+
+
+def test_questions_of_one_page_stay_on_one_side(tmp_path):
+    for site in "ab":
+        (tmp_path / site).mkdir()
+        for page in range(8):
+            pair = f"<QAPair><Question>Why?</Question><Answer>{site} {page}</Answer></QAPair>"
+            (tmp_path / site / f"{page}.xml").write_text(f"<Document>{pair * 3}</Document>")
+    data = datasets.medquad(tmp_path, size=10, spare=4, test=5)
+    assert [*map(len, data)] == [18, 2, 8, 10]
+    pages = [{each.target for each in part} for part in (data.owned, data.spare, data.test)]
+    assert sum(map(len, pages)) == len(set().union(*pages))
+
+
+@pytest.mark.parametrize("best", [RATES[0], 1e-4, 1e-3, 1e-2, RATES[-1]])
+def test_the_search_stops_when_the_best_rate_is_bracketed(best):
+    tried = []
+
+    def badness(rate):
+        tried.append(rate)
+        return (abs(math.log(rate / best)),)
+
+    assert search(1e-3, badness) == best
+    assert len(set(tried)) == len(tried) <= abs(RATES.index(best) - RATES.index(1e-3)) + 3
+
+
+def test_an_epoch_has_every_example_once_in_batches_of_like_length():
+    encoded = [{"input_ids": torch.full((1 + n % 5,), n + 1)} for n in range(40)]
+    epoch = [each["input_ids"] for each in islice(batches(encoded, 4, random.Random(0)), 10)]
+    assert sorted(int(row[0]) for batch in epoch for row in batch) == [*range(1, 41)]
+    assert all(batch.all() for batch in epoch)
+
+
+def test_entities_are_matched_as_a_whole(tmp_path):
+    assert entities(["B-X", "I-X", "B-X", "O", "I-Y"]) == {("X", 0, 2), ("X", 2, 3), ("Y", 4, 5)}
+    learner = Tagger(str(pretrained(tmp_path, "bert")), 1, 1, ["B-X", "I-X", "O"])
+    (encoded,) = learner.encode(
+        [Example(["red", "tent", "a", "loom"], ["B-X", "I-X", "O", "B-X"], "")]
+    )
+    assert encoded["labels"].tolist() == [IGNORED, 0, 1, 2, 0, IGNORED]
+
+    class Predicts(torch.nn.Module):
+        def forward(self, **_):
+            return type("Output", (), {"logits": torch.eye(3)[torch.tensor([[0, 0, 2, 2, 0, 0]])]})
+
+    assert learner.value(learner.score(Predicts(), [encoded])) == 0.5
+
+
+@pytest.mark.parametrize("name", ["bert", "distilbert", "vit"])
+def test_cached_activations_give_the_same_scores(tmp_path, name):
+    kind, examples = TextClassifier, [Example("my red " * n, "rake", "") for n in range(1, 6)]
+    if name == "vit":
+        kind, examples = ImageClassifier, []
+        for colour in ("red", "blue"):
+            Image.new("RGB", (16, 16), colour).save(path := tmp_path / f"{colour}.png")
+            examples.append(Example(str(path), "rake", ""))
+    learner = kind(str(pretrained(tmp_path / name, name)), 1, 1, THINGS)
+    model, encoded = learner.build(), learner.encode(examples)
+    expected = learner.score(model, encoded)
+    skip_frozen_layers(model)
+    with_activations, _ = cached(learner, encoded, tmp_path / "activations")
+    np.testing.assert_allclose(learner.score(model, with_activations), expected, rtol=1e-6)
+
+
+def test_the_worst_member_is_judged_by_its_own_labels(experiment):
+    scored = np.array([(each.target != "rake", 1, 0) for each in experiment.data.test], float)
+    by_label, iid = (experiment.figures(scored, split, 0) for split in ("label", "iid"))
+    assert by_label["value"] == iid["value"] == round(5 / 6, 4)
+    assert by_label["worst_member"] <= 0.5 < iid["worst_member"] < iid["value"]
+
+
+@pytest.mark.usefixtures("script_in_this_process")
+def test_baselines_are_tuned_recorded_once_and_tabulated(experiment, tmp_path):
+    path, row = tmp_path / "results.jsonl", Row("things", "by label", experiment.workload, "label")
+    words = ["run", "--methods", "pooled", "alone", "--results", str(path)]
+    public.measure(experiment, [row], public.parser().parse_args(words))
+    lines, results = path.read_text(), Results(path)
+    ((together,), (alone,)) = (results.find(method=each) for each in ("pooled", "alone"))
+    assert together["value"] > alone["value"] and alone["worst_member"] == 0
+    assert 0 < together["milestone_cpu_s"] <= together["cpu_s"]
+    trials = {each["rate"]: each["validation"] or 0 for each in results.find(trial="pooled")}
+    assert len(trials) >= 3 and trials[together["rate"]] == max(trials.values())
+    public.measure(experiment, [row], public.parser().parse_args(words))
+    assert path.read_text() == lines
+
+    common = {"worst_member": 0.5, "cpu_s": 10, "bytes": 2e7, "commit": "abc", "date": "today"}
+    for seed, value, options in ((0, 0.1, []), (0, 0.8, []), (1, 0.9, []), (1, 0.2, ["--set=a=b"])):
+        results.add(key_of(row, "shoal", options) | common | {"seed": seed, "value": value})
+    assert "| not run | 85.0 (50.0) | none | 2 |" in table([row], results)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_fedavg_sends_the_trained_tensors_both_ways(experiment, tmp_path):
+    pytest.importorskip("flwr", reason="Flower is not installed")
+    result = Baselines(experiment, Results(tmp_path / "results.jsonl")).fedavg("iid", 0)
+    trained = sum(
+        each.numel() for each in experiment.learner.build().parameters() if each.requires_grad
+    )
+    rounds = math.ceil(3 * len(experiment.data.train) / (4 * 5 * 4))
+    assert result["bytes"] == pytest.approx(2 * 4 * rounds * 4 * trained, rel=0.1)
+
+
+def test_the_cpu_time_of_a_command_includes_its_children(tmp_path, monkeypatch):
+    child = "import time\nwhile time.process_time() < 0.3: pass"
+    parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"
+    monkeypatch.setattr(processes, "SHOAL", (sys.executable, "-c", parent))
+    process = processes.Process(tmp_path / "log")
+    while process.is_running():
+        time.sleep(0.05)
+    assert process.cpu_s >= 0.3
+
+
+def test_real_nodes_train_a_row(experiment, monkeypatch):
+    monkeypatch.setattr(processes, "SHOAL", SHOAL)
+    row = Row("things", "IID", experiment.workload, "iid")
+    result = run_shoal(experiment, row, 0, ["--epochs=2", "--set=train.nice=0"])
+    assert result["bytes"] > 0 and result["height"] >= 1
+    assert 0 < result["worst_member"] <= result["value"] <= 1
+    assert result["milestone_cpu_s"] <= result["cpu_s"]
+    json.dumps(result)
