@@ -1,7 +1,7 @@
-"""What a training process does: one command after the other, and all but rounds between steps too.
+"""The command loop of the training process. Commands other than rounds also run between steps.
 
 Training never waits for the node: commands are queued, so the next round is available when one
-ends, and new starting points are applied between two steps, even during a round.
+ends, and new starting weights are applied between two steps, even during a round.
 """
 
 import json
@@ -27,39 +27,39 @@ T = TypeVar("T")
 
 
 class Session(Protocol):
-    """What makes the rounds: session.py, or program_session.py."""
+    """Runs training rounds; implemented in session.py and program_session.py."""
 
     def allows(self, steps: int) -> bool:
-        """Whether so many more steps may be made."""
+        """Return whether the privacy budget allows this many more steps."""
 
     def share_text(self, members: Sequence[str]) -> None:
-        """Learn what falls to the first of these members."""
+        """Train on the first member's shard of a dataset that these members share."""
 
     def rebase(self, weights: "torch.Tensor", newer: Sequence["torch.Tensor"] = ()) -> None:
-        """Move to a new starting point."""
+        """Continue from new starting weights."""
 
     def run_round(
         self, order: "RoundOrder", delta: "torch.Tensor", before_step: Callable[[], None]
     ) -> "RoundReport":
-        """Train, and write what was learned to `delta`."""
+        """Train for one round and write the resulting update to `delta`."""
 
     def evaluate_file(self, path: Path | None) -> dict[str, float]:
-        """Measure a checkpoint, None: the present weights."""
+        """Evaluate a checkpoint, or the current weights if `path` is None."""
 
     def answers(self, path: Path | None) -> list[str]:
-        """Have it answer questions."""
+        """Generate answers to the sample questions."""
 
     def batch_losses(self, weights: "torch.Tensor") -> list[float]:
-        """Measure weights on each held-out batch."""
+        """Return the loss of these weights on each held-out batch."""
 
 
 COMMAND_BYTES_MAX = 1 << 20
-# Between two words on the progress of a long round.
+# Seconds between progress events during a long round.
 TELL_S = 2.0
 
 
 class Inbox:
-    """A queue of commands in which all others overtake rounds."""
+    """A command queue in which rounds have the lowest priority."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -80,7 +80,7 @@ class Inbox:
             return (self._others or self._rounds).popleft()
 
     def next_but_rounds(self, only: str | None = None) -> dict[str, Any] | None:
-        """Return a waiting command that is not a round, if any. only: the kind to look for."""
+        """Pop a waiting command other than a round, if any. `only` restricts the command type."""
         with self._changed:
             for place, command in enumerate(self._others):
                 if only in (None, command.get("cmd")):
@@ -111,7 +111,7 @@ class Outbox:
 class CommandLoop:
     """Executes the commands of a node."""
 
-    # Whether the node's residual is here (residual_loop.py).
+    # Whether this process holds the error-feedback residual (residual_loop.py).
     has_residual = False
 
     def __init__(
@@ -121,11 +121,11 @@ class CommandLoop:
         self._vectors = vectors
         self._inbox = inbox
         self._outbox = outbox
-        # Of finished rounds, by number, as long as they are needed.
+        # The deltas of finished rounds, by round number, kept while they are needed.
         self._deltas: dict[int, torch.Tensor] = {}
         self._steps = self._steps_done = 0
         self._told_s = 0.0
-        # How long this round has been interrupted to measure weights.
+        # The time that evaluation has taken out of the current round.
         self._measuring_s = 0.0
 
     def run(self) -> NoReturn:
@@ -157,7 +157,7 @@ class CommandLoop:
         self._outbox.send("rebased")
 
     def _start_from(self, weights: "torch.Tensor", round: int | None) -> None:
-        """Move to weights that include the deltas of all rounds up to `round`; None: of all."""
+        """Continue from weights that include the deltas up to `round`, or all if it is None."""
         newer = {n: delta for n, delta in self._deltas.items() if round is not None and n > round}
         self._session.rebase(weights, list(newer.values()))
         if round is not None:
@@ -182,7 +182,7 @@ class CommandLoop:
         if not self._session.allows(order.steps):
             self._outbox.send("spent")
             return
-        # The node has the delta that was there.
+        # The node has already read the delta that occupied this slot.
         reused = order.round - len(DELTA_OUT)
         self._deltas = {n: delta for n, delta in self._deltas.items() if n > reused}
         self._steps, self._steps_done = order.steps, 0
@@ -194,7 +194,7 @@ class CommandLoop:
         self._outbox.send(
             "round",
             round=report.round,
-            # Of a program that does not say it.
+            # NaN if a user program reports no loss.
             loss=report.loss if math.isfinite(report.loss) else None,
             steps=report.steps,
             tokens=report.tokens,
@@ -204,7 +204,7 @@ class CommandLoop:
         )
 
     def _room_for(self, number: int) -> "torch.Tensor":
-        """Where the delta of a round goes."""
+        """Return the buffer for a round's delta."""
         return self._vectors.delta_of(number)
 
     def _forget_delta(self, number: int) -> None:
@@ -226,7 +226,7 @@ class CommandLoop:
         try:
             return self._pause(lambda: measure(None if path is None else Path(path)))
         except FileNotFoundError:
-            # Newer checkpoints have replaced it.
+            # The checkpoint was deleted because newer ones exist.
             return gone, 0.0
 
     def _batch_losses(self, tag: str) -> None:
@@ -238,7 +238,7 @@ class CommandLoop:
         self._outbox.send("batch-losses", tag=tag, losses=finite, seconds=took_s)
 
     def _pause(self, measure: Callable[[], T]) -> tuple[T, float]:
-        """Measure something, and say how many seconds that took."""
+        """Run an evaluation and return its result and duration in seconds."""
         began = time.perf_counter()
         measured = measure()
         took_s = time.perf_counter() - began

@@ -1,19 +1,18 @@
-"""Where a program of this machine's user takes part in a member's training: a socket in the node's
-directory.
+"""The Unix socket in a node's directory through which a user program trains for that node.
 
-The member gives weights to the program, and takes back what it has made of them. Words are JSON
-lines; the weights are float32 values in a file that both map, whose descriptor the program gets
-first. The program speaks only when it was spoken to, so the file has one user at any time:
+The node hands weights to the program and takes the trained weights back. Messages are JSON lines.
+The weights are float32 values in a file that both sides map, whose descriptor is sent with the
+first message. The program only ever replies, so one side uses the file at a time:
 
-| the member says | the program answers |
+| the node sends | the program replies |
 |---|---|
 | `hello`: `tensors` (their names and shapes, in the order of the file) | |
 | `train`: `steps` | `trained`: `steps`, `examples`, `loss`, `metrics`; weights in the file |
-| `refused`: `why` these weights were not taken; then `train` again | |
-| `measure` | `measured`: `values` by name, {} if it measures nothing |
-| `done`: all has been learned for now; what the mesh has by then is in the file | |
+| `refused`: `why` the weights were rejected; followed by `train` | |
+| `measure` | `measured`: `values` by name, or {} if it does not evaluate |
+| `done`: the run has reached its end for now; the mesh's weights are in the file | |
 
-own_program.py is the other end.
+own_program.py implements the program's side.
 """
 
 import json
@@ -31,15 +30,16 @@ from typing import Any
 
 SOCKET = "program.sock"
 LINE_BYTES_MAX = 1 << 20
-# How often to look up from waiting for a program.
+# The polling interval while waiting for a program.
 LOOK_S = 0.2
 Tensors = Sequence[tuple[str, Sequence[int]]]
 
 
 def reachable(directory: Path) -> tuple[str, int]:
-    """Return a name for the socket in a directory, and a descriptor to close after its use.
+    """Return a path for a directory's socket, and a descriptor to close after using the path.
 
-    Sockets have short names, and directories may have long ones."""
+    Socket paths are limited in length, and the directory's path may be longer.
+    """
     place = str(directory / SOCKET)
     if sys.platform != "linux":
         return place, os.open(os.devnull, os.O_RDONLY)
@@ -48,10 +48,10 @@ def reachable(directory: Path) -> tuple[str, int]:
 
 
 class Door:
-    """The member's end. One program at a time is let in, by a thread of its own."""
+    """The node's side of the socket. A background thread accepts one program at a time."""
 
     def __init__(self, directory: Path, tensors: Tensors, values: int) -> None:
-        """values: float32 numbers in all tensors. Takes the place of a socket that is there."""
+        """`values` is the total number of float32 weights. Replaces an existing socket."""
         self._greeting = {"word": "hello", "tensors": [[name, list(s)] for name, s in tensors]}
         shared = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
         self._file = tempfile.TemporaryFile(prefix="shoal-", dir=shared)  # noqa: SIM115
@@ -65,12 +65,14 @@ class Door:
 
     @property
     def is_open(self) -> bool:
-        """Whether a program is there and waits for words. After `done` it does not, and has the
-        file for itself."""
+        """Whether a program is connected and waiting for a message.
+
+        After `done` it is not waiting, and has exclusive use of the file.
+        """
         return self._program is not None and not self._rests
 
     def wait(self) -> None:
-        """Wait a moment for a program."""
+        """Wait briefly for a program to connect."""
         with self._changed:
             self._changed.wait_for(lambda: self._program is not None, LOOK_S)
 
@@ -81,9 +83,10 @@ class Door:
         meanwhile: Callable[[], None] = lambda: None,
         **values: Any,
     ) -> dict[str, Any] | None:
-        """Say something and wait for the answer; None if nobody is there any more.
+        """Send a message and return the reply, or None if the program has disconnected.
 
-        then: is called once it has been said; meanwhile: again and again after that."""
+        `then` is called once after sending, and `meanwhile` repeatedly while waiting.
+        """
         program = self._program
         if program is None:
             return None
@@ -99,13 +102,13 @@ class Door:
         return answer
 
     def refuse(self, why: str) -> None:
-        """Say that what came was not taken."""
+        """Tell the program that its weights were rejected."""
         with suppress(OSError):
             if self._program is not None:
                 self._program.say({"word": "refused", "why": why})
 
     def rest(self, rests: bool = True) -> None:
-        """Say whether all has been learned for now, also to who comes later."""
+        """Set whether the run is at its end, and tell the current and any later program."""
         with self._changed:
             self._rests = rests
             if rests and self._program is not None:
@@ -113,9 +116,9 @@ class Door:
                     self._program.say({"word": "done"})
 
     def close(self) -> None:
-        """Let nobody in any more."""
+        """Stop accepting programs."""
         with suppress(OSError):
-            # Else the thread would wait for ever.
+            # Otherwise the accepting thread would block forever.
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
         self._forget(self._program)
@@ -137,14 +140,14 @@ class Door:
                     if self._rests:
                         found.say({"word": "done"})
                 except (OSError, ValueError):
-                    # It has left again, or this door is closed.
+                    # The program has already disconnected, or this socket is closed.
                     found.close()
                     continue
                 self._program = found
                 self._changed.notify_all()
 
     def _forget(self, program: "Words | None") -> None:
-        """Forget a program that has ended. The next one may be here already."""
+        """Drop a program that has disconnected. The next one may already be connected."""
         with self._changed:
             if program is not None:
                 program.close()
@@ -154,7 +157,7 @@ class Door:
 
 
 def _listening(directory: Path) -> socket.socket:
-    """A socket in a directory, for the user of this process alone."""
+    """Listen on a socket in a directory that only this process's user can access."""
     listener = socket.socket(socket.AF_UNIX)
     name, descriptor = reachable(directory)
     before = os.umask(0o177)
@@ -177,23 +180,23 @@ class Words:
         self._heard = b""
 
     def say(self, words: Mapping[str, Any]) -> None:
-        """Raises OSError if nobody listens any more."""
+        """Send a message; raises OSError if the other side has disconnected."""
         self._socket.sendall(_line(words))
 
     def say_with_file(self, words: Mapping[str, Any], descriptor: int) -> None:
-        """Say the first words, and give a file with them; raises as `say`."""
+        """Send the first message together with a file descriptor; raises like `say`."""
         line = _line(words)
         sent = socket.send_fds(self._socket, [line], [descriptor])
         self._socket.sendall(line[sent:])
 
     def hear_with_file(self) -> tuple[dict[str, Any] | None, int]:
-        """Wait for the first words, and for the descriptor of a file."""
+        """Receive the first message and its file descriptor."""
         self._heard, descriptors, _, _ = socket.recv_fds(self._socket, LINE_BYTES_MAX, 1)
         words = self.hear()
         return words, descriptors[0] if descriptors else -1
 
     def hear(self) -> dict[str, Any] | None:
-        """Wait for words; None if the other end is gone."""
+        """Wait for a message; returns None if the other side has disconnected."""
         while b"\n" not in self._heard:
             try:
                 more = self._socket.recv(1 << 16)
@@ -210,23 +213,23 @@ class Words:
         return words if isinstance(words, dict) else None
 
     def is_silent_for(self, seconds: float) -> bool:
-        """Wait so long at most; returns whether the other end is there and has said nothing."""
+        """Wait up to `seconds`; returns whether the peer is still connected and sent nothing."""
         try:
             return not self._heard and not select.select([self._socket], [], [], seconds)[0]
         except ValueError:
-            # Closed by another thread, for the next program.
+            # Another thread closed it to accept the next program.
             return False
 
     def has_more(self) -> bool:
-        """Whether there is something to hear now."""
+        """Return whether data is ready to be read."""
         return b"\n" in self._heard or bool(self._next())
 
     def is_over(self) -> bool:
-        """Whether the other end is gone, and all it said was heard."""
+        """Return whether the other side has disconnected and all its messages were read."""
         return not self._heard and self._next() == b""
 
     def _next(self) -> bytes | None:
-        """A part of what comes next, without taking it: b"" at the end, None for nothing yet."""
+        """Peek at the next byte: b"" at the end of the stream, None if nothing has arrived."""
         try:
             return self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -235,7 +238,7 @@ class Words:
             return b""
 
     def close(self) -> None:
-        """End the conversation."""
+        """Close the connection."""
         self._socket.close()
 
 

@@ -1,8 +1,8 @@
-"""Train with a program that reads one file of weights and writes another: `python -m
-shoal.training.file_program DIRECTORY COMMAND...`, which `shoal run DIRECTORY -- COMMAND...` starts.
+"""Train with an external command that reads one weights file and writes another.
 
-In the command, {weights} and {result} are the two files (safetensors), and {steps} is how many
-steps the mesh expects. It runs once for each round.
+`shoal run DIRECTORY -- COMMAND...` starts `python -m shoal.training.file_program DIRECTORY
+COMMAND...`, which runs the command once per round. In the command, {weights} and {result} stand for
+the two safetensors files, and {steps} for the number of steps that the mesh expects.
 """
 
 import subprocess
@@ -20,7 +20,7 @@ from shoal.training.own_program import ArrayTraining
 
 
 def main() -> int:
-    """Run the command until the mesh has learned all; returns the exit code."""
+    """Run the command until the mesh's run ends; returns the exit code."""
     directory, *command = sys.argv[1:]
     try:
         with ArrayTraining(directory) as mesh, tempfile.TemporaryDirectory() as place:
@@ -34,7 +34,7 @@ def main() -> int:
 
 
 def train(mesh: ArrayTraining, command: Sequence[str], place: Path) -> None:
-    """Have a command make the mesh's rounds; raises TrainingError if it fails."""
+    """Run the command once per round; raises TrainingError if it fails."""
     weights, result = place / "weights.safetensors", place / "result.safetensors"
     start = mesh.receive()
     while not mesh.done:
@@ -44,19 +44,24 @@ def train(mesh: ArrayTraining, command: Sequence[str], place: Path) -> None:
         code = subprocess.run(words).returncode
         if code or not result.is_file():
             raise TrainingError(
-                f"{words[0]} ended with {code}" if code else f"{words[0]} wrote no {{result}}"
+                f"the training command {words[0]} exited with code {code}"
+                if code
+                else f"the training command {words[0]} did not write the file {{result}}"
             )
         found = load_file(result)
         result.unlink()
         if missing := sorted(start.keys() - found.keys()):
-            raise TrainingError(f"{{result}} has no tensor {missing[0]}")
+            raise TrainingError(
+                f"the file {{result}} lacks the tensor {missing[0]}; save every tensor of "
+                f"{{weights}}"
+            )
         mesh.send({name: found[name].float().numpy() for name in start}, steps=mesh.steps)
         start = mesh.receive()
 
 
 @contextmanager
 def beside(directory: Path, command: Sequence[str]) -> Iterator[None]:
-    """Run such a program beside a node, until the block ends."""
+    """Run the command alongside a node until the `with` block ends."""
     words = [sys.executable, "-m", "shoal.training.file_program", str(directory), *command]
     program = subprocess.Popen(words)
     try:

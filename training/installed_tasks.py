@@ -23,24 +23,24 @@ from shoal.training.task import Task
 from shoal.training.task_name import CONFIG_KEY, TASK_KEY, VERSION, TaskName
 
 GROUP = "shoal.tasks"
-# Digits of a source file's hash, which replaces a missing version.
+# Digits of the source file's hash, which is used if a task declares no version.
 HASH_DIGITS = 16
 
 
 def task_config(name: str, config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the model configuration of a new mesh that trains the installed task `name`.
 
-    Raises TrainingError. `name` comes from the founder, so it may be module:Class.
+    `name` comes from the local user, so it may be module:Class. Raises TrainingError.
     """
     chosen = TaskName(name, version_of(_find(name, named=name)))
     return {TASK_KEY: asdict(chosen), CONFIG_KEY: dict(config)}
 
 
 def installed_task(model_config: Mapping[str, Any], named: str | None = None) -> Task:
-    """Return a mesh's task as installed here.
+    """Return the locally installed task of a mesh.
 
-    named: module:Class that this node's operator allows, if any. Raises TrainingError if the task
-    is missing, has another version, or refuses its configuration.
+    `named` is the module:Class that this node's operator allows, if any. Raises TrainingError if
+    the task is missing, has another version, or rejects its configuration.
     """
     wanted = TaskName.of(model_config)
     assert wanted is not None, "a language model has no task"
@@ -49,7 +49,7 @@ def installed_task(model_config: Mapping[str, Any], named: str | None = None) ->
     if here != wanted.version:
         raise TrainingError(
             f'this mesh trains version {wanted.version} of the task "{wanted.name}", but version '
-            f"{here} is installed here; install the founders' version"
+            f"{here} is installed here; install the mesh's version"
         )
     with blaming(wanted.name):
         return found(model_config[CONFIG_KEY])
@@ -65,16 +65,18 @@ def version_of(task: type[Task]) -> str:
         try:
             source = Path(inspect.getfile(task)).read_bytes()
         except (OSError, TypeError):
-            raise TrainingError(f"the task {task.__name__} declares no version") from None
+            raise TrainingError(
+                f"the task {task.__name__} has no source file to hash; set its `version` attribute"
+            ) from None
         return f"sha256-{hashlib.sha256(source).hexdigest()[:HASH_DIGITS]}"
     if not isinstance(version, str) or not VERSION.fullmatch(version):
-        raise TrainingError(f"invalid version of a task: {version!r:.80}")
+        raise TrainingError(f"the task {task.__name__} has an invalid version: {version!r:.80}")
     return version
 
 
 @contextmanager
 def blaming(task: str) -> Iterator[None]:
-    """Turn an exception of a task into one line that names it; the original stays attached."""
+    """Convert a task's exception into a one-line TrainingError, chained to the original."""
     try:
         yield
     except (TrainingError, MemoryError, torch.OutOfMemoryError):
@@ -91,7 +93,9 @@ def _find(name: str, named: str | None) -> type[Task]:
     offered = {each.value: each for each in entry_points(group=GROUP, name=name)}
     if len(offered) != 1:
         others = ", ".join(sorted({each.name for each in entry_points(group=GROUP)})) or "none"
-        why = f"is offered by several packages ({', '.join(sorted(offered))}); remove all but one"
+        why = (
+            f"is provided by several packages ({', '.join(sorted(offered))}); uninstall all but one"
+        )
         if not offered:
             why = f"is not installed here; install its package (installed: {others})"
         raise TrainingError(f'the task "{name}" {why}')
@@ -103,8 +107,8 @@ def _find(name: str, named: str | None) -> type[Task]:
 def _import(name: str, named: str | None) -> type[Task]:
     if named != name:
         raise TrainingError(
-            f'this mesh trains the task "{name}"; if you have it and trust it, allow it: '
-            f'task = "{name}" under [train] in node.toml, or --task {name}'
+            f'this mesh trains the task "{name}", which Shoal imports only with your consent; if '
+            f'you trust it, pass --task {name} or set task = "{name}" under [train] in node.toml'
         )
     module, _, attribute = name.partition(":")
     try:

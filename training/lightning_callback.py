@@ -1,4 +1,4 @@
-"""A callback by which a Trainer of Lightning joins a mesh."""
+"""A callback that connects a Lightning Trainer to a mesh."""
 
 import sys
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ import torch
 
 from shoal.training.own_module import Measure, ModuleTraining
 
-# Lightning comes under two names, and a Trainer takes only callbacks of its own.
+# Lightning has two package names, and a Trainer accepts only callbacks from its own package.
 if TYPE_CHECKING or "lightning" in sys.modules or "pytorch_lightning" not in sys.modules:
     from lightning.pytorch import Callback
     from lightning.pytorch.utilities.data import extract_batch_size
@@ -19,7 +19,7 @@ else:
 
 
 class LightningCallback(Callback):
-    """Shares what a Trainer learns, and ends its training when the mesh has learned all."""
+    """Synchronises a Lightning Trainer with a mesh, and stops it when the mesh's run ends."""
 
     def __init__(
         self,
@@ -27,14 +27,17 @@ class LightningCallback(Callback):
         module: torch.nn.Module | None = None,
         measure: Measure | None = None,
     ) -> None:
-        """As `join_training`. module: the part of the LightningModule that the mesh was founded of,
-        if not the whole."""
+        """`directory` and `measure` are as in `shoal.join_training`.
+
+        `module` is the submodule that the mesh was created from. The default is the whole
+        LightningModule.
+        """
         self._directory, self._module, self._measure = directory, module, measure
         self._mesh: ModuleTraining | None = None
         self._steps = self._examples = 0
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Take the mesh's weights."""
+        """Load the mesh's weights."""
         module = pl_module if self._module is None else self._module
         self._mesh = ModuleTraining(self._directory, module, self._measure)
         self._steps, self._examples = trainer.global_step, 0
@@ -42,14 +45,14 @@ class LightningCallback(Callback):
     def on_train_batch_end(
         self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        """Count a step, unless gradients are still being added up."""
+        """Count a step, unless gradients are still being accumulated."""
         assert self._mesh is not None, "training has begun"
         self._examples += extract_batch_size(batch)
         if trainer.global_step == self._steps:
             return
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None:
-            # Lightning has divided it by this.
+            # Lightning has divided the loss by this factor.
             loss = loss * trainer.accumulate_grad_batches
         self._mesh.log(trainer.callback_metrics)
         self._mesh.step(self._examples, loss)
@@ -58,11 +61,11 @@ class LightningCallback(Callback):
             trainer.should_stop = True
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        """Exchange the last steps, and leave."""
+        """Exchange the remaining steps and disconnect."""
         if self._mesh is not None:
             self._mesh.close()
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
-        """Leave, also on Ctrl-C."""
+        """Disconnect, also on Ctrl-C."""
         if self._mesh is not None:
             self._mesh.close(finish=False)

@@ -17,7 +17,7 @@ from shoal.training.flat_model import FlatModel
 from shoal.training.optimiser import Optimiser
 
 GRADIENT_NORM_MAX = 1.0
-# The learning rate starts at this fraction of its peak, and ends there if the run does not.
+# The learning rate starts at this fraction of its peak. In an open-ended run it also decays to it.
 FLOOR_SHARE = 0.1
 # Steps over which a new optimiser reaches the learning rate of a running mesh, while its moments
 # adapt to the gradients.
@@ -28,7 +28,7 @@ MASK_STREAM = 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """Linear warm-up, then a cosine decay to a share of the peak; in tokens of the whole mesh."""
+    """Linear warm-up, then cosine decay to a fraction of the peak, by the mesh's total tokens."""
 
     learning_rate: float
     warmup_tokens: int
@@ -48,7 +48,7 @@ class Schedule:
 
 
 class LocalTrainer:
-    """The optimiser of a model, and the node's own data."""
+    """Trains a model on this node's data."""
 
     def __init__(
         self,
@@ -63,9 +63,9 @@ class LocalTrainer:
         muon_scale: float = 0.0,
         micro_batch: int = 0,
     ) -> None:
-        """muon_scale: as in Optimiser. micro_batch: sequences computed at a time, 0 for all."""
+        """For `muon_scale`, see Optimiser. `micro_batch` is sequences per pass, or 0 for all."""
         self._model = model
-        # Replaced when other members share it (shared_text.py).
+        # Replaced when the members that share this dataset change (shared_text.py).
         self.corpus = corpus
         self.schedule = schedule
         self._batch = batch
@@ -87,10 +87,10 @@ class LocalTrainer:
         return self._batch * self._sequence
 
     def step(self, *, round: int, step: int, tokens: int) -> torch.Tensor:
-        """Make step `step` of round `round`, after `tokens` tokens of the whole mesh.
+        """Run step `step` of round `round`, after the whole mesh has trained on `tokens` tokens.
 
-        Returns the batch's loss before the step (nats per token), a scalar without gradient that
-        may still be in computation on the GPU.
+        Returns the batch's loss before the step (nats per token) as a detached scalar, which the
+        GPU may still be computing.
         """
         if self._steps_done == 0:
             self._late = tokens > 0
@@ -101,7 +101,7 @@ class LocalTrainer:
         return loss
 
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
-        """Leave the gradient of a step in the model; returns the batch's loss."""
+        """Accumulate one step's gradient in the model and return the batch's loss."""
         windows = self.corpus.batch(
             seed=self._seed, round=round, step=step, batch=self._batch, sequence=self._sequence
         )
@@ -109,7 +109,7 @@ class LocalTrainer:
         for part in range(self._parts):
             masks = None
             if self._model.mask_token is not None:
-                # Each part masks the whole batch, so that its division does not matter.
+                # Every micro-batch masks the whole batch, so the split does not affect the masks.
                 masks = np.random.default_rng((self._seed, round, step, MASK_STREAM))
             loss = self.loss(windows, masks, part, self._parts) / self._parts
             loss.backward()  # type: ignore[no-untyped-call]

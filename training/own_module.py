@@ -1,7 +1,7 @@
-"""A torch module that a program of one's own trains as a member of a mesh.
+"""Train a PyTorch module in your own training loop as a member of a mesh.
 
-Under `torchrun`, all processes call `step` alike. The first one speaks to the node, and torch
-spreads the weights, whether they are copies (DDP) or parts (FSDP2).
+Under `torchrun`, every process calls `step`. Rank 0 communicates with the node, and
+torch.distributed distributes the weights, whether they are replicated (DDP) or sharded (FSDP2).
 """
 
 import math
@@ -24,22 +24,30 @@ from shoal.training.flat_model import ADAPTER_PART, name_in_files
 from shoal.training.model_config import is_statistic
 from shoal.training.own_program import ArrayTraining, log
 
-# What wrappers put before the names of a module.
+# Prefixes that wrappers add to a module's parameter names.
 WRAPPERS = re.compile(
     r"(^|(?<=\.))(module|_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module)\."
 )
-# So many exchanges are timed. As shares of a round: when they cost too much, and what to aim for.
+# The number of exchanges that are timed, the fraction of a round above which they are too costly,
+# and the fraction to aim for.
 TIMED, COSTLY, CHEAP = 7, 0.25, 0.02
 Measure = Callable[[torch.nn.Module], float | Mapping[str, float]]
 
 
 class ModuleTraining:
-    """A member of a mesh whose steps change a module here."""
+    """Synchronises a PyTorch module with a mesh while your training loop trains it.
+
+    Returned by `shoal.join_training` when it is given a module. Call `step` after each optimiser
+    step until `done` is true.
+    """
 
     def __init__(
         self, directory: str | Path, module: torch.nn.Module, measure: Measure | None
     ) -> None:
-        """As `join_training`. Raises ValueError unless the mesh shares what the module trains."""
+        """Take the arguments of `join_training`.
+
+        Raises ValueError if the module's trainable parameters do not match the mesh's.
+        """
         self._module = module
         self._several = distributed.is_available() and distributed.is_initialized()
         self._group = _own_group() if self._several else None
@@ -52,18 +60,18 @@ class ModuleTraining:
         try:
             self._tensors = shared_tensors(module, self._same_for_all(shapes))
         except ValueError:
-            # Else the next try, as in a notebook, would wait behind this one for ever.
+            # Otherwise a retry, as in a notebook, would wait for this connection forever.
             if self._mesh is not None:
                 self._mesh.close()
             raise
         self._made, self._examples = 0, 0
-        # Losses: what `step` was told, and what the module returned.
+        # The losses passed to `step`, and those returned by the module.
         self._said: list[torch.Tensor] = []
         self._seen: list[torch.Tensor] = []
-        # Whether the latter are parts that add up to the loss of a step.
+        # Whether the module's losses are partial sums of one step (gradient accumulation).
         self._in_parts = False
         self._metrics: dict[str, Any] = {}
-        # Of the first exchanges: how long each took, in steps.
+        # The duration of the first exchanges, in units of one step.
         self._costs: list[float] = []
         frozen = {id(each) for name, each in self._tensors.items() if is_statistic(name)}
         self._hooks = [module.register_forward_hook(self._note_loss, with_kwargs=True)]
@@ -73,9 +81,9 @@ class ModuleTraining:
             if not frozen.isdisjoint(map(id, layer.buffers(recurse=False)))
         ]
         self.steps = 1
-        """How many steps there are between two exchanges."""
+        """The number of local steps between two exchanges with the node."""
         self.done = False
-        """Whether all that the mesh wants to learn has been learned; more may come later."""
+        """Whether the run has reached its end. It may be extended later."""
         self._take()
         self._exchanged_at = time.perf_counter()
 
@@ -91,10 +99,12 @@ class ModuleTraining:
         self.close(finish=kind is None)
 
     def step(self, examples: int | None = None, loss: torch.Tensor | float | None = None) -> None:
-        """Count a step of the optimiser; now and then, exchange what was learned.
+        """Count one optimiser step, and exchange weights with the mesh every `steps` steps.
 
-        examples: how many it had here, which others weigh; loss: of them. What a model of
-        transformers returns as its loss is known without that."""
+        `examples` is the number of examples that this process used in the step, which weights its
+        update. `loss` is their mean loss; omit it for a Transformers model, whose loss is read from
+        its output.
+        """
         self._made += 1
         self._examples += examples or 0
         if loss is not None:
@@ -103,13 +113,16 @@ class ModuleTraining:
             self._exchange()
 
     def log(self, metrics: Mapping[str, Any]) -> None:
-        """Have the node show and keep numbers by name; of each, the last in a round counts."""
+        """Report metrics for the node to display and store. The last value per round is kept."""
         for name, value in metrics.items():
             self._metrics[name] = value.detach() if isinstance(value, torch.Tensor) else value
 
     def close(self, *, finish: bool = True) -> None:
-        """Leave the mesh. finish: exchange the last steps first, so that the module has what all
-        have learned."""
+        """Disconnect from the node.
+
+        With `finish`, first exchange the remaining steps, so that the module ends with the mesh's
+        current weights.
+        """
         if finish and self._made:
             self._exchange()
         for hook in self._hooks:
@@ -127,7 +140,7 @@ class ModuleTraining:
             self._in_parts = named.get("num_items_in_batch") is not None
 
     def _loss(self) -> float | None:
-        """The mean of the steps since the last exchange."""
+        """Return the mean loss of the steps since the last exchange."""
         losses = self._said or self._seen
         count = self._made if self._in_parts and not self._said else len(losses)
         return float(torch.stack(losses).float().sum()) / count if losses else None
@@ -136,12 +149,12 @@ class ModuleTraining:
         return {} if self._mesh is None else _as_tensors(self._mesh.shared)
 
     def _exchange(self) -> None:
-        # First, as it waits until a GPU has made the steps.
+        # The loss comes first, because reading it waits for the GPU to finish the steps.
         loss, trained_at = self._loss(), time.perf_counter()
         a_step_s = (trained_at - self._exchanged_at) / self._made
         shared = self._shared() if self._mesh is not None and self._mesh.has_weights else {}
         for name, tensor in self._tensors.items():
-            # All processes have a part in the whole.
+            # Gathering a sharded tensor is a collective operation, so every process takes part.
             whole = _whole(tensor)
             if shared:
                 _write(whole, shared[name])
@@ -158,13 +171,13 @@ class ModuleTraining:
             self._advise((self._exchanged_at - trained_at) / a_step_s)
 
     def _advise(self, cost: float) -> None:
-        """Say once if rounds are too short for this machine. cost: of an exchange, in steps."""
+        """Warn once if rounds are too short. `cost` is an exchange's duration in steps."""
         self._costs.append(cost)
         usual = median(self._costs)
         if len(self._costs) == TIMED and usual > COSTLY * self.steps:
             log.warning(
-                "exchanges take %.0f %% of the time; for longer rounds: shoal parameters %s "
-                "--set local_steps=%d",
+                "exchanging weights takes %.0f%% of the training time; make rounds longer with "
+                "`shoal parameters %s --set local_steps=%d`",
                 100 * usual / (usual + self.steps),
                 self._directory,
                 math.ceil(usual / CHEAP),
@@ -173,7 +186,7 @@ class ModuleTraining:
     def _measured(
         self, measure: Measure, weights: Mapping[str, NDArray[np.float32]]
     ) -> float | Mapping[str, float]:
-        """Measure a checkpoint in the module, which gets the weights to train from afterwards."""
+        """Evaluate a checkpoint in the module. The training weights are restored afterwards."""
         modes = [(layer, layer.training) for layer in self._module.modules()]
         try:
             with torch.no_grad():
@@ -185,14 +198,14 @@ class ModuleTraining:
                 layer.training = mode
 
     def _take(self) -> None:
-        """Take the weights to train from."""
+        """Load the weights to continue training from."""
         is_new = False
         if self._mesh is not None:
             is_new = self._mesh.await_weights()
             self.steps, self.done = self._mesh.steps, self._mesh.done
         self.steps, self.done, is_new = self._same_for_all((self.steps, self.done, is_new))
         if not is_new:
-            # The mesh is done, and this program goes on by itself.
+            # The run has ended, and this program continues on its own.
             return
         shared = self._shared()
         with torch.no_grad():
@@ -203,7 +216,7 @@ class ModuleTraining:
                     tensor.copy_(shared[name])
 
     def _same_for_all(self, values: Any) -> Any:
-        """What the first process has, for all of them."""
+        """Broadcast the values of rank 0 to all processes."""
         if self._several:
             held = [values]
             distributed.broadcast_object_list(held, src=0, group=self._group)
@@ -212,51 +225,56 @@ class ModuleTraining:
 
 
 def _own_group() -> "distributed.ProcessGroup | None":
-    """A group of all processes for spreading weights; None: that of the program will do.
+    """Return a separate process group for broadcasting weights, or None for the default one.
 
-    A thread of gloo needs the GIL to let go of what it has sent last, and DDP holds the GIL while
-    it waits for the threads of its group to end: a program that ends with our broadcast would hang.
+    A gloo thread needs the GIL to release the last tensor it sent, and DDP holds the GIL while it
+    waits for its group's threads to exit. A program that ends with our broadcast would deadlock.
     """
     if "nccl" in distributed.get_backend_config():
         return None
-    # The others wait for as long as the first one waits for its node.
+    # The other ranks wait for as long as rank 0 waits for its node.
     group: distributed.ProcessGroup = distributed.new_group(timeout=timedelta(days=365))
     return group
 
 
 def _stay_frozen(layer: torch.nn.Module, given: Any) -> None:
-    # Before each call, since trainers set the whole model to training mode again and again.
+    # Runs before every call, because trainers repeatedly put the whole model in training mode.
     layer.training = False
 
 
 def _as_tensors(arrays: Mapping[str, NDArray[np.float32]]) -> dict[str, torch.Tensor]:
-    """Not copies."""
+    """Return tensors that share memory with the arrays."""
     return {name: torch.from_numpy(values) for name, values in arrays.items()}
 
 
 def shared_tensors(
     module: torch.nn.Module, wanted: Mapping[str, tuple[int, ...]]
 ) -> dict[str, torch.Tensor]:
-    """Return the tensors of a module by the names that a mesh has for them.
+    """Return a module's tensors under the names that the mesh uses.
 
-    wanted: their shapes. Raises ValueError if one is missing, or the module trains another one."""
+    `wanted` has the mesh's shapes. Raises ValueError if the module lacks one of these tensors or
+    trains another one.
+    """
     found: dict[str, torch.Tensor] = {}
     for name, tensor in _named(module):
         known = next((each for each in _names(name) if each in wanted), None)
         if known is not None:
             if tensor.shape != wanted[known]:
                 raise ValueError(
-                    f"{name} has the shape {tuple(tensor.shape)}, the mesh's {wanted[known]}: this "
-                    "is another model"
+                    f"{name} has shape {tuple(tensor.shape)} in the module but {wanted[known]} in "
+                    "the mesh; use the model that the mesh was created from"
                 )
             found[known] = tensor
         elif tensor.requires_grad:
             raise ValueError(
-                f"the module trains {name}, which the mesh does not share, so others would never "
-                "learn it; freeze it with requires_grad_(False), or found a mesh of this module"
+                f"the module trains {name}, which is not part of the mesh's model; freeze it with "
+                "requires_grad_(False), or create a mesh from this module"
             )
     if missing := sorted(wanted.keys() - found.keys()):
-        raise ValueError(f"the mesh shares {missing[0]}, which this module does not have")
+        raise ValueError(
+            f"the module lacks the mesh's tensor {missing[0]}; use the model that the mesh was "
+            "created from"
+        )
     return {name: found[name] for name in wanted}
 
 
@@ -266,7 +284,7 @@ def _named(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
 
 
 def _names(name: str) -> Iterator[str]:
-    """What a mesh may call a tensor: as the module does, or as files of transformers and peft."""
+    """Yield a tensor's possible names: in the module, or in Transformers and PEFT files."""
     yield name
     bare = WRAPPERS.sub("", name)
     yield bare
@@ -275,16 +293,17 @@ def _names(name: str) -> Iterator[str]:
 
 
 def _whole(tensor: torch.Tensor) -> torch.Tensor:
-    """All of a tensor that processes may have in parts."""
+    """Gather a tensor that may be sharded across processes."""
     full: Callable[[], torch.Tensor] | None = getattr(tensor, "full_tensor", None)
     return tensor.detach() if full is None else full().detach()
 
 
 def _write(trained: torch.Tensor, shared: torch.Tensor) -> None:
-    """Write what was trained where the weights lie that it began with.
+    """Overwrite the shared starting weights with the trained ones.
 
-    Those in a coarser type than the mesh's were rounded when training began, which is no part of
-    what was learned."""
+    A lower-precision tensor was rounded when training began. That rounding is not part of the
+    update, so only the difference is applied.
+    """
     if trained.dtype == torch.float32:
         shared.copy_(trained)
         return
@@ -295,7 +314,7 @@ def _write(trained: torch.Tensor, shared: torch.Tensor) -> None:
 def _spread(
     tensor: torch.Tensor, shared: torch.Tensor | None, group: "distributed.ProcessGroup | None"
 ) -> None:
-    """Set a tensor to the mesh's in all processes. shared: None in all but the first."""
+    """Set a tensor to the mesh's values on every rank. `shared` is None except on rank 0."""
     whole = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
     if shared is not None:
         whole.copy_(shared)
@@ -303,7 +322,7 @@ def _spread(
         from torch.distributed.tensor import DTensor, distribute_tensor
 
         assert isinstance(tensor, DTensor)
-        # Its first process has the values.
+        # The values come from the first rank of the device mesh.
         parts = distribute_tensor(whole, tensor.device_mesh, tensor.placements)
         tensor.to_local().copy_(parts.to_local())
         return

@@ -1,13 +1,12 @@
-"""What a program of one's own uses to take part in a mesh: weights as arrays by name. Needs numpy
-alone.
+"""Join a mesh from your own training loop, with weights as named arrays. Needs only NumPy.
 
     with shoal.join_training("runs/lab/node0") as mesh:
         while not mesh.done:
             weights = mesh.receive()
-            ...                         # mesh.steps steps or so, by any framework
+            ...                         # about mesh.steps steps, in any framework
             mesh.send(weights, steps=mesh.steps, loss=loss)
 
-door.py is the other end, and has the words.
+door.py implements the node's side and describes the protocol.
 """
 
 import logging
@@ -35,33 +34,40 @@ if TYPE_CHECKING:
 log = logging.getLogger("shoal")
 
 LOOK_S = 0.5
-# Before saying that nobody is there.
+# Seconds to wait for the node before logging a warning.
 PATIENCE_S = 3.0
 MeasureArrays = Callable[[dict[str, NDArray[np.float32]]], float | Mapping[str, float]]
 
 
 class Diverged(ValueError):
-    """The mesh refuses weights: they are not finite, or frozen statistics have changed."""
+    """The node rejected the weights: they are not finite, or frozen statistics have changed."""
 
 
 class ArrayTraining:
-    """A member of a mesh whose steps this program makes."""
+    """Exchanges weights with a mesh as NumPy arrays, for training in any framework.
+
+    Returned by `shoal.join_training` when it is given no module. Alternate `receive` and `send`
+    until `done` is true.
+    """
 
     def __init__(self, directory: str | Path, measure: MeasureArrays | None = None) -> None:
-        """As `join_training`. Waits for the node if it does not run yet."""
+        """Take the arguments of `join_training`, and wait for the node if it is not running."""
         self._measure = measure
         self._directory = Path(directory)
         if not self._directory.is_dir():
-            raise FileNotFoundError(f"there is no directory {directory}; `shoal init` makes one")
+            raise FileNotFoundError(
+                f"the node directory {directory} does not exist; create it with `shoal init` or "
+                "`shoal join`"
+            )
         self.steps = 1
-        """How many steps the mesh expects before the next `send`."""
+        """The number of local steps that the mesh expects before the next `send`."""
         self.done = False
-        """Whether all that the mesh wants to learn has been learned; more may come later."""
+        """Whether the run has reached its end. It may be extended later."""
         self._words: Words | None = None
         self._memory: mmap.mmap | None = None
         # The weights in shared memory, by name.
         self.shared: dict[str, NDArray[np.float32]] = {}
-        # Whether they are there to train from; else the node may be using that memory.
+        # Whether `shared` holds weights to train. If not, the node may be using that memory.
         self.has_weights = False
         self._connect()
 
@@ -77,9 +83,10 @@ class ArrayTraining:
         self.close()
 
     def receive(self) -> dict[str, NDArray[np.float32]]:
-        """Return the weights to train from now, with what others have learned.
+        """Return the weights to train next, which include the other members' updates.
 
-        Raises Diverged if the last ones that were sent are refused."""
+        Raises Diverged if the node rejected the weights from the last `send`.
+        """
         self.await_weights()
         return {name: values.copy() for name, values in self.shared.items()}
 
@@ -92,25 +99,27 @@ class ArrayTraining:
         loss: float | None = None,
         metrics: Mapping[str, Any] | None = None,
     ) -> None:
-        """Say what was learned since `receive`.
+        """Send the weights that result from training since `receive`.
 
-        steps, examples: how many there were; loss: their mean; metrics: other numbers to show, by
-        name. Raises ValueError unless these are the mesh's tensors."""
+        `steps` and `examples` count that training, `loss` is its mean loss, and `metrics` has other
+        values to display, by name. Raises ValueError if the names or shapes differ from the mesh's.
+        """
         if weights.keys() != self.shared.keys():
             name = sorted(weights.keys() ^ self.shared.keys())[0]
-            where = "the mesh has no" if name in weights else "there is no"
-            raise ValueError(f"{where} {name}; send the tensors that `receive` gives")
+            where = "the mesh has no tensor" if name in weights else "the weights lack the tensor"
+            raise ValueError(f"{where} {name}; send the same tensors that `receive` returned")
         for name, values in self.shared.items():
             found = np.asarray(weights[name])
             if found.shape != values.shape:
-                raise ValueError(f"{name} has the shape {found.shape}, the mesh's {values.shape}")
+                raise ValueError(
+                    f"{name} has shape {found.shape}, but the mesh expects {values.shape}"
+                )
             if self.has_weights:
                 values[...] = found
         self.hand_over(steps=steps, examples=examples, loss=loss, metrics=metrics or {})
 
     def await_weights(self) -> bool:
-        """Wait until the weights to train from are in `shared`, or what came of it all; returns
-        whether there are others than before."""
+        """Wait until `shared` holds the next or the final weights; returns whether they are new."""
         were_there = self.has_weights
         while not self.has_weights and (not self.done or self._has_more()):
             was_done = self.done
@@ -122,9 +131,9 @@ class ArrayTraining:
     def hand_over(
         self, *, steps: int, examples: int | None, loss: float | None, metrics: Mapping[str, Any]
     ) -> None:
-        """Give `shared` back with what was learned."""
+        """Return `shared`, which now holds the trained weights, to the node."""
         if not self.has_weights:
-            # The mesh has enough, or its node has ended since: nobody waits for these.
+            # The run has ended or the node has restarted, so these weights are not needed.
             return
         self.has_weights = False
         self._say(
@@ -141,12 +150,15 @@ class ArrayTraining:
         found = self._measure(self.shared)
         values = found if isinstance(found, Mapping) else {"loss": found}
         if "loss" not in values:
-            raise ValueError(f'`measure` returned {[*values]}; checkpoints are judged by "loss"')
+            raise ValueError(
+                f'`measure` returned {[*values]}, but must include "loss", which ranks the '
+                "checkpoints"
+            )
         numbers = _numbers(values)
         return numbers if "loss" in numbers else {}
 
     def close(self) -> None:
-        """Leave. The node goes on and waits for the next program."""
+        """Disconnect. The node keeps running and waits for the next program."""
         if self._words is not None:
             self._words.close()
         self._words = None
@@ -171,13 +183,13 @@ class ArrayTraining:
             if self._words is not None:
                 self._words.say(words)
         except OSError:
-            # Found out by the next `_hear`.
+            # The next `_hear` detects the lost connection.
             return
 
     def _hear(self) -> dict[str, Any]:
-        """Wait for words; from another start of the node, if this one has ended."""
+        """Wait for a message, and reconnect if the node restarts."""
         while self._words is None or (words := self._words.hear()) is None:
-            log.warning("the node of %s has ended; waiting for it", self._directory)
+            log.warning("the node in %s has stopped; waiting for it to restart", self._directory)
             self._connect()
         return words
 
@@ -188,8 +200,8 @@ class ArrayTraining:
             if not has_said and time.monotonic() - since > PATIENCE_S:
                 has_said = True
                 log.warning(
-                    "waiting for the node of %s: start it with `shoal run %s`; its node.toml needs "
-                    "program = true under [train]",
+                    "waiting for the node in %s; start it with `shoal run %s`, with program = "
+                    "true under [train] in its node.toml",
                     self._directory,
                     self._directory,
                 )
@@ -212,7 +224,7 @@ class ArrayTraining:
 
 
 def _numbers(values: Mapping[str, Any]) -> dict[str, float]:
-    """Those that are one finite number, of any framework. JSON has no NaN."""
+    """Keep the values that are finite scalars, of any framework. JSON has no NaN."""
     found = {}
     for name, value in values.items():
         with suppress(TypeError, ValueError, RuntimeError):
@@ -251,12 +263,16 @@ def join_training(
     module: "torch.nn.Module | None" = None,
     measure: Callable[[Any], float | Mapping[str, float]] | None = None,
 ) -> "ArrayTraining | ModuleTraining":
-    """Take part in a mesh with this program's own training, until the `with` block ends.
+    """Connect your own training loop to a node. Use the result as a context manager.
 
-    directory: of a node with program = true under [train]; it may be started before or after.
-    module: gets the mesh's weights at once, and after every few calls of `step`. Without one, use
-    `receive` and `send`. measure: returns the loss, or "loss" and other values by name, of the
-    module or the arrays on data that nobody trains on; checkpoints are judged by it.
+    `directory` is the directory of a node that has `program = true` under `[train]`. The node may
+    be started before or after this call.
+
+    If `module` is given, it is loaded with the mesh's weights immediately and updated every few
+    calls of `step`. Otherwise, exchange arrays with `receive` and `send`.
+
+    `measure` evaluates the module, or the arrays, on held-out data. It returns the loss, or a
+    dictionary with "loss" and other metrics, and is used to rank checkpoints.
     """
     if module is None:
         return ArrayTraining(directory, measure)

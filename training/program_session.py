@@ -1,4 +1,4 @@
-"""A member's rounds whose steps another program makes: session.py without a model of its own."""
+"""Training rounds whose steps a user program runs: like session.py, but without a model."""
 
 import math
 import os
@@ -22,30 +22,30 @@ from shoal.training.weights_file import read_checkpoint
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgramConfig:
-    """What the member's process has to know."""
+    """The configuration of the training process when a user program trains."""
 
-    # Of the node, for the socket.
+    # The node's directory, which contains the socket.
     directory: Path
-    # Name and shape of each, in the order of the vector.
+    # The name and shape of each tensor, in the order of the flat vector.
     tensors: list[tuple[str, tuple[int, ...]]]
-    # How much data the program counts as having, for the weight of what it learns.
+    # The data size attributed to the program, which weights its updates.
     shard_tokens: int
-    # What an example counts as, and how many a step usually has.
+    # Tokens counted per example, and the default number of examples per step.
     example_tokens: int
     batch: int
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:
-        """Read what the node sends."""
+        """Parse the configuration that the node sends."""
         tensors = [(str(name), tuple(shape)) for name, shape in values["tensors"]]
         return cls(**{**values, "directory": Path(values["directory"]), "tensors": tensors})
 
 
 class ProgramSession:
-    """Gives a program the mesh's weights, and takes what it has made of them as a round."""
+    """Hands the mesh's weights to a program and turns the trained weights into a round."""
 
     def __init__(self, config: ProgramConfig, tell: Callable[[bool], None]) -> None:
-        """tell: is told whether a program is there, or awaited."""
+        """`tell` is called with whether a program is connected."""
         self._config = config
         self._tell = tell
         self._sizes = [math.prod(shape) for _, shape in config.tensors]
@@ -53,29 +53,29 @@ class ProgramSession:
         self._door = Door(config.directory, config.tensors, self.parameters)
         self._shared = torch.frombuffer(self._door.weights, dtype=torch.float32)
         self._progress = Progress(torch.zeros(self.parameters))
-        # Whether the program has the weights now, and cannot be asked anything.
+        # Whether the program currently holds the weights and cannot answer requests.
         self.is_training = False
 
     @property
     def step_tokens(self) -> int:
-        """What a step usually counts as."""
+        """The default number of tokens counted per step."""
         return self._config.batch * self._config.example_tokens
 
     def allows(self, steps: int) -> bool:
-        """There is no budget."""
+        """A user program has no privacy budget, so any steps are allowed."""
         return steps > 0
 
     def share_text(self, members: Sequence[str]) -> None:
-        """Nothing to divide: the program has its own data."""
+        """Do nothing, because the program has its own data."""
 
     def rebase(self, weights: torch.Tensor, newer: Sequence[torch.Tensor] = ()) -> None:
-        """As `Progress.rebase`."""
+        """See `Progress.rebase`."""
         self._progress.rebase(weights, newer)
 
     def run_round(
         self, order: RoundOrder, delta: torch.Tensor, before_step: Callable[[], None]
     ) -> RoundReport:
-        """Have the program train, and write what it learned to `delta`; as in TrainingSession."""
+        """Have the program train, and write its update to `delta`, like TrainingSession."""
         trained, seconds = self._trained(order.steps, delta, before_step)
         steps = max(1, int(trained["steps"]))
         examples = int(trained["examples"] or steps * self._config.batch)
@@ -91,10 +91,11 @@ class ProgramSession:
     def _trained(
         self, steps: int, delta: torch.Tensor, listen: Callable[[], None]
     ) -> tuple[Mapping[str, Any], float]:
-        """Let a program make a round, and return what it says of that and how long it took. One
-        that ends before it answers has changed nothing.
+        """Have a program train one round, and return its report and the duration.
 
-        listen: takes new starting points, so that the newest is ready when the program answers."""
+        A program that exits before replying has no effect. `listen` applies new starting weights,
+        so that the newest are ready when the program replies.
+        """
         self._door.rest(False)
         while True:
             if not self._door.is_open:
@@ -106,7 +107,7 @@ class ProgramSession:
             listen()
             self._shared.copy_(self._progress.x)
             began, self.is_training = time.perf_counter(), True
-            # The program need not wait for the copy that its result is compared with.
+            # Copy the starting weights after sending, so that the program need not wait for it.
             keep = partial(delta.copy_, self._progress.x)
             answer = self._door.ask("train", keep, listen, steps=steps)
             seconds, self.is_training = time.perf_counter() - began, False
@@ -114,16 +115,19 @@ class ProgramSession:
                 continue
             if name := self._changed_statistic(delta):
                 self._door.refuse(
-                    f"training changed {name}, which this mesh keeps frozen; leave that layer in "
-                    'evaluation mode, or found a mesh with statistics="local"'
+                    f"training changed {name}, which this mesh keeps frozen; keep that layer in "
+                    'evaluation mode, or create a mesh with statistics="local"'
                 )
             elif self._progress.take(self._shared, delta):
                 return answer, seconds
             else:
-                self._door.refuse("the weights hold NaN or infinity: training diverged")
+                self._door.refuse(
+                    "the weights contain NaN or infinity; training diverged, so try a lower "
+                    "learning rate"
+                )
 
     def _changed_statistic(self, given: torch.Tensor) -> str:
-        """The name of one that the program has changed, or ""."""
+        """Return the name of a frozen statistic that the program has changed, or ""."""
         pairs = zip(given.split(self._sizes), self._shared.split(self._sizes), strict=True)  # type: ignore[no-untyped-call]
         for (name, _), (before, after) in zip(self._config.tensors, pairs, strict=True):
             if is_statistic(name) and not torch.equal(before, after):
@@ -131,17 +135,19 @@ class ProgramSession:
         return ""
 
     def rest(self) -> None:
-        """Tell the program that all has been learned for now, and what came of it."""
+        """Tell the program that the run has reached its end, and give it the final weights."""
         self._shared.copy_(self._progress.x)
         self._door.rest()
 
     def close(self) -> None:
-        """Let the program go."""
+        """Disconnect the program."""
         self._door.close()
 
     def evaluate_file(self, path: Path | None) -> dict[str, float]:
-        """Return what the program measures of a checkpoint, None: of the present weights; {} if it
-        measures nothing, or is not there. Raises FileNotFoundError."""
+        """Have the program evaluate a checkpoint, or the current weights if `path` is None.
+
+        Returns {} if the program does not evaluate or is not connected. Raises FileNotFoundError.
+        """
         if not self._door.is_open:
             return {}
         if path is None:
@@ -152,18 +158,18 @@ class ProgramSession:
         return {str(name): float(value) for name, value in found.items()}
 
     def answers(self, path: Path | None) -> list[str]:
-        """The program answers no questions."""
+        """Return no answers, because a program cannot generate them."""
         del path
         return []
 
     def batch_losses(self, weights: torch.Tensor) -> list[float]:
-        """Batches cannot be compared one by one."""
+        """Return no losses, because a program does not report them per batch."""
         del weights
         return []
 
 
 class ProgramLoop(CommandLoop):
-    """A further command: `rest`, once all has been learned for now."""
+    """Adds the command `rest`, which is sent when the run has reached its end."""
 
     def __init__(
         self, session: ProgramSession, vectors: SharedVectors, inbox: Inbox, outbox: Outbox
@@ -178,20 +184,18 @@ class ProgramLoop(CommandLoop):
             super()._execute(command)
 
     def _before_step(self) -> None:
-        """Take commands. The program's steps are not seen here, and while it makes them it can
-        measure nothing."""
+        """Run waiting commands. While the program trains it cannot evaluate, so only rebase."""
         only = "rebase" if self._program.is_training else None
         while (command := self._inbox.next_but_rounds(only)) is not None:
             self._execute(command)
-        # Measuring is no part of the seconds that the session reports.
+        # The duration that the session reports already excludes evaluation.
         self._measuring_s = 0.0
 
 
 def serve_program(
     configuration: Mapping[str, Any], memory: int, inbox: Inbox, outbox: Outbox
 ) -> NoReturn:
-    """Be the training process of a node whose steps another program makes. memory: as in
-    SharedVectors."""
+    """Run the training process for a user program. For `memory`, see SharedVectors."""
     config = ProgramConfig.from_json(configuration)
     outbox.send("text", shard_tokens=config.shard_tokens, about=[], is_shared=False)
     session = ProgramSession(config, lambda there: outbox.send("program", there=there))

@@ -1,8 +1,8 @@
-"""The interface for training other models than language models: a user's own module, data and loss.
+"""The interface for custom tasks: your own PyTorch module, dataset and loss.
 
-A task is a class that users install; a mesh names it and never transfers it. Everything else
-(rounds, deltas, checkpoints, proofs) works as for text, with examples instead of tokens: `batch`,
-`warmup_tokens` and `schedule_tokens` count examples.
+A task is a class that each member installs; a mesh refers to it by name and never transfers code.
+Rounds, deltas, checkpoints and proofs work as for language models, with examples in place of
+tokens: `batch`, `warmup_tokens` and `schedule_tokens` count examples.
 """
 
 import math
@@ -20,8 +20,8 @@ from torch.utils.data import Dataset, default_collate
 class Cursor:
     """A node's position in its data, which determines the next batch.
 
-    A restarted node continues with the next round's number, so there is no other state: the choice
-    of examples must follow from these three values alone.
+    A restarted node continues with the next round number and keeps no other data-loading state, so
+    the choice of examples must depend only on `seed`, `round` and `step`.
     """
 
     seed: int
@@ -30,60 +30,61 @@ class Cursor:
 
 
 class Task(ABC):
-    """A module, a loss, and how to read data for them.
+    """Base class for a custom task: a module, a loss and a way to read data.
 
-    All members of a mesh run the same class on their own data. Raise ValueError with one line for
-    errors that a user can fix; nodes show it.
+    All members of a mesh run the same class on their own data. For an error that the user can fix,
+    raise ValueError with a one-line message; the node displays it.
     """
 
     version: ClassVar[str] = ""
-    """Members must have the same version. "": the hash of the source file."""
+    """All members must have the same version. If empty, the hash of the source file is used."""
 
     def __init__(self, config: Mapping[str, Any]) -> None:
-        """config: a JSON object, set when the mesh was created (`shoal init --model`).
+        """Store `config`, the JSON object given when the mesh was created (`shoal init --model`).
 
-        It comes from the mesh's founder, so check values before allocating memory for them.
+        It comes from whoever created the mesh, so validate its values before allocating memory.
         """
         self.config = dict(config)
 
     @abstractmethod
     def build(self) -> torch.nn.Module:
-        """Return the module with new weights from torch's global random state.
+        """Return a new module, initialised from PyTorch's global random state.
 
-        Its `state_dict` must contain parameters and nothing else, since members share only those.
-        So use GroupNorm or LayerNorm instead of BatchNorm, and `register_buffer(persistent=False)`
-        for constants. Frozen parameters, such as the base of adapters, stay the founder's.
+        Its `state_dict` must contain only parameters, because members share nothing else. Use
+        GroupNorm or LayerNorm instead of BatchNorm, and `register_buffer(persistent=False)` for
+        constants. Frozen parameters, such as the base model under adapters, keep the values that
+        they had when the mesh was created.
         """
 
     @abstractmethod
     def read(self, source: str) -> tuple[Dataset[Any], Dataset[Any]]:
-        """Return the examples to train on, and the held-out ones.
+        """Return the training dataset and the held-out dataset.
 
-        source: `data` in this node's settings: a path, or builtin:I/N for shard I of N if the task
-        has its own data. Both datasets need a length and access by index.
+        `source` is the node's `data` setting: a path, or builtin:I/N for shard I of N if the task
+        provides its own data. Both datasets must support `len()` and indexing.
         """
 
     @abstractmethod
     def loss(self, module: torch.nn.Module, batch: Any) -> torch.Tensor:
-        """Return the mean loss of the examples in `batch`, a scalar with a gradient.
+        """Return the mean loss over `batch` as a differentiable scalar.
 
-        batch: the result of `collate`, on the module's device.
+        `batch` is the result of `collate`, moved to the module's device.
         """
 
     def evaluate(self, module: torch.nn.Module, batches: Iterable[Any]) -> Mapping[str, float]:
-        """Measure a module on held-out examples: returns "loss" and any other metrics.
+        """Evaluate the module on held-out batches and return "loss" and any other metrics.
 
-        module: in evaluation mode, without gradients; batches: of equal size. Default: the mean
-        loss.
+        The module is in evaluation mode with gradients disabled, and all batches have the same
+        size. The default implementation returns the mean loss.
         """
         losses = [float(self.loss(module, batch)) for batch in batches]
         return {"loss": math.fsum(losses) / len(losses)}
 
     def choose(self, count: int, cursor: Cursor, size: int) -> Sequence[int]:
-        """Return the indices of `size` of `count` examples for the batch at `cursor`; default:
-        random.
+        """Return `size` indices below `count` for the batch at `cursor`.
 
-        Must depend on the arguments alone.
+        The result must depend only on the arguments. The default samples uniformly with
+        replacement.
         """
         random = np.random.default_rng((cursor.seed, cursor.round, cursor.step))
         return [int(number) for number in random.integers(0, count, size)]

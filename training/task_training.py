@@ -1,6 +1,6 @@
-"""Adapts a task to the interfaces for text: its module as a flat model, its examples as a source.
+"""Adapt a Task to the language-model interfaces: a flat model and a data source.
 
-So session.py and local_steps.py train a task like a language model.
+This lets session.py and local_steps.py train a task like a language model.
 """
 
 import math
@@ -30,7 +30,7 @@ class TaskModel(FlatModel):
 
     def __init__(self, task: Task, seed: int, device: torch.device | None = None) -> None:
         """Build the module with weights initialised from `seed`, preserving the global random
-        state. Raises TrainingError if a mesh cannot share it."""
+        state. Raises TrainingError if the module cannot be trained in a mesh."""
         self.task = task
         with torch.random.fork_rng(devices=[]), blaming(type(task).__name__):
             torch.manual_seed(seed)
@@ -42,7 +42,7 @@ class TaskModel(FlatModel):
         self.mask_token = None
 
     def kept_of(self, module: torch.nn.Module) -> Sequence[str]:
-        """Its frozen parameters: members take the founder's, whatever their own `build` made."""
+        """Return the frozen parameters. Members take them from the mesh, not from `build`."""
         _require_shared(module)
         return [name for name, each in module.named_parameters() if not each.requires_grad]
 
@@ -76,7 +76,10 @@ class TaskModel(FlatModel):
             found = self.task.evaluate(self.module, examples.to_measure(batches, batch, self))
             values = {str(name): float(value) for name, value in dict(found).items()}
         if not math.isfinite(values.get("loss", math.nan)):
-            raise TrainingError("the held-out loss is not a number: the weights are broken")
+            raise TrainingError(
+                "the held-out loss is NaN or infinite; training has diverged, so try a lower "
+                "learning rate"
+            )
         return {name: value for name, value in values.items() if math.isfinite(value)}
 
 
@@ -99,7 +102,10 @@ class Examples:
             train, held_out = task.read(source)
             sized = cast(Sized, train), cast(Sized, held_out)
             if not all(len(part) for part in sized):
-                raise TrainingError(f"{source}: no examples to train on, or none to hold out")
+                raise TrainingError(
+                    f"the task read an empty training set or held-out set from {source}; add "
+                    "examples"
+                )
         return cls(task, source, *sized)
 
     def batch(self, *, seed: int, round: int, step: int, batch: int, sequence: int) -> Any:
@@ -122,9 +128,9 @@ class Examples:
 
 
 def open_task(directory: Path, config: Mapping[str, Any], named: str | None = None) -> TaskModel:
-    """Return the task of a checkpoint with its weights, on the CPU; raises TrainingError.
+    """Load a checkpoint's task and weights on the CPU; raises TrainingError.
 
-    config: of the checkpoint. named: as in `installed_task`.
+    `config` is the checkpoint's configuration. For `named`, see `installed_task`.
     """
     model = TaskModel(installed_task(config, named), seed=0, device=pick_device("cpu"))
     model.flat.copy_(read_weights(directory / WEIGHTS, model))
@@ -149,9 +155,12 @@ def _require_shared(module: torch.nn.Module) -> None:
     for name, value in module.state_dict(keep_vars=True).items():
         if not isinstance(value, torch.nn.Parameter):
             raise TrainingError(
-                f"the module holds {name}, which is not trained, so members would not share it; "
-                "use GroupNorm for BatchNorm, and register_buffer(persistent=False) for constants"
+                f"the module's state_dict contains {name}, which is not a parameter and cannot be "
+                "shared; use GroupNorm instead of BatchNorm, and "
+                "register_buffer(persistent=False) for constants"
             )
     size = sum(parameter.numel() for parameter in module.parameters() if parameter.requires_grad)
     if not 1 <= size <= PARAMETERS_MAX:
-        raise TrainingError(f"{size} parameters to train; 1 to {PARAMETERS_MAX} are supported")
+        raise TrainingError(
+            f"the module has {size:,} trainable parameters; it must have 1 to {PARAMETERS_MAX:,}"
+        )

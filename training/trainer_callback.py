@@ -1,4 +1,4 @@
-"""A callback by which any Trainer of transformers, and what is built on it, joins a mesh."""
+"""A callback that connects a Transformers Trainer, or a subclass of it, to a mesh."""
 
 from pathlib import Path
 from typing import Any
@@ -9,17 +9,17 @@ from shoal.training.own_module import Measure, ModuleTraining
 
 
 class MeshCallback(TrainerCallback):
-    """Shares what a Trainer learns, and ends its training when the mesh has learned all."""
+    """Synchronises a Transformers Trainer with a mesh, and stops it when the mesh's run ends."""
 
     def __init__(self, directory: str | Path, measure: Measure | None = None) -> None:
-        """As `join_training`."""
+        """`directory` and `measure` are as in `shoal.join_training`."""
         self._directory, self._measure = directory, measure
         self._mesh: ModuleTraining | None = None
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **further: Any) -> None:
-        """Take the mesh's weights."""
+        """Load the mesh's weights."""
         if self._mesh is not None:
-            # A Trainer tells no callback that it was interrupted.
+            # A Trainer does not notify callbacks when it is interrupted.
             self._mesh.close(finish=False)
         self._mesh = ModuleTraining(self._directory, further["model"], self._measure)
 
@@ -31,11 +31,11 @@ class MeshCallback(TrainerCallback):
             control.should_training_stop = True
 
     def on_log(self, args: Any, state: Any, control: Any, **further: Any) -> None:
-        """Pass on what the Trainer logs."""
+        """Forward the Trainer's logs to the node."""
         if self._mesh is not None:
             self._mesh.log(further["logs"])
 
     def on_train_end(self, args: Any, state: Any, control: Any, **further: Any) -> None:
-        """Exchange the last steps, and leave."""
+        """Exchange the remaining steps and disconnect."""
         if self._mesh is not None:
             self._mesh.close()

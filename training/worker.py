@@ -42,15 +42,18 @@ def main() -> NoReturn:
             traceback.print_exc()
         message = str(error)
     except MemoryError:
-        message = "out of memory; make batch or sequence smaller"
+        message = "training ran out of memory; lower train.batch or train.sequence"
     except Exception as error:
         traceback.print_exc()
         message = f"internal error: {type(error).__name__}: {error}"
         if type(error).__name__ == "OutOfMemoryError":
-            message = "the GPU is out of memory; make batch or sequence smaller"
+            message = "the GPU ran out of memory; lower train.batch or train.sequence"
         if type(error).__module__.startswith(("torch._dynamo", "torch._inductor")):
             why = str(error).partition("\n")[0]
-            message = f"torch cannot compile the model, so set compile = false: {why}"
+            message = (
+                "torch.compile failed for this model; set train.compile = false. The error was: "
+                f"{why}"
+            )
     _end(outbox, message)
 
 
@@ -145,11 +148,11 @@ def _end(outbox: Outbox, message: str) -> NoReturn:
 def _load() -> None:
     """Import slow modules before the configuration arrives."""
     with transformers_lock, loading():
-        # First, since it suffices for reading the text.
+        # Imported first, because it is all that reading the data needs.
         import shoal.training.session  # noqa: F401, I001
         import transformers
 
-        # transformers loads its parts on first use; every model needs these.
+        # Transformers imports its parts lazily, and every model needs these.
         for part in ("AutoModelForCausalLM", "GenerationMixin", "PreTrainedModel"):
             getattr(transformers, part)
 

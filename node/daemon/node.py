@@ -1,8 +1,8 @@
-"""One node's parts, wired together: who hears of what.
+"""Wires the components of one node together.
 
 links ◄──► driver ◄──► member (../member/)
-             └───────► worker ──► checkpoints on disk
-                         └──────► shared model ◄── round loop ◄── training process
+              └───────► worker ──► checkpoints on disk
+                           └──────► shared model ◄── round loop ◄── training process
 """
 
 import asyncio
@@ -82,7 +82,7 @@ class Stored:
     genesis: Genesis
     tokenizer: dict[str, bytes]
     database: Database
-    # What consensus has stored, and what follows from it.
+    # The stored consensus state, and the objects rebuilt from it.
     rows: dict[str, bytes]
     replica: Replica
     mesh: ParametersInForce
@@ -91,14 +91,14 @@ class Stored:
 
 
 class Node:
-    """Everything of one running node but its listener and its signals."""
+    """A running node, except for its listener and signal handling."""
 
     def __init__(self, settings: Settings, stored: Stored) -> None:
         identity, genesis = stored.identity, stored.genesis
         database, model = stored.database, stored.model
         self._settings, self._identity, self._genesis = settings, identity, genesis
         self._database, self._replica, self._model = database, stored.replica, model
-        self._told = dict(map(split_peer, settings.node.peers))
+        self._configured_peers = dict(map(split_peer, settings.node.peers))
         self.mesh_id, self.rows, self.meters = genesis.mesh_id, Rows(), Meters()
 
         self.member = self._make_member(stored)
@@ -147,15 +147,17 @@ class Node:
         )
 
     def _make_links(self) -> Links:
-        places = self._settings.node
-        selection = PeerSelection(self._replica, me=self._identity.node_id, told=self._told)
+        addresses = self._settings.node
+        selection = PeerSelection(
+            self._replica, me=self._identity.node_id, told=self._configured_peers
+        )
         return Links(
             identity=self._identity,
             mesh_id=self.mesh_id,
-            address=places.advertised,
-            listen=places.listen,
+            address=addresses.advertised,
+            listen=addresses.listen,
             validators=lambda: self._replica.validators.keys,
-            join_address=places.join_advertised,
+            join_address=addresses.join_advertised,
             meters=self.meters,
             boot=self._database.boots,
             heard=self.member.voting.heard,
@@ -229,16 +231,16 @@ class Node:
     # --- running --------------------------------------------------------------------------------
 
     async def run(self, trainer: TrainerProcess | None) -> None:
-        """Work until cancelled. Raises UserError where training cannot start; all else is ours."""
+        """Run until cancelled. Raises UserError if training cannot start; other errors are bugs."""
         self.state.best.restore(await self._database.get_meta(FOUND))
         self.state.questions.restore(await self._database.get_meta(ANSWERS))
         self.state.facts.evaluations.update(self.state.best.own)
         height = self._model.height
-        shown = await self._database.cuts(height - CHECKPOINTS_SHOWN + 1, height)
-        for _, operation, certificate in shown:
+        recent = await self._database.cuts(height - CHECKPOINTS_SHOWN + 1, height)
+        for _, operation, certificate in recent:
             found = certified(operation, certificate, self._replica.epochs)
             self.state.remember(found, materialised=True)
-        works: list[Coroutine[Any, Any, None]] = [
+        coroutines: list[Coroutine[Any, Any, None]] = [
             self.state.lag.run(),
             self.links.admitted.run(),
             self.links.tunnels.run(),
@@ -251,27 +253,27 @@ class Node:
                 self.member.liveness,
                 me=self._identity.node_id,
                 degree=self._settings.gossip.degree,
-                told=self._told,
+                told=self._configured_peers,
             ),
-            self._take_part(trainer),
+            self._join_and_train(trainer),
             self.publisher.send_keys(trains=self._settings.train.enabled),
             watch_neighbours(self.state),
             log_state(self.status),
         ]
         async with asyncio.TaskGroup() as group:
-            for work in works:
-                group.create_task(work)
+            for coroutine in coroutines:
+                group.create_task(coroutine)
 
     async def stop(self) -> None:
-        """End all that runs beside; after this the database may close."""
+        """Stop all background work. The database may be closed afterwards."""
         await self.driver.close()
         await self.links.close()
         if self.state.trainer is not None:
             await self.state.trainer.stop()
         await self._evaluation.close()
 
-    async def _take_part(self, trainer: TrainerProcess | None) -> None:
-        """Join once it is known how much text there is to train on, and train."""
+    async def _join_and_train(self, trainer: TrainerProcess | None) -> None:
+        """Join the mesh once the size of the training data is known, and train."""
         async with asyncio.TaskGroup() as group:
             if trainer is not None:
                 self.state.shard_tokens = await trainer.shard_tokens()
@@ -309,26 +311,26 @@ class Node:
             privacy=self._genesis.budget,
             remember=self._database.put_meta,
             length=self.state.run_tokens,
-            begun=partial(self._measure_before, trainer),
+            begun=partial(self._evaluate_initial_model, trainer),
         )
         try:
             await rounds.run()
         except TrainingFailed as error:
-            # The node goes on relaying and voting: its shard is missing, its vote is not.
+            # The node keeps relaying and voting; the mesh only loses its data.
             self.state.facts.state = f"failed: {error}"
             log.error("training.failed", why=str(error))
 
-    async def _measure_before(self, trainer: TrainerProcess) -> None:
+    async def _evaluate_initial_model(self, trainer: TrainerProcess) -> None:
         if self.state.run_tokens() and not self._model.tokens:
             await self._evaluation.before(trainer)
 
     def _on_written(self, found: CertifiedCheckpoint, directory: Path) -> None:
-        # One without any learned delta is the model as it was.
+        # A checkpoint without any training updates equals the initial model.
         if found.height != self._model.height or not found.terms.tokens:
             return
         self.state.best.news()
         if (trainer := self.state.trainer) is not None:
-            # A vote that depends on private text would say something about it.
+            # A vote that depends on private data would leak information about it.
             private = self._genesis.privacy is not None
             check = None if private else self._spot_checks.of(trainer, found)
             self._evaluation.soon(trainer, found.height, directory, check)
@@ -336,11 +338,11 @@ class Node:
     # --- what others ask for (server.Backend) -----------------------------------------------------
 
     async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
-        """Return a delta that is held, or None."""
+        """Return a stored delta, or None."""
         return await self._database.get_delta(member, sequence, delta_id)
 
     async def recall(self, member: bytes) -> Recalled:
-        """Return what is held here that this member has signed."""
+        """Return the newest messages signed by this member that this node holds."""
         delta = await self._database.newest_delta(member, BLOB_OVERHEAD_BYTES)
         return Recalled(
             votes=self.member.voting.heard.of(member),
@@ -350,11 +352,11 @@ class Node:
 
     @property
     def best_height(self) -> int:
-        """The checkpoint that the members found best; with privacy that depends on private text."""
+        """The members' best checkpoint; 0 with privacy, because it depends on private data."""
         return 0 if self._genesis.privacy is not None else self.state.best.height or 0
 
     def contacts(self) -> list[Contact]:
-        """Return the members that this node can tell newcomers of."""
+        """Return the members that joining nodes can be referred to."""
         return contacts(self._identity.node_id, self._settings.node, self.links)
 
     def epochs(self) -> bytes:
@@ -363,27 +365,27 @@ class Node:
         return join_links(chain.links(chain.last))
 
     async def submit(self, operation: bytes) -> str:
-        """Hand a signed operation to the validators; returns "" or why not."""
+        """Submit a signed operation to the validators; returns "" or the reason for refusal."""
         return self._submissions.submit(operation, now_ms())
 
     def may_follow(self, invitation: bytes) -> bool:
-        """Whether a member's invitation lets its bearer have the deltas of committed cuts."""
+        """Return whether an invitation lets its holder download the deltas of committed cuts."""
         return may_follow(invitation, self._replica.ledger, self._replica.epochs, now_ms())
 
     def address_of(self, member: bytes) -> str:
-        """Return the address that the ledger has for a member, "" where it has none."""
+        """Return a member's address in the ledger, or "" if there is none."""
         found = self._replica.ledger.members.get(member)
         return found.address if found is not None else ""
 
     def status(self) -> StatusReply:
-        """Return everything that there is to know about this node."""
+        """Return the full status of this node."""
         return status_reply(self.state)
 
     def status_for_others(self) -> StatusReply:
-        """Return the same without this node's text, and without what follows from private text."""
+        """Return the status without this node's data or anything derived from private data."""
         reply = without_text(self.status())
         return reply if self._genesis.privacy is None else without_private_facts(reply)
 
     def explain(self, number: int) -> ExplainReply:
-        """Return how the checkpoint of a round came about."""
+        """Explain how the checkpoint of a round was produced."""
         return explain_reply(self.member.cut_history, self._replica.ledger.members, number)

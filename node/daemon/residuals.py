@@ -1,4 +1,4 @@
-"""Where a node's residual lies: in its own memory, or on the GPU of its training process."""
+"""Where the error-feedback residual is kept: in the node's memory or on the trainer's GPU."""
 
 import torch
 
@@ -22,7 +22,10 @@ class InNode:
     async def next_delta(
         self, result: RoundResult, terms: DeltaTerms | None, stages: Stages
     ) -> Draft | None:
-        """Take a round in; returns what to send, nothing without terms. Raises NonFiniteError."""
+        """Absorb a round and return the update to send, or None if `terms` is None.
+
+        Raises NonFiniteError.
+        """
         sender = self._sender
         sender.residual.beta = self._model.mesh_now.beta
 
@@ -37,20 +40,20 @@ class InNode:
         return await self._model.compute(work)
 
     def write_start(self, slot: torch.Tensor) -> None:
-        """On the model's thread."""
+        """Write the next starting weights to `slot`. Runs on the model's thread."""
         self._sender.start(self._model.mesh_now.start_share, slot)
 
     async def clear(self) -> None:
-        """Forget all that was not sent."""
+        """Discard everything that has not been sent."""
         await self._model.compute(self._sender.residual.clear)
 
 
 class InTrainer:
-    """The same by commands to training/residual_loop.py, so that no whole delta leaves the GPU."""
+    """Like InNode, but run by training/residual_loop.py, so no dense delta leaves the GPU."""
 
     def __init__(self, sender: Sender, model: SharedModel, trainer: TrainerProcess) -> None:
         self._sender, self._model, self._trainer = sender, model, trainer
-        # Put back before the next delta is made, when nobody else needs the slot for weights.
+        # Returned to the residual before the next delta is made, when the weights slot is free.
         self._expired: list[Expired] = []
         self.norm = 0.0
 
@@ -86,7 +89,7 @@ class InTrainer:
         self._expired.clear()
 
     def write_start(self, slot: torch.Tensor) -> None:
-        """The live anchor alone. The training process takes its share of the residual off."""
+        """Write only the live anchor. The trainer subtracts its share of the residual itself."""
         self._model.live.to_weights(out=slot)
 
     async def clear(self) -> None:

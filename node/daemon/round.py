@@ -1,12 +1,12 @@
-"""The data path: what a node does with its data, round after round.
+"""The data path: what a node does with its data in each round.
 
     train -> delta + residual -> compress -> sign -> announce
     pull -> verify -> decompress -> add                              (member/exchange.py)
     every E rounds: cut -> root -> attest -> PBFT -> certificate     (member/checkpointer.py)
 
 The training process never waits for this: it trains round r + 1 while the delta of round r is
-compressed. It switches to a new starting point between two steps: after each own round, and soon
-after deltas of others arrive.
+compressed. It switches to new starting weights between two steps: after each of its rounds, and
+soon after deltas from peers arrive.
 """
 
 import asyncio
@@ -44,18 +44,19 @@ from shoal.training.privacy.privacy import Privacy
 
 log = structlog.get_logger()
 
-# The others are usually heard before the first round has ended. Without a network, train on.
+# How long to wait for peers to confirm that this node may sign. They usually answer during the
+# first round; without a network, training continues anyway.
 CERTAIN_S = 10.0
-# If this many own deltas wait for a cut because the mesh cannot commit, further rounds stay in the
-# residual and are sent once it can.
+# If this many local deltas are waiting for a cut because the mesh cannot commit, further rounds
+# accumulate in the residual and are sent once it can.
 OWN_PENDING_MAX = 256
-# Computing a starting point because of others' deltas is followed by a pause of FOLD_REST times its
-# duration, which limits it to 5 % of the time for a large model.
+# After computing new starting weights for peers' deltas, pause for FOLD_REST times as long as that
+# took. This limits it to 5% of the time for a large model.
 FOLD_REST = 20
 ROUNDS_IN_FLIGHT = 2
-# How often to look whether a run that has ended goes on.
+# How often to check whether a finished run has been extended.
 LOOK_FOR_TEXT_S = 1.0
-# Where the database keeps what privacy has cost.
+# The database key of the privacy budget spent so far.
 SPENT = "privacy"
 
 
@@ -73,7 +74,7 @@ class RoundFacts:
     round_seconds: float = 0.0
     computing_seconds: float = 0.0
     began_at: float = 0.0
-    # Of the whole mesh at that moment.
+    # The mesh's total tokens when training began.
     began_tokens: int = 0
     ended_at: float = 0.0
     frame_bytes: int = 0
@@ -81,16 +82,16 @@ class RoundFacts:
     values_dense: int = 0
     residual_norm: float = 0.0
     evaluations: dict[int, float] = field(default_factory=dict)
-    # The newest values of what else was measured, by name.
+    # The latest values of other metrics, by name.
     metrics: dict[str, float] = field(default_factory=dict)
-    # What privacy has cost, and how many more steps it allows.
+    # The privacy budget spent, and the steps that remain.
     epsilon: float = 0.0
     steps_left: int = 0
 
 
 @dataclass(slots=True)
 class Publisher:
-    """Makes deltas of what this node's sender says. certain: set once the node may sign."""
+    """Signs and publishes this node's updates. `certain` is set once the node may sign."""
 
     identity: Identity
     model: SharedModel
@@ -99,7 +100,7 @@ class Publisher:
     certain: asyncio.Event
 
     async def publish(self, draft: Draft, stages: Stages) -> None:
-        """Number, sign, store and add it; the member then announces it. Raises DeltaError."""
+        """Number, sign, store and add a delta, which the member announces. Raises DeltaError."""
         self.facts.sequence += 1
         with stages("sign"):
             delta = make_delta(
@@ -117,18 +118,20 @@ class Publisher:
             await self.model.add(delta, own=True, sparse=draft.sparse)
 
     async def send_keys(self, *, trains: bool) -> None:
-        """Publish the keys that the rule asks for after each checkpoint, until cancelled."""
+        """Publish secure-aggregation keys after each checkpoint, if required, until cancelled."""
         await self.certain.wait()
         while True:
             while not self.sender.owes_keys():
                 await self.model.wait_for_change()
-            goes_on = trains and not self.facts.state.startswith(("finished", "failed"))
+            still_training = trains and not self.facts.state.startswith(("finished", "failed"))
             try:
-                if draft := await self.model.compute(partial(self.sender.keys, trains=goes_on)):
+                if draft := await self.model.compute(
+                    partial(self.sender.keys, trains=still_training)
+                ):
                     self.sender.keys_made += 1
                     await self.publish(draft, Stages())
             except DeltaError as error:
-                # The membership has ended meanwhile.
+                # This node has meanwhile left the mesh.
                 log.info("keys.refused", why=str(error))
 
 
@@ -148,9 +151,12 @@ class RoundLoop:
         length: Callable[[], int],
         begun: Callable[[], Awaitable[None]],
     ) -> None:
-        """remember: writes a named value to the disk before it returns. length: how many tokens the
-        mesh learns until the run ends, 0 if it does not. begun: is called before the first round,
-        once the training process has the mesh's weights."""
+        """Set up the loop.
+
+        `remember` writes a named value durably. `length` returns the run's length in tokens of the
+        whole mesh, or 0 if it is open-ended. `begun` is called before the first round, once the
+        training process has the mesh's weights.
+        """
         self._publisher, self._sender = publisher, publisher.sender
         self._me = publisher.identity.node_id
         self._model = model = publisher.model
@@ -159,7 +165,7 @@ class RoundLoop:
         self._max_rounds = train.max_rounds
         self._snapshots = WeightSnapshots(directory, train.snapshot_rounds)
         self._own = OwnMean(directory, model.schema, train.own_mean_rounds)
-        # Whether starting points are needed again, for this node's own weights.
+        # Whether starting weights must be kept to compute this node's local model.
         self._keeps_starts = self._own.wanted or bool(train.snapshot_rounds)
         self._writing: asyncio.Task[None] | None = None
         self._tell = tell
@@ -167,9 +173,9 @@ class RoundLoop:
         self._remember = remember
         self._length = length
         self._begun = begun
-        # The newest delta of this node that others have.
-        self._known_to_others = 0
-        # A round's number determines which text it reads, so a restarted node continues there.
+        # The newest delta of this node that peers hold.
+        self._newest_at_peers = 0
+        # A round's number determines which data it reads, so a restarted node continues there.
         self._ordered = publisher.facts.sequence
         # The newest round whose delta is included in the anchor and the residual.
         self._accounted = 0
@@ -179,15 +185,16 @@ class RoundLoop:
         self._residual = place(self._sender, model, trainer)
         self._pace = Pace(self._me)
         self._loop = asyncio.get_running_loop()
-        # Set when the live anchor has something of others that the training process lacks.
-        self._news = asyncio.Event()
+        # Set when the live anchor has updates from peers that the training process lacks.
+        self._peer_updates = asyncio.Event()
         model.on_pending.append(self._on_added)
         model.on_anchor_change.append(self._on_change)
 
     async def run(self) -> None:
-        """Train and publish until `max_rounds` deltas exist; 0: until cancelled.
+        """Train and publish until `max_rounds` deltas exist, or until cancelled if that is 0.
 
-        Rests while all text has been learned."""
+        The loop idles while the run is at its end.
+        """
         self.facts.state = "waiting for membership"
         await self._model.wait_until_member(self._me)
         self.facts.state = "training"
@@ -198,12 +205,12 @@ class RoundLoop:
         self._order_rounds()
         with suppress(TimeoutError):
             await asyncio.wait_for(self._publisher.certain.wait(), CERTAIN_S)
-        while self._made < (self._max_rounds or math.inf):
+        while self._rounds_published < (self._max_rounds or math.inf):
             if not self._in_flight:
-                await self._rest()
+                await self._idle()
             result = await self._next_result()
             if result is None:
-                # What is left is less than a round.
+                # The remaining privacy budget does not cover a round.
                 self.facts.steps_left = 0
                 log.info("privacy.spent", epsilon=round(self.facts.epsilon, 3))
                 break
@@ -213,17 +220,17 @@ class RoundLoop:
             stages.add("train", result.seconds)
             frame_bytes = await self._publish(result, stages)
             if frame_bytes:
-                await self._keep_own()
+                await self._save_local_model()
             self._accounted = result.round
-            if self._sender.starts_each_round or self._news.is_set():
+            if self._sender.starts_each_round or self._peer_updates.is_set():
                 with stages("rebase"):
                     await self._start_from_anchor(result.round)
             self._order_rounds()
-            self._note(result, frame_bytes, stages)
+            self._record_round(result, frame_bytes, stages)
         await self._finish()
 
     async def _publish(self, result: RoundResult, stages: Stages) -> int:
-        """Take a round into the residual, and publish what comes out; returns its bytes."""
+        """Add a round to the residual and publish the compressed update; returns its size."""
         facts, size = self.facts, self._model.schema.layout.total
         terms = None if self._is_held_back() else self._model.terms
         try:
@@ -235,13 +242,13 @@ class RoundLoop:
         except NonFiniteError:
             log.error("round.skipped", round=result.round, why="its delta is not finite")
         except DeltaError as error:
-            # Others would refuse it too: a step out of range, or an ended membership.
+            # Peers would reject it too: a step is out of range, or the membership has ended.
             log.error("round.refused", round=facts.sequence, why=str(error))
         else:
             facts.frame_bytes += len(draft.frame)
             facts.values_kept += size if draft.sparse is None else len(draft.sparse.indices)
             facts.values_dense += size
-            if self._made == 1:
+            if self._rounds_published == 1:
                 age_s = time.time() - psutil.Process().create_time()
                 log.info("delta.first", seconds_after_start=round(age_s, 1))
             return len(draft.frame)
@@ -252,7 +259,7 @@ class RoundLoop:
         if header.tokens > KEYS_TOKENS:
             self._pace.record(header.sender, header.tokens, self._loop.time())
         if header.sender == self._me and self._privacy is not None:
-            self._known_to_others = max(self._known_to_others, header.sequence)
+            self._newest_at_peers = max(self._newest_at_peers, header.sequence)
             self.facts.epsilon = max(self.facts.epsilon, header.spent / 1000)
 
     def _on_change(self, change: Change) -> None:
@@ -260,10 +267,10 @@ class RoundLoop:
         if isinstance(change, Expired):
             log.warning("round.expired", rounds=[change.header.sequence])
         if self._residual.on_change(change):
-            self._loop.call_soon_threadsafe(self._news.set)
+            self._loop.call_soon_threadsafe(self._peer_updates.set)
 
     @property
-    def _made(self) -> int:
+    def _rounds_published(self) -> int:
         """The number of rounds that this node has published, over all its runs."""
         return self.facts.sequence - self._sender.keys_made
 
@@ -274,11 +281,11 @@ class RoundLoop:
         self._trainer.rest()
         log.info("training.finished", rounds=self.facts.sequence)
 
-    async def _rest(self) -> None:
-        """Wait until there is more to learn, then go on from what the mesh has by then."""
+    async def _idle(self) -> None:
+        """Idle until the run is extended, then resume from the mesh's current weights."""
         await self._finish()
-        while self._is_learned:
-            # A new member causes a checkpoint, new parameters do not.
+        while self._run_is_complete:
+            # A new member triggers a checkpoint, but new parameters do not, so poll as well.
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_FOR_TEXT_S):
                     await self._model.wait_for_change()
@@ -291,63 +298,64 @@ class RoundLoop:
         self._order_rounds()
 
     @property
-    def _is_learned(self) -> bool:
-        """Whether the run has reached its end, with the rounds that all members compute now."""
+    def _run_is_complete(self) -> bool:
+        """Whether the run has reached its end, counting the rounds that are in progress."""
         length = self._length()
         return 0 < length <= self._tokens_soon
 
     async def _account(self, spent: Mapping[str, Any] | None) -> None:
-        """Write down what privacy has cost, before anything that follows from it is said.
+        """Persist the privacy cost before anything derived from the round is sent.
 
-        Raises TrainingFailed if this node has spent more than its directory knows.
+        Raises TrainingFailed if this node has spent more than its directory records.
         """
         if spent is None:
             return
         settled = self._model.index.settled.floor(self._me)
-        if max(settled, self._known_to_others) > self.facts.sequence:
+        if max(settled, self._newest_at_peers) > self.facts.sequence:
             raise TrainingFailed(
-                "others have deltas of this node that its directory does not know, so it is a copy "
-                "or a backup, and what its records have cost is unknown; join with a new directory"
+                "peers hold updates from this node that its directory does not record, so the "
+                "directory is a copy or a backup and the privacy budget spent is unknown; join "
+                "again with a new directory"
             )
-        # Rounded up as in the headers of deltas, so that no two places say different things.
+        # Rounded up as in delta headers, so that all reports agree.
         epsilon = max(self.facts.epsilon, math.ceil(1000 * spent["epsilon"]) / 1000)
         await self._remember(SPENT, json.dumps({**spent, "epsilon": epsilon}).encode())
         self.facts.epsilon = epsilon
         self.facts.steps_left = spent["steps_left"]
 
     async def _next_result(self) -> RoundResult | None:
-        """Wait for the next finished round, and pass on others' deltas meanwhile."""
+        """Wait for the next finished round, passing peers' deltas to the trainer meanwhile."""
         result = asyncio.ensure_future(self._trainer.next_result())
-        news = asyncio.ensure_future(self._news.wait())
+        updates = asyncio.ensure_future(self._peer_updates.wait())
         try:
             while not result.done():
-                await asyncio.wait((result, news), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((result, updates), return_when=asyncio.FIRST_COMPLETED)
                 if self._trainer.in_last_step:
-                    # A starting point would come too late for this round, and then keep the next
-                    # one waiting, which has more in it.
+                    # New starting weights would arrive too late for this round and would delay the
+                    # next ones, which are more recent.
                     await asyncio.wait((result,))
-                elif news.done() and not result.done():
+                elif updates.done() and not result.done():
                     took_s = await self._start_from_anchor()
-                    news = asyncio.ensure_future(self._news.wait())
+                    updates = asyncio.ensure_future(self._peer_updates.wait())
                     await asyncio.wait((result,), timeout=FOLD_REST * took_s)
             return result.result()
         finally:
             result.cancel()
-            news.cancel()
+            updates.cancel()
 
     def _is_held_back(self) -> bool:
         if not self._publisher.certain.is_set():
             return True
         if self._model.index.pending_of(self._me) < OWN_PENDING_MAX:
             return False
-        log.warning("round.held-back", why="too many deltas wait for a cut")
+        log.warning("round.held-back", why="too many deltas are waiting for a checkpoint")
         return True
 
-    async def _keep_own(self) -> None:
-        """Store this node's own weights after a round, if configured."""
+    async def _save_local_model(self) -> None:
+        """Store this node's local weights after a round, if configured."""
         sequence = self.facts.sequence
-        asked = sequence in self._snapshots.rounds
-        if not asked and not self._own.wanted:
+        wants_snapshot = sequence in self._snapshots.rounds
+        if not wants_snapshot and not self._own.wanted:
             return
         last = sequence == self._max_rounds
         due = last or sequence % self._model.mesh_now.rounds_per_checkpoint == 0
@@ -358,7 +366,7 @@ class RoundLoop:
             delta = self._sender.local_update
             if self._own.wanted:
                 self._own.add(start, delta)
-            if asked:
+            if wants_snapshot:
                 kinds = {"own": start - delta, "live": self._model.live.to_weights()}
                 mean = {} if self._own.weights is None else {"mean": self._own.weights}
                 self._snapshots.keep(sequence, {**kinds, **mean})
@@ -376,14 +384,13 @@ class RoundLoop:
             await self._writing
 
     async def _start_from_anchor(self, used: int | None = None) -> float:
-        """Give the training process a new starting point: the live anchor with a share of the
-        residual.
+        """Send new starting weights to the trainer: the live anchor and part of the residual.
 
-        used: the last round, if its delta is no longer needed. Returns the seconds that it took to
-        compute.
+        `used` is the last round, if its delta is no longer needed. Returns the seconds spent
+        computing the weights.
         """
         slot = await self._trainer.weights_slot(None if self._keeps_starts else used)
-        self._news.clear()
+        self._peer_updates.clear()
 
         def fill() -> float:
             began = time.perf_counter()
@@ -400,14 +407,14 @@ class RoundLoop:
 
     @property
     def _tokens_soon(self) -> int:
-        """The tokens of the whole mesh after the rounds in flight, if others are as fast."""
+        """The mesh's total tokens after the rounds in flight, if all members are equally fast."""
         steps = self._in_flight * self._model.mesh_now.local_steps
         return self._model.tokens + steps * self._step_tokens_of_all
 
     def _order_rounds(self) -> None:
-        """Keep the training process busy: one round is computed, and the next one waits."""
-        while self._in_flight < ROUNDS_IN_FLIGHT and not self._is_learned:
-            if self._max_rounds and self._made + self._in_flight >= self._max_rounds:
+        """Keep the training process busy: one round runs while the next is queued."""
+        while self._in_flight < ROUNDS_IN_FLIGHT and not self._run_is_complete:
+            if self._max_rounds and self._rounds_published + self._in_flight >= self._max_rounds:
                 return
             self._order_round()
 
@@ -424,7 +431,7 @@ class RoundLoop:
             schedule=schedule(mesh, self._length()),
         )
 
-    def _note(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:
+    def _record_round(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:
         facts = self.facts
         facts.loss = result.loss
         facts.losses.add(self._loop.time(), result.loss)

@@ -1,9 +1,9 @@
 """The shared model on this node: the committed anchor, the live one, and the deltas between them.
 
-The mesh's rule (gossip/rule/) does the arithmetic; here are its disk, its threads and its lock.
-The live anchor changes on one thread, so the event loop never waits for torch and changes never
-overlap. Cuts are worked out on another, so that they do not delay this node's own deltas. A lock
-orders the adding of deltas and the committing of cuts.
+The mesh's aggregation rule (gossip/rule/) does the arithmetic; this module adds storage, threads
+and locking. The live anchor changes on one thread, so the event loop never waits for torch and
+changes never overlap. Cuts are computed on another, so that they do not delay this node's own
+deltas. A lock serialises adding deltas and committing cuts.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ WAITING_BYTES_MAX = 64 << 20
 RETAINED_HEIGHTS = 8
 
 
-class _WorkedOut(NamedTuple):
+class _CachedOutcome(NamedTuple):
     key: tuple[bytes, ...]
     basis: Roster | DeltaTerms
     outcome: Outcome
@@ -59,7 +59,7 @@ class Before(NamedTuple):
 
 
 class SharedModel:
-    """Anchors, terms and the set of deltas of one mesh."""
+    """The anchors, aggregation parameters and deltas of one mesh."""
 
     def __init__(
         self,
@@ -73,8 +73,11 @@ class SharedModel:
         database: Database,
         read_anchor: Callable[[int], Anchor],
     ) -> None:
-        """committed: becomes the live anchor, and changes with every delta; read_anchor: reads that
-        of a height from the disk, and raises OSError, GossipError or PeerError."""
+        """Take ownership of `committed`, which becomes the live anchor and is changed in place.
+
+        `read_anchor` loads the anchor of a height from disk and raises OSError, GossipError or
+        PeerError.
+        """
         self.mesh_id = mesh_id
         self.mesh = mesh
         self.rule = rule
@@ -82,19 +85,20 @@ class SharedModel:
         self.tally = rule.tally(me, self.index, committed)
         self._database = database
         self._read_anchor = read_anchor
-        # The committed anchor, until it is on the disk.
+        # The committed anchor, kept until it is on disk.
         self._unwritten: Anchor | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="model")
-        self._aside = ThreadPoolExecutor(max_workers=1, thread_name_prefix="cuts")
+        self._cut_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="cuts")
         self._lock = asyncio.Lock()
         self._changed = asyncio.Condition()
         self._waiting: dict[bytes, Delta] = {}
         self._cuts: Earlier = {}
         # Only the newest, since each holds a whole anchor.
-        self._last_outcome: _WorkedOut | None = None
+        self._last_outcome: _CachedOutcome | None = None
         # The state before the newest cut; None if its anchor was fetched whole, or nobody needs it.
         self.before: Before | None = None
-        # Deltas since the start: added to the live anchor; removed, since no cut took them.
+        # Deltas added to the live anchor since the start, and those removed as no cut included
+        # them.
         self.applied = self.late = 0
         # Each is called for every delta that becomes pending, whatever its origin.
         self.on_pending: list[Callable[[DeltaHeader], None]] = []
@@ -103,7 +107,7 @@ class SharedModel:
 
     @property
     def live(self) -> Anchor:
-        """The committed anchor with what the pending deltas give."""
+        """The committed anchor plus the pending deltas."""
         return self.tally.live
 
     @property
@@ -118,7 +122,7 @@ class SharedModel:
 
     @property
     def terms(self) -> DeltaTerms:
-        """The terms in force: those of the newest committed height."""
+        """The current aggregation parameters: those of the newest committed height."""
         return self.index.terms(self.height)
 
     @property
@@ -134,8 +138,8 @@ class SharedModel:
     @property
     def frame_bytes_max(self) -> int:
         """The maximum size of frames that are valid now or after the next commit."""
-        coming = most_kept_per_chunk(self.mesh())
-        kept = max(coming, *(terms.kept_per_chunk for terms in self.index.settled.recent_terms))
+        upcoming = most_kept_per_chunk(self.mesh())
+        kept = max(upcoming, *(terms.kept_per_chunk for terms in self.index.settled.recent_terms))
         return self.rule.frame_bytes_max(kept)
 
     async def compute(self, work: Callable[[], T]) -> T:
@@ -143,7 +147,7 @@ class SharedModel:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def wait_until_member(self, member: bytes) -> None:
-        """Wait until the terms in force include `member`, whose deltas then count."""
+        """Wait until the aggregation parameters include `member`, so that its deltas count."""
         async with self._changed:
             await self._changed.wait_for(lambda: member in self.terms.members)
 
@@ -167,9 +171,9 @@ class SharedModel:
     ) -> bool:
         """Check a delta, store it and add it to the live anchor.
 
-        sparse: what this node has just encoded in it.
-        Returns False if it is pending already, or must wait for a height that is not committed
-        here. Raises GossipError or FrameError if its sender is at fault.
+        `sparse` is its decoded content, if this node has just encoded it. Returns False if the
+        delta is already pending or must wait for a height that is not committed here. Raises
+        GossipError or FrameError if its sender is at fault.
         """
         header = delta.header
         if header.mesh_id == self.mesh_id and header.height > self.height:
@@ -180,20 +184,20 @@ class SharedModel:
             if not self.index.admit(header):
                 return False
             await self._store(delta, own=own)
-            await self.compute(lambda: self._tell(self.tally.add(opened)))
+            await self.compute(lambda: self._emit_changes(self.tally.add(opened)))
         self.applied += 1
         for watcher in self.on_pending:
             watcher(header)
         await self._notify()
         return True
 
-    def _tell(self, changes: Sequence[Change]) -> None:
+    def _emit_changes(self, changes: Sequence[Change]) -> None:
         for change in changes:
             for listener in self.on_anchor_change:
                 listener(change)
 
     async def keep(self, delta: Delta) -> None:
-        """Store a signed delta without adding it: a rival, or one that another node's cut names."""
+        """Store a signed delta without adding it: a conflicting one, or one in a peer's cut."""
         await self.compute(lambda: delta.require_signature(verify))
         await self._store(delta)
 
@@ -215,7 +219,7 @@ class SharedModel:
     async def load(self, reference: DeltaReference) -> Delta | None:
         """Return a delta from disk, or None."""
         blob = await self._database.get_delta(*reference)
-        # In a thread, since it hashes the whole.
+        # In a thread, because parsing hashes the whole delta.
         return await asyncio.to_thread(self._parse_own, blob) if blob is not None else None
 
     def _parse_own(self, blob: bytes) -> Delta:
@@ -234,10 +238,10 @@ class SharedModel:
     # --- cuts ---------------------------------------------------------------------------------
 
     async def outcome(self, cut: Cut, basis: Roster | DeltaTerms) -> Outcome:
-        """Return the result of `cut` as the next height: anchor, root, next terms.
+        """Return the result of `cut` as the next height: anchor, root and aggregation parameters.
 
-        The next terms are computed from `Roster`, or given if they are certified already.
-        Raises MissingDeltas if some of the cut is not here, GossipError or FrameError if it
+        The aggregation parameters are computed from a `Roster`, or passed in if already certified.
+        Raises MissingDeltas if part of the cut is missing, and GossipError or FrameError if it
         contains an invalid delta.
         """
         # A commit may happen during any await below.
@@ -249,20 +253,22 @@ class SharedModel:
             return known.outcome
         # Its memory is needed for the next one.
         self._last_outcome = known = None
-        outcome = await self._work_out(base, cut, basis)
-        self._last_outcome = _WorkedOut(key, basis, outcome)
+        outcome = await self._compute_outcome(base, cut, basis)
+        self._last_outcome = _CachedOutcome(key, basis, outcome)
         return outcome
 
-    async def _work_out(self, base: DeltaIndex, cut: Cut, basis: Roster | DeltaTerms) -> Outcome:
+    async def _compute_outcome(
+        self, base: DeltaIndex, cut: Cut, basis: Roster | DeltaTerms
+    ) -> Outcome:
         rule, deltas = self.rule, await self._load_all(cut)
         for delta in deltas:
             base.examine(delta.header)
         earlier = await self._earlier(base.height)
-        # First, as this takes the memory of several anchors.
+        # Computed first, because this needs the memory of several anchors.
         terms = (
             basis
             if isinstance(basis, DeltaTerms)
-            else await self._work_aside(lambda: rule.terms_after(base, deltas, basis))
+            else await self._run_on_cut_thread(lambda: rule.terms_after(base, deltas, basis))
         )
         async with self._lock:
             if self.index.settled.digest != base.settled.digest:
@@ -271,13 +277,15 @@ class SharedModel:
             shortcut = await self.compute(lambda: self.tally.shortcut(cut))
         if shortcut is not None:
             surplus = await self._load_all(shortcut.surplus)
-            return await self._work_aside(lambda: shortcut.finish(base, deltas, terms, surplus))
-        return await self._work_aside(
+            return await self._run_on_cut_thread(
+                lambda: shortcut.finish(base, deltas, terms, surplus)
+            )
+        return await self._run_on_cut_thread(
             lambda: rule.apply_cut(base, committed(), deltas, terms, earlier)
         )
 
     async def _earlier(self, newest: int) -> Earlier:
-        """The cuts that the rule looks back to; raises MissingDeltas or DeltaError."""
+        """Return the earlier cuts that the rule needs; raises MissingDeltas or DeltaError."""
         heights = self.rule.looks_back_to(newest)
         self._cuts = {h: self._cuts.get(h) or await self._committed_cut(h) for h in heights}
         return self._cuts
@@ -286,7 +294,9 @@ class SharedModel:
         kept = await self._database.cuts(height, height)
         operation = parse_operation(kept[0][1]) if kept else None
         if not isinstance(operation, Checkpoint):
-            raise DeltaError("unknown-cut", f"of height {height}, which came before this node")
+            raise DeltaError(
+                "unknown-cut", f"the cut of height {height} is from before this node joined"
+            )
         return await self._load_all(cut_of(operation.record))
 
     async def _earlier_if_here(self) -> Earlier | None:
@@ -296,9 +306,9 @@ class SharedModel:
             log.info("rounds.unknown", height=self.height, why=str(error))
             return None
 
-    async def _work_aside(self, work: Callable[[], T]) -> T:
+    async def _run_on_cut_thread(self, work: Callable[[], T]) -> T:
         """Run `work` without delaying this node's own deltas."""
-        return await asyncio.get_running_loop().run_in_executor(self._aside, work)
+        return await asyncio.get_running_loop().run_in_executor(self._cut_thread, work)
 
     async def _load_all(self, references: Sequence[DeltaReference]) -> list[Delta]:
         """Load deltas from disk; raises MissingDeltas."""
@@ -320,12 +330,12 @@ class SharedModel:
             try:
                 return self._read_anchor(height)
             except (OSError, PeerError) as error:
-                raise GossipError("unreadable", f"the checkpoint {height}: {error}") from None
+                raise GossipError("unreadable", f"checkpoint {height}: {error}") from None
 
         return read
 
     def written(self, height: int) -> None:
-        """The checkpoint of this height is on the disk."""
+        """Record that the checkpoint of this height is on disk."""
         if height == self.height:
             self._unwritten = None
 
@@ -344,13 +354,15 @@ class SharedModel:
             self.late += len(expired)
             earlier = await self._earlier_if_here()
             await self.compute(
-                lambda: self._tell(self.tally.commit(base, outcome, unknown, expired, earlier))
+                lambda: self._emit_changes(
+                    self.tally.commit(base, outcome, unknown, expired, earlier)
+                )
             )
             done = [header.id for header in (*settled.included, *settled.expired)]
             await self._database.settle_deltas(done, self.height, self.height - RETAINED_HEIGHTS)
 
     async def adopt(self, anchor: Anchor, settled: SettledState) -> None:
-        """Jump to a later certified state that was fetched whole."""
+        """Jump to a later certified state that was downloaded in full."""
         async with self._lock:
             # The relay refers to the same index.
             gone = self.index.jump(settled)

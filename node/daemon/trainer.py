@@ -1,12 +1,12 @@
 """Controls the training process.
 
 Training runs in a child process at low priority, so that the event loop stays responsive while all
-cores train. Commands use its stdin and stdout as JSON lines. Tensors are in shared memory: an
-unlinked temporary file whose descriptor the child inherits. Nothing is pickled, and nothing is left
-behind when either process is killed.
+cores train. Commands and events are JSON lines on its stdin and stdout. Tensors are in shared
+memory: an unlinked temporary file whose descriptor the child inherits. Nothing is pickled, and
+nothing is left behind when either process is killed.
 
-The child never waits for the parent: the next round is ordered while the current one runs, and a
-new starting point is applied between two steps (`rebase`), keeping the steps made since.
+The child never waits for the parent: the next round is queued while the current one runs, and new
+starting weights are applied between two steps (`rebase`), keeping the steps made since.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ LINE_BYTES_MAX = 1 << 20
 class RoundResult:
     """The result of one round of local steps; its delta is in `delta_slot`.
 
-    spent: with privacy, what all rounds have cost, as in training/privacy/budget.py.
+    With differential privacy, `spent` is the cost of all rounds (training/privacy/budget.py).
     """
 
     round: int
@@ -66,7 +66,7 @@ class Evaluated:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """An answer to each question, none if the checkpoint is gone, and the seconds that it took."""
+    """One answer per question (none if the checkpoint was deleted), and the time taken."""
 
     answers: list[str]
     seconds: float
@@ -85,19 +85,19 @@ class TrainingFailed(Exception):
 
 
 class TrainerProcess:
-    """Sends commands to the training process, which trainer_process.py has started, and ends it."""
+    """Sends commands to the training process that trainer_process.py started, and stops it."""
 
     def __init__(self, child: TrainerChild, size: int) -> None:
         child.memory.truncate(file_bytes(size))
         self._vectors = SharedVectors(child.memory.fileno(), size)
         self.ready: dict[str, Any] = {}
-        # Whether members share the text (shared_text.py); known with its size.
+        # Whether members share one dataset (shared_text.py); set by `shard_tokens`.
         self.shares_text = False
-        # Of the round that is being computed.
+        # Steps completed in the current round.
         self.steps_done = 0
-        # Whether a round of several steps is in its last one. Quick steps are not reported.
+        # Whether a multi-step round is in its last step. Fast steps are not reported.
         self.in_last_step = False
-        # Whether another program makes the steps, and has not come yet.
+        # Whether training is done by a user program that has not connected yet.
         self.awaits_program = False
         self._child = child
         self._commands: asyncio.WriteTransport | None = None
@@ -140,30 +140,33 @@ class TrainerProcess:
         if not self.ready.get("separates", True):
             log.warning(
                 "training.documents-mixed",
-                what="documents in one sequence see each other: this model cannot separate them",
+                what="packed documents attend to each other, because this model cannot mask them",
             )
         if what := self.ready.get("lower_layers"):
             log.info("training.layers", what=what)
         self.awaits_program = bool(self.ready.get("is_program"))
         if self.ready.get("rehearses"):
-            log.info("training.rehearsal", what="also learns what the model said before")
+            log.info(
+                "training.rehearsal",
+                what="also training on the original model's replies, to limit forgetting",
+            )
         self._reader = asyncio.create_task(self._read_events(), name="trainer-events")
 
     async def _expect(self, kind: str) -> dict[str, Any]:
-        event, told = await self._read_event(), -1
+        event, reported = await self._read_event(), -1
         while event is not None and event.get("event") == "reading":
-            if (percent := 100 * event["done"] // max(1, event["of"])) > told:
+            if (percent := 100 * event["done"] // max(1, event["of"])) > reported:
                 log.info("training.reading", percent=percent, of_mb=event["of"] // 10**6)
-                told = percent
+                reported = percent
             event = await self._read_event()
         if event is None or event.get("event") != kind:
-            message = (event or {}).get("message", "the training process ended at once")
+            message = (event or {}).get("message", "the training process exited immediately")
             await self.stop()
             raise UserError(f"training cannot start: {message}")
         return event
 
     def share_text(self, members: Sequence[bytes]) -> None:
-        """Have the child learn what falls to the first of these members, who share its text."""
+        """Have the child train on the first member's shard of the dataset these members share."""
         self._send({"cmd": "share", "members": [each.hex() for each in members]})
 
     def order_round(
@@ -177,7 +180,7 @@ class TrainerProcess:
     ) -> None:
         """Queue a round; do this before the previous one ends, so that the child never idles.
 
-        schedule: learning_rate, warmup_tokens and schedule_tokens from this round on.
+        `schedule` has learning_rate, warmup_tokens and schedule_tokens from this round on.
         """
         self._send(
             {
@@ -191,8 +194,10 @@ class TrainerProcess:
         )
 
     async def next_result(self) -> RoundResult | None:
-        """Wait for the next finished round; None if the privacy budget does not allow it. Raises
-        TrainingFailed."""
+        """Wait for the next finished round; None if the privacy budget is exhausted.
+
+        Raises TrainingFailed.
+        """
         result = await self._rounds.get()
         if isinstance(result, TrainingFailed):
             self._rounds.put_nowait(result)
@@ -206,17 +211,17 @@ class TrainerProcess:
     async def weights_slot(self, used: int | None = None) -> torch.Tensor:
         """Wait until the child has read the last weights, then return the slot for new ones.
 
-        used: the last round, if its delta is no longer needed; the weights then take its slot.
+        `used` is the last round, if its delta is no longer needed; the weights then reuse its slot.
         """
         await self._rebased.wait()
         self._start_in = WEIGHTS_IN if used is None else DELTA_OUT[used % 2]
         return self._vectors[self._start_in]
 
     def rebase(self, number: int, *, keep: bool = False) -> None:
-        """Notify the child that the weights slot holds its new starting point.
+        """Notify the child that the weights slot holds its new starting weights.
 
-        `number` is the newest round whose delta those weights include. keep: the slot is to be read
-        again; else its room is given back.
+        `number` is the newest round whose delta those weights include. The slot's memory is
+        released afterwards unless `keep` is set.
         """
         self._rebased.clear()
         self._send({"cmd": "rebase", "round": number, "slot": self._start_in, "keep": keep})
@@ -224,11 +229,10 @@ class TrainerProcess:
     async def sparsify(
         self, result: RoundResult, mesh: MeshParameters, terms: DeltaTerms | None
     ) -> float:
-        """Have the child add the delta of a round to its residual, and take out what to send;
-        returns the norm of what is left.
+        """Have the child add a round's delta to its residual and select the values to send.
 
-        For a child whose `ready` has `has_residual`. terms: None to send nothing. Raises
-        NonFiniteError.
+        Returns the norm of the remaining residual. This needs a child that reported `has_residual`.
+        If `terms` is None, nothing is selected. Raises NonFiniteError.
         """
         event = await self._answer(
             "say",
@@ -244,11 +248,11 @@ class TrainerProcess:
         return float(event["norm"])
 
     def sparse_delta(self, layout: Layout, kept_per_chunk: int) -> SparseDelta:
-        """Return a copy of what was chosen."""
+        """Return a copy of the selected values."""
         return self._vectors.read_delta(layout, kept_per_chunk)
 
     def put_back(self) -> None:
-        """Notify the child that the weights slot holds what to add to its residual."""
+        """Notify the child that the weights slot holds values to add to its residual."""
         self._rebased.clear()
         self._send({"cmd": "put-back"})
 
@@ -257,24 +261,25 @@ class TrainerProcess:
         self._send({"cmd": "clear"})
 
     def rest(self) -> None:
-        """Notify a program that all has been learned for now."""
+        """Notify a user program that the run has reached its end for now."""
         if self.ready.get("is_program"):
             self._send({"cmd": "rest"})
 
     def evaluation_slot(self) -> torch.Tensor:
-        """Return the slot for weights whose batches are compared."""
+        """Return the slot for the weights that `batch_losses` evaluates."""
         return self._vectors[EVALUATE_IN]
 
     async def evaluate(self, tag: str, weights: Path | None) -> Evaluated:
-        """Measure a checkpoint, whose weights are in that file, between two steps; returns the
-        held-out "loss" (nats per token) and a task's other metrics, or none if the file is gone.
+        """Evaluate the checkpoint in the file `weights`, or the current weights if it is None.
 
-        weights: None for those that the child has now."""
+        Evaluation runs between two steps. The result has the held-out "loss" (nats per token) and a
+        task's other metrics, and is empty if the file was deleted.
+        """
         event = await self._answer("evaluate", tag, weights=weights and str(weights))
         return Evaluated(event["measured"], event["seconds"])
 
     async def ask(self, weights: Path | None) -> Answered:
-        """Have a checkpoint answer the questions of `ready`, as in `evaluate`."""
+        """Generate a checkpoint's answers to the questions in `ready`; see `evaluate`."""
         event = await self._answer("ask", "questions", weights=weights and str(weights))
         return Answered(event["answers"], event["seconds"])
 
@@ -285,12 +290,12 @@ class TrainerProcess:
         losses = [math.nan if loss is None else loss for loss in event["losses"]]
         return BatchLosses(losses, event["seconds"])
 
-    async def _answer(self, command: str, tag: str, **further: Any) -> dict[str, Any]:
+    async def _answer(self, command: str, tag: str, **arguments: Any) -> dict[str, Any]:
         if self._failure:
             raise TrainingFailed(self._failure)
         future: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
         self._answers[tag] = future
-        self._send({"cmd": command, "tag": tag, **further})
+        self._send({"cmd": command, "tag": tag, **arguments})
         return await future
 
     async def stop(self) -> None:
@@ -326,9 +331,9 @@ class TrainerProcess:
                 self._rounds.put_nowait(RoundResult(**{**event, "loss": loss}))
             elif kind == "program":
                 if not event["there"]:
-                    log.info("training.program", what="waiting for it")
+                    log.info("training.program", what="waiting for the training program to connect")
                 elif self.awaits_program:
-                    log.info("training.program", what="it has come")
+                    log.info("training.program", what="the training program has connected")
                 self.awaits_program = not event["there"]
             elif kind == "spent":
                 self._rounds.put_nowait(None)

@@ -1,9 +1,9 @@
 """The training process, started before its configuration is known.
 
-Loading torch takes seconds and transformers more, in addition to fetching a mesh and opening a
-node. So the command loads torch once and forks: the child loads what training needs while the node
-starts. The fork comes first, while there is only one thread and neither gRPC nor CUDA is in use, as
-they do not survive it.
+Importing torch and transformers takes seconds, on top of fetching a mesh and opening a node. The
+command therefore imports torch once and forks, and the child loads what training needs while the
+node starts. The fork comes first, while there is only one thread and neither gRPC nor CUDA is in
+use, because they do not survive it.
 """
 
 import json
@@ -26,10 +26,13 @@ class TrainerChild:
     """The process, its two pipes, and the memory that it shares with the node."""
 
     def __init__(self, threads: int, *, has_model: bool = True) -> None:
-        """threads: for training; torch reads the number once, when it is loaded. has_model: whether
-        the process will build a model."""
+        """Fork the training process.
+
+        `threads` is needed this early because torch reads it once, on import. `has_model` says
+        whether the process will build a model.
+        """
         limit_threads(threads)
-        # Without a thread of its own, since the process is forked below.
+        # The progress display must not start a thread, because the process is forked below.
         with progress_bar("loading", still=True), loading():
             import torch  # noqa: F401 - for both of them
 
@@ -51,7 +54,7 @@ class TrainerChild:
                 self.commands.write(command_line({"cmd": "prepare", "threads": threads}))
 
     def wait(self) -> None:
-        """Wait until it ends after its input has ended; kill it after END_S seconds (blocks)."""
+        """Block until the process exits after its input is closed; kill it after END_S seconds."""
         self._process.join(END_S)
         if self._process.is_alive():
             self._process.kill()
@@ -73,9 +76,9 @@ def _become_trainer(commands: tuple[int, int], events: tuple[int, int]) -> NoRet
     os.close(events[0])
     os.dup2(commands[0], 0)
     os.dup2(events[1], 1)
-    # Ctrl-C on a terminal signals the whole group; the child should end with its input instead.
-    # Not a session of its own: Linux shares the processor between sessions, and heeds nice values
-    # only within one.
+    # Ctrl-C on a terminal signals the whole group, but the child should exit when its input closes.
+    # It gets a process group rather than a session, because Linux shares the CPU between sessions
+    # and applies nice values only within one.
     os.setpgid(0, 0)
     with suppress(OSError):
         Path("/proc/self/comm").write_text("shoal-trainer")
@@ -86,7 +89,7 @@ def _become_trainer(commands: tuple[int, int], events: tuple[int, int]) -> NoRet
 
 @contextmanager
 def training_child(train: TrainSettings) -> Iterator[TrainerChild | None]:
-    """The training process of a node with these settings; None if it does not train."""
+    """Yield the training process for these settings, or None if the node does not train."""
     child = TrainerChild(train.threads, has_model=not train.program) if train.enabled else None
     try:
         yield child

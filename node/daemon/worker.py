@@ -1,4 +1,4 @@
-"""Does a member's jobs (member/jobs.py) with the node's model, disk and connections."""
+"""Runs a member's jobs (member/jobs.py) with the node's model, disk and connections."""
 
 import asyncio
 import shutil
@@ -42,7 +42,7 @@ ASK_TIMEOUT_S = 5.0
 
 
 async def perform_here(job: jobs.Job[Any], model: SharedModel, database: Database) -> object:
-    """Do a job that takes nothing but these two."""
+    """Run a job that needs only the model and the database."""
     match job:
         case jobs.Add(delta):
             return await model.add(delta)
@@ -66,12 +66,12 @@ async def perform_here(job: jobs.Job[Any], model: SharedModel, database: Databas
             await database.put_meta(FORGOTTEN, why.encode())
             raise DamagedError(why)
         case _:
-            raise AssertionError(f"{type(job).__name__} takes more")
+            raise AssertionError(f"{type(job).__name__} needs more than the model and the database")
     return None
 
 
 class NodeWorker:
-    """A driver's `Worker`. certain: set once this node may sign."""
+    """The `Worker` of a driver. `certain` is set once this node may sign."""
 
     def __init__(
         self,

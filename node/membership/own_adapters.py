@@ -1,4 +1,4 @@
-"""Adapters of peft that a program has, as a mesh describes them (training/lora.py)."""
+"""Convert a program's PEFT adapters to the mesh's description of them (training/lora.py)."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,8 +11,8 @@ from shoal.node.settings.hub import PREFIX, local_model, model_name
 from shoal.training.flat_model import name_in_files
 from shoal.training.lora import Lora, base_files
 
-# Settings of peft that a mesh has no words for, with the only value that it shares.
-USUAL = {
+# PEFT settings that a mesh cannot represent, each with the only value that it supports.
+SUPPORTED = {
     "peft_type": "LORA",
     "bias": "none",
     "use_dora": False,
@@ -25,7 +25,7 @@ USUAL = {
 
 
 class OwnAdapters(NamedTuple):
-    """The adapters of a module, and the directory of the model that they change."""
+    """A module's adapters and the directory of their base model."""
 
     lora: Lora
     base: Path
@@ -33,21 +33,22 @@ class OwnAdapters(NamedTuple):
 
 
 def own_adapters(module: Any) -> OwnAdapters | None:
-    """Return a module's adapters; None if it is no model of peft.
+    """Return a module's adapters, or None if it is not a PEFT model.
 
-    Raises UserError for what a mesh cannot share, and TrainingError if the base cannot be read."""
+    Raises UserError for unsupported settings, and TrainingError if the base model is unreadable.
+    """
     if not hasattr(module, "peft_config"):
         return None
     config = module.peft_config[module.active_adapter]
-    for name, usual in USUAL.items():
-        if (getattr(config, name, None) or None) != (usual or None):
+    for name, supported in SUPPORTED.items():
+        if (getattr(config, name, None) or None) != (supported or None):
             raise UserError(
-                f"a mesh shares no adapters with {name} = {getattr(config, name)!r}; leave it out"
+                f"adapters with {name} = {getattr(config, name)!r} are not supported; remove this "
+                "option from the LoraConfig"
             )
     if isinstance(config.target_modules, str):
         raise UserError(
-            "a mesh shares adapters whose target_modules are a list of names, such as "
-            "['q_proj', 'v_proj']"
+            "target_modules in the LoraConfig must be a list of names, such as ['q_proj', 'v_proj']"
         )
     base = _base_of(str(config.base_model_name_or_path))
     layers = config.layers_to_transform
@@ -65,8 +66,8 @@ def own_adapters(module: Any) -> OwnAdapters | None:
 
 
 def _base_of(name: str) -> Path:
-    here = Path(name)
-    found = here if here.is_dir() else local_model(Path(f"{PREFIX}{name}"))
+    path = Path(name)
+    found = path if path.is_dir() else local_model(Path(f"{PREFIX}{name}"))
     assert found is not None, "there is a name"
     return found.resolve()
 

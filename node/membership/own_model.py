@@ -1,4 +1,4 @@
-"""Found a mesh of a model that programs of its members train."""
+"""Create a mesh for a model that its members train with their own training loops."""
 
 from pathlib import Path
 from typing import Any, Literal
@@ -23,14 +23,15 @@ from shoal.training.model_config import is_statistic
 from shoal.training.privacy.privacy import SHARD_TOKENS
 
 PORT = 7400
-# A model of up to so many values is sent whole, in a megabyte: nothing waits in residuals then.
+# A model with up to SMALL parameters is sent in full (about a megabyte), so that nothing is held
+# back in residuals.
 SMALL, WHOLE = 4_000_000, 8.0
-# Longer rounds send more, up to so many times the usual: what waits in a residual when a program
-# ends is in no checkpoint.
+# Longer rounds send more, up to this multiple of the default, because what is left in a residual
+# when a program exits reaches no checkpoint.
 LONGEST = 4
 
 
-def found_mesh(
+def create_mesh(
     directory: str | Path,
     model: Model,
     *,
@@ -40,64 +41,80 @@ def found_mesh(
     port: int = PORT,
     examples: int | None = None,
     statistics: Literal["frozen", "local"] | None = None,
+    secure_aggregation: bool = False,
     masked_sums: bool = False,
     **parameters: Any,
 ) -> list[Path]:
-    """Found a mesh that begins with the weights of a model; returns the directories of its nodes.
+    """Create a mesh that starts from a model's weights, and return its node directories.
 
-    `shoal run` starts each of them, and a program that calls `shoal.join_training` trains it.
+    Start each node with `shoal run`, and train it from a program that calls `shoal.join_training`.
+    Raises ValueError if the model or an argument is not supported.
 
-    model: a torch module, arrays by name, a .safetensors file, a directory of `save_pretrained`, or
-    hub:NAME. Of a model of peft the adapters are shared, and each member has the base.
-    processor: the model's tokenizer or processor, whose files each checkpoint gets too, so that
-    `pipeline` opens it. host, port, nodes: as for `shoal init`. examples: how many the founders
-    learn together until all of them are done; who joins adds its part. statistics: whether those of
-    BatchNorm stay as they are now, or each member has its own. masked_sums: members see only sums
-    of each other's updates. parameters: of the mesh, as in the [mesh] of a preset. Raises
-    ValueError for what a mesh cannot share.
+    - `directory`: where to create the nodes, as `node0`, `node1` and so on.
+    - `model`: a PyTorch module, a dictionary of arrays, a .safetensors file, a `save_pretrained`
+      directory, or `hub:NAME`. For a PEFT model only the adapters are shared, and each member needs
+      its own copy of the base model.
+    - `processor`: the model's tokenizer or processor. It is saved with every checkpoint, so that
+      `pipeline` can load the checkpoint.
+    - `nodes`, `host`, `port`: as in `shoal init`.
+    - `examples`: the total number of examples that the initial members train on before the run
+      ends. Each member that joins later extends the run by its share.
+    - `statistics`: how to treat BatchNorm running statistics. "frozen" keeps their current values,
+      and "local" gives each member its own.
+    - `secure_aggregation`: if true, members see only sums of each other's updates. `masked_sums` is
+      an alias.
+    - `parameters`: mesh parameters, as in the `[mesh]` table of a preset.
     """
+    secure_aggregation = secure_aggregation or masked_sums
     if examples is not None:
-        if masked_sums:
-            raise ValueError("with masked sums each program ends by itself; leave examples out")
+        if secure_aggregation:
+            raise ValueError(
+                "`examples` cannot be combined with secure aggregation; omit it and let each "
+                "program decide when to stop"
+            )
         parameters |= {"ends": True, "epochs": examples / (nodes * SHARD_TOKENS)}
-    place = Path(directory)
+    root = Path(directory)
     names = [f"node{index}" for index in range(nodes)]
     host, listen_everywhere = host_of_new(host, nodes)
     try:
-        require_new(place, [place / name for name in names], host, port)
-        own = own_weights(model, processor)
-        check_tokenizer_names(own.files)
-        tensors = _shared(own.tensors, statistics)
+        require_new(root, [root / name for name in names], host, port)
+        weights = own_weights(model, processor)
+        check_tokenizer_names(weights.files)
+        tensors = _shared(weights.tensors, statistics)
         flat = torch.cat([each.detach().float().cpu().flatten() for each in tensors.values()])
         preset = Preset(
             mesh={"budget": _budget(len(flat), parameters.get("local_steps"))} | parameters,
-            privacy={"mode": "none", "aggregation": "masked"} if masked_sums else {},
+            privacy={"mode": "none", "aggregation": "masked"} if secure_aggregation else {},
             settings={},
         )
-        if masked_sums:
-            preset = with_masked_sums(preset, "found_mesh")
-        base = {} if own.base is None else {"train.base": str(own.base)}
+        if secure_aggregation:
+            preset = with_masked_sums(preset, "create_mesh")
+        base = {} if weights.base is None else {"train.base": str(weights.base)}
         write_initial_members(
-            place,
+            root,
             names=names,
             addresses=node_addresses(host, range(port, port + nodes)),
             tokens=[SHARD_TOKENS] * nodes,
             settings=[{"train.program": True, **base}] * nodes,
             listen_everywhere=listen_everywhere,
             anchor=anchor_of([(name, tuple(each.shape)) for name, each in tensors.items()], flat),
-            model_config=own.config,
-            lora=own.lora,
-            privacy=chosen_privacy(preset, "found_mesh"),
-            parameters=mesh_parameters(preset, "found_mesh"),
-            tokenizer_files=own.files,
+            model_config=weights.config,
+            lora=weights.lora,
+            privacy=chosen_privacy(preset, "create_mesh"),
+            parameters=mesh_parameters(preset, "create_mesh"),
+            tokenizer_files=weights.files,
         )
     except (UserError, PeerError, TrainingError) as error:
         raise ValueError(str(error)) from None
-    return [place / name for name in names]
+    return [root / name for name in names]
+
+
+# The function's name in the first release.
+found_mesh = create_mesh
 
 
 def _budget(size: int, local_steps: object) -> float:
-    """The bytes for each value that a member sends in a round, unless the founder names them."""
+    """Return the default bandwidth budget per round for a model of this size."""
     if size <= SMALL:
         return WHOLE
     longer = local_steps / USUAL_STEPS if isinstance(local_steps, int) else 1
@@ -105,14 +122,14 @@ def _budget(size: int, local_steps: object) -> float:
 
 
 def _shared(tensors: dict[str, torch.Tensor], statistics: str | None) -> dict[str, torch.Tensor]:
-    """Those that members share; raises UserError."""
+    """Return the tensors that members share; raises UserError."""
     running = [name for name in tensors if is_statistic(name)]
     if running and statistics not in ("frozen", "local"):
         raise UserError(
-            f"a mesh cannot add up running statistics such as {running[0]}. Say "
-            'statistics="frozen" to keep those of a pretrained model, or "local": then each member '
-            "has its own, and whoever opens a checkpoint takes them from data, with "
-            "torch.optim.swa_utils.update_bn"
+            f"running statistics such as {running[0]} cannot be aggregated. Pass "
+            'statistics="frozen" to keep those of a pretrained model, or statistics="local" to '
+            'give each member its own; with "local", recompute them with '
+            "torch.optim.swa_utils.update_bn after loading a checkpoint"
         )
     shared = {n: each for n, each in tensors.items() if statistics != "local" or n not in running}
     if not shared:

@@ -1,4 +1,4 @@
-"""What a program's mesh begins with, from what people hold: a module, arrays, or files."""
+"""Read the initial weights for `shoal.create_mesh` from a module, arrays or files."""
 
 import json
 import tempfile
@@ -24,19 +24,19 @@ from shoal.training.model_config import BY_PROGRAMS
 from shoal.training.model_files import as_trained, has_tokenizer, model_files
 
 Model = torch.nn.Module | Mapping[str, Any] | str | Path
-# What `pipeline` needs for images and sound, and to write text.
+# Files that `pipeline` needs for images, audio and text generation.
 PROCESSOR_FILES = ("*processor_config.json", "normalizer.json", GENERATION_CONFIG)
 
 
 class Saves(Protocol):
-    """A tokenizer or processor of transformers."""
+    """A Transformers tokenizer or processor."""
 
     def save_pretrained(self, directory: str, /) -> Any:
         """Write its files."""
 
 
 class OwnWeights(NamedTuple):
-    """Tensors by name, and what each checkpoint has beside them. base: the model of adapters."""
+    """Tensors by name and the other files of a checkpoint. `base` is the adapters' base model."""
 
     tensors: dict[str, torch.Tensor]
     config: Mapping[str, Any]
@@ -66,8 +66,11 @@ def _of_arrays(arrays: Mapping[str, Any]) -> OwnWeights:
         try:
             tensor = each if isinstance(each, torch.Tensor) else torch.from_numpy(np.array(each))
         except (TypeError, ValueError):
-            raise UserError(f"{name} is no array of numbers; give each one a name") from None
-        # Whole numbers count or index something, and are not learned.
+            raise UserError(
+                f"the value of {name} is not a numeric array; pass a dictionary that maps each "
+                "name to one array"
+            ) from None
+        # Integer tensors are counters or indices and are not trained.
         if tensor.is_floating_point() and tensor.numel():
             tensors[name] = tensor
     return OwnWeights(tensors, {BY_PROGRAMS: True}, {})
@@ -102,7 +105,7 @@ def _of_path(path: Path) -> OwnWeights:
     config = read_model_config(path / "config.json" if has_config else None) or {}
     try:
         if (kind := class_of(config)) is not None:
-            # Files may have other names for the tensors than the module that programs train.
+            # Tensor names in the files may differ from those in the module that programs train.
             found = _of_module(kind.from_pretrained(path, local_files_only=True))
         else:
             found = _of_arrays({n: each for part in parts for n, each in load_file(part).items()})

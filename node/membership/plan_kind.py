@@ -1,5 +1,4 @@
-"""How a mesh begins that learns another task of transformers than language modelling: its labels,
-which layers learn, and for how long (training/kinds)."""
+"""Plan a new mesh for a built-in task (training/kinds): labels, trainable layers and run length."""
 
 import json
 import tempfile
@@ -39,13 +38,13 @@ from shoal.training.privacy.privacy import require_private
 from shoal.training.sharded_base import layers_of
 
 LABELS_MAX = 4096
-# A run takes as many passes as give so many steps, within these bounds.
+# A run makes enough passes over the data to reach STEPS steps, within the bounds of EPOCHS.
 STEPS, EPOCHS = 160, (3.0, 10.0)
-# The rates with which such models are usually tuned.
+# Typical learning rates for fine-tuning all layers, the top layers, and LoRA adapters.
 RATE_OF_ALL, RATE_OF_LAYERS, RATE_OF_ADAPTERS = 1e-4, 3e-4, 2e-3
-# Recordings in which a model listens for the language.
+# The number of audio files used to detect the language.
 LISTENED = 5
-# Of what the model was saved for.
+# Configuration keys that describe the model's previous task.
 _FORMER = (
     "id2label",
     "label2id",
@@ -58,7 +57,7 @@ _FORMER = (
 
 
 class Wishes(NamedTuple):
-    """What a founder has said. layers: how many learn, 0 for all; language: of recordings."""
+    """The user's task options: labels, top layers to fine-tune (0: all) and audio language."""
 
     labels: Sequence[str] = ()
     layers: int | None = None
@@ -66,7 +65,7 @@ class Wishes(NamedTuple):
 
 
 class TaskPlan(NamedTuple):
-    """files: of each checkpoint; mesh: its parameters; layers: which learn, as a sentence."""
+    """A task, its checkpoint files, its mesh parameters and a sentence on which layers train."""
 
     task: KindTask
     files: dict[str, bytes]
@@ -77,16 +76,16 @@ class TaskPlan(NamedTuple):
 def wanted_kind(
     config: Mapping[str, Any] | None, base: Path | None, source: str, task: str | None
 ) -> Kind | None:
-    """The one that `task` names, or else the model and its data; it has no labels yet."""
+    """Return the built-in task named by `task`, or else the inferred one, without labels yet."""
     if config is None or base is None:
         return None
     kind = recognised(config, local_data(source)) if task is None else KINDS.get(task)
     if kind is None:
         return None
     if source.startswith("builtin"):
-        raise UserError(f"{kind.name} needs examples; name them with --data")
-    own = {name: value for name, value in as_trained(config).items() if name not in _FORMER}
-    return kind(own | {KIND: kind.name}, base)
+        raise UserError(f"{kind.name} has no built-in data; pass your examples with --data")
+    base_config = {name: value for name, value in as_trained(config).items() if name not in _FORMER}
+    return kind(base_config | {KIND: kind.name}, base)
 
 
 def plan_kind(
@@ -97,14 +96,17 @@ def plan_kind(
     *,
     is_private: bool = False,
 ) -> TaskPlan:
-    """adapters: the [lora] of a preset, {} for the usual. Raises TrainingError or UserError."""
+    """Plan the mesh; raises TrainingError or UserError.
+
+    `adapters` is a preset's [lora] table, {} for the default adapters, or None for no LoRA.
+    """
     if is_private:
         require_private(kind.config, {})
         adapters = {**plan_privacy.ADAPTERS, **(adapters or {})}
         if not wishes.labels:
             raise UserError(
-                "with [privacy], name the labels with --labels A,B,C: one that is read from the "
-                "data could give away the only record that has it"
+                "with differential privacy, list the labels with --labels A,B,C; reading them "
+                "from the data could reveal a record that has a unique label"
             )
     if wishes.labels:
         kind = _with_labels(kind, wishes.labels)
@@ -115,57 +117,59 @@ def plan_kind(
     if not wishes.labels and (
         labels := {label for each in found.values() for label in each.labels}
     ):
-        # In the order of the alphabet, which says nothing of who has which.
+        # Sorted, so that the order does not reveal which member has which label.
         kind = _with_labels(kind, sorted(labels))
     module = module_of(kind, kind.files, None)
-    more: dict[str, Any] = {UNTIED: not is_tied(module)} if module.can_generate() else {}
-    said = ""
-    writing = json.loads(files.get(GENERATION_CONFIG, "{}"))
-    if isinstance(kind, SpeechToText) and writing.get("is_multilingual"):
-        more[LANGUAGE] = language = wishes.language or _language(kind, module, [*found.values()])
-        writing |= {"language": language, "task": "transcribe", "forced_decoder_ids": None}
-        files[GENERATION_CONFIG] = json.dumps(writing, indent=2).encode()
-        said = f", speech in the language {language} (--language)"
+    extra_config: dict[str, Any] = {UNTIED: not is_tied(module)} if module.can_generate() else {}
+    language_note = ""
+    generation = json.loads(files.get(GENERATION_CONFIG, "{}"))
+    if isinstance(kind, SpeechToText) and generation.get("is_multilingual"):
+        extra_config[LANGUAGE] = language = wishes.language or _language(
+            kind, module, [*found.values()]
+        )
+        generation |= {"language": language, "task": "transcribe", "forced_decoder_ids": None}
+        files[GENERATION_CONFIG] = json.dumps(generation, indent=2).encode()
+        language_note = f", audio language {language} (--language)"
     total = sum(1 for _ in layers_of(module))
     count = max(1, round(kind.learning_share * total)) if wishes.layers is None else wishes.layers
     count = min(count or total, total)
     layers, head, lora = last_layers(module, count), head_of(module), None
     mesh: dict[str, Any] = {"muon_scale": 0.0, "learning_rate": RATE_OF_ALL}
-    # Of a run without an end; the default counts tokens, not examples.
+    # For an open-ended run. The default counts tokens, not examples.
     mesh["warmup_tokens"] = int(WARMUP_SHARE * STEPS * kind.batch)
     if adapters is not None:
-        usual = {
+        defaults = {
             **USUAL_ADAPTERS,
             "target_modules": [*linear_layers(layers)],
             "modules_to_save": head,
         }
         base = {"base": model_name(kind.files), "base_files": base_files(kind.files)}
-        lora = Lora.from_json({**usual, **base, **adapters})
+        lora = Lora.from_json({**defaults, **base, **adapters})
         mesh |= {"learning_rate": RATE_OF_ADAPTERS, "budget": 8.0}
         if is_private:
-            more[KEPT_TENSORS] = _inner_weights(module, head)
+            extra_config[KEPT_TENSORS] = _inner_weights(module, head)
     else:
         if count < total:
             module.requires_grad_(False)
             for name in (*layers, *head):
                 module.get_submodule(name).requires_grad_()
             mesh["learning_rate"] = RATE_OF_LAYERS
-        more[KEPT_TENSORS] = tensors_to_keep(module)
+        extra_config[KEPT_TENSORS] = tensors_to_keep(module)
     mesh["learning_rate"] *= kind.rate_share
-    more["architectures"] = [type(module).__name__]
-    task = KindTask(type(kind)({**kind.config, **more}, kind.files), kind.files, lora)
+    extra_config["architectures"] = [type(module).__name__]
+    task = KindTask(type(kind)({**kind.config, **extra_config}, kind.files), kind.files, lora)
     task.sources = found
     examples = sum(len(found[local_data(each)].pairs) for each in sources)
     mesh["epochs"] = float(round(min(max(STEPS * kind.batch / examples, EPOCHS[0]), EPOCHS[1])))
-    which = f"the last {count} of {total}" if count < total else f"all {total}"
-    how = f"{'' if lora is None else 'adapters of '}{which} learn {kind.name}{said}"
-    return TaskPlan(task, files, mesh, f"{how}; --layers changes how many, 0 is all")
+    which = f"the top {count} of {total} layers" if count < total else f"all {total} layers"
+    how = f"{'' if lora is None else 'LoRA on '}{which}, for {kind.name}{language_note}"
+    return TaskPlan(task, files, mesh, f"{how}; change the number with --layers (0 for all)")
 
 
 def kind_settings(
     config: Mapping[str, Any], chosen: Mapping[str, Any], nodes: int = 1
 ) -> dict[str, object]:
-    """Entries for node.toml, where the operator has not chosen them."""
+    """Return the defaults for node.toml that the operator has not set."""
     batch = (
         {} if "train.batch" in chosen else {"train.batch": KINDS.get(str(config[KIND]), Kind).batch}
     )
@@ -173,7 +177,7 @@ def kind_settings(
 
 
 def _inner_weights(module: Any, head: Sequence[str]) -> list[str]:
-    """Those of a head before its last layer: so many that their noise would outweigh their use."""
+    """Return the head's weights below its last layer. With DP, their noise outweighs their use."""
     return [
         name
         for part in head
@@ -186,8 +190,8 @@ def _with_labels(kind: Kind, labels: Sequence[str]) -> Kind:
     outputs = kind.outputs_for([*dict.fromkeys(labels)])
     if not 2 <= len(outputs) <= LABELS_MAX:
         raise UserError(
-            f"a mesh tells 2 to {LABELS_MAX:,} labels apart, not {len(outputs):,}; name those "
-            "of all members, also of who joins later, with --labels A,B,C"
+            f"a mesh needs 2 to {LABELS_MAX:,} labels, but found {len(outputs):,}; list the "
+            "labels of all current and future members with --labels A,B,C"
         )
     named = {
         "id2label": {str(number): label for number, label in enumerate(outputs)},
@@ -197,7 +201,7 @@ def _with_labels(kind: Kind, labels: Sequence[str]) -> Kind:
 
 
 def _files(kind: Kind) -> dict[str, bytes]:
-    """As the processor writes them, which then say their own classes."""
+    """Return the processor's files as it saves them, so that they name their own classes."""
     with tempfile.TemporaryDirectory() as place:
         kind.processor.save_pretrained(place)
         paths = [*Path(place).iterdir(), *kind.files.glob(GENERATION_CONFIG)]
@@ -205,8 +209,8 @@ def _files(kind: Kind) -> dict[str, bytes]:
 
 
 def _language(kind: SpeechToText, module: Any, sources: Sequence[Read]) -> str:
-    """What the model hears most often in the first recordings."""
-    recordings = [each.given for each in sources[0].pairs[:LISTENED]]
+    """Return the language that the model detects most often in the first audio files."""
+    audio_files = [each.given for each in sources[0].pairs[:LISTENED]]
     with torch.no_grad():
-        tokens = module.detect_language(**kind.features(recordings))
+        tokens = module.detect_language(**kind.features(audio_files))
     return str(kind.processor.decode([Counter(tokens.tolist()).most_common(1)[0][0]])).strip("<|>")

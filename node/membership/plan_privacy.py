@@ -1,5 +1,5 @@
-"""How a mesh begins that spends a budget of privacy: what `shoal init` chooses where the founder
-has not (training/privacy/plan.py)."""
+"""Choose the DP-SGD settings that the user left unset in `shoal init`
+(training/privacy/plan.py)."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -15,8 +15,8 @@ from shoal.training.privacy.privacy import Privacy
 from shoal.training.privacy.record_gradients import record_gradients
 from shoal.training.trial import seconds_a_record
 
-# Each value that is trained gets noise, so adapters are small, and in this share of a language
-# model's layers, the last ones.
+# Every trainable parameter receives noise, so adapters are small and cover only this top fraction
+# of a language model's layers.
 ADAPTERS = {"rank": 4, "alpha": 8}
 LAST_SHARE = 0.1
 
@@ -31,22 +31,27 @@ def plan_privacy(
     sequence: int,
     has_adapters: bool,
 ) -> tuple[Privacy, MeshParameters, tuple[str, str]]:
-    """Return both with what the founder has not `said`; and the choice and its gain, as sentences.
+    """Fill in the privacy settings and mesh parameters that the preset `said` leaves unset.
 
-    sources: of each founder. Raises TrainingError."""
-    report_progress("timing the gradient of a record")
+    Also returns two sentences: what was chosen, and the utility to expect. `sources` has the data
+    of each initial member. Raises TrainingError.
+    """
+    report_progress("timing per-record gradients")
     counts = [record_gradients(model, each, 1.0, sequence=sequence).count for each in sources]
     plan = plan_spending(
         privacy, said.privacy, counts, seconds_a_record(model, sources[0], sequence)
     )
     chosen: dict[str, Any] = {"warmup_tokens": 0, "local_steps": plan.round_steps}
-    gain = "little: all weights get noise; adapters of a pretrained model (--lora) learn far more"
+    gain = (
+        "low accuracy, because all weights receive noise; LoRA on a pretrained model (--lora) "
+        "learns far more"
+    )
     if has_adapters:
         chosen["learning_rate"] = float(f"{mesh.learning_rate * plan.rate_times:.2g}")
         gain = plan.gain
     mesh = replace(mesh, **{name: each for name, each in chosen.items() if name not in said.mesh})
     choice = (
-        f"{len(model.gradient):,} values learn, at a rate of {mesh.learning_rate:g}; "
-        "--set privacy.lot, privacy.steps and mesh.learning_rate change the plan"
+        f"{len(model.gradient):,} trainable parameters, learning rate {mesh.learning_rate:g}; "
+        "adjust privacy.lot, privacy.steps or mesh.learning_rate with --set"
     )
     return plan.privacy, mesh, (choice, gain)

@@ -1,8 +1,8 @@
-"""Models and data sets from the Hugging Face hub: hub:NAME, or hub:ORG/NAME@REVISION.
+"""Models and datasets from the Hugging Face Hub: hub:NAME, or hub:ORG/NAME@REVISION.
 
-They are downloaded once, into the hub library's cache. Only `hub:` makes a command contact another
-host; a mistyped path never does. Only safetensors weights and plain data files are read, since
-other formats can run code. Without a pattern, the training split of a data set is taken
+They are downloaded once, into the cache of huggingface_hub. Only `hub:` makes a command contact
+another host; a mistyped path never does. Only safetensors weights and plain data files are read,
+because other formats can run code. Without a file pattern, a dataset's training split is used
 (hub_splits.py).
 """
 
@@ -25,60 +25,66 @@ from shoal.training.errors import TrainingError
 from shoal.training.lora import INDEX, SHARDS, WHOLE
 
 PREFIX = "hub:"
-# Weights, configuration and tokenizer; no pickles and no code. Some models have their weights a
-# second time, for other libraries or in other precisions.
+# Weights, configuration and tokenizer, but no pickles or code. Some repositories also have copies
+# of the weights for other libraries or precisions, which these patterns leave out.
 MODEL_FILES = (WHOLE, SHARDS, "*.json", "*.txt", "*.model", "*.jinja")
-# Describes a data set; never read as text.
+# The dataset card, which is never used as training data.
 PAGE = "README.md"
-# No scripts.
+# Loading scripts are excluded.
 DATA_FILES = ("*.txt", "*.jsonl", "*.jsonl.gz", "*.jsonl.zst", "*.parquet")
-# Read where a data set has none of these, since others describe it.
+# Used only if a dataset has no DATA_FILES, because such files are otherwise metadata.
 TABLE_FILES = ("*.json", "*.csv", "*.tsv")
 _NAME = re.compile(r"hub:([\w.-]{1,96}(?:/[\w.-]{1,96})?)(?:@([\w./-]{1,128}))?")
 _OPTION = rf"(?:{'|'.join(name for name in OPTION_NAMES if name != FILES)})=[^?&=#]{{1,128}}"
 _DATA = re.compile(
     _NAME.pattern + rf"(?:#([^?&=#]{{1,256}}))?(?:\?({_OPTION}(?:&{_OPTION}){{0,8}}))?"
 )
-# Where the hub library caches a revision of a model.
+# Where huggingface_hub caches a revision of a model.
 _SNAPSHOT = re.compile(r"/models--([^/]+)/snapshots/[^/]+$")
 
 
 def local_model(model: Path | None, *, cache: Path | None = None) -> Path | None:
-    """Resolve hub:NAME to a directory; other paths are returned as they are.
+    """Resolve hub:NAME to a directory; other paths are returned unchanged.
 
-    cache: replaces the library's own. Raises UserError if the hub has no such model, and
-    UnreachableError if the hub does not answer and the cache does not have it.
+    `cache` overrides the library's cache directory. Raises UserError if the Hub has no such model,
+    and UnreachableError if the Hub does not respond and the model is not cached.
     """
     if model is None or not str(model).startswith(PREFIX):
         return model
     found = _NAME.fullmatch(str(model))
     if found is None:
-        raise UserError(f"{model}: write hub:NAME or hub:ORG/NAME, optionally with @REVISION")
-    kept = None if found[2] else _kept_model(found[1], cache)
+        raise UserError(
+            f"{model} is not a valid Hub name; write hub:NAME or hub:ORG/NAME, optionally with "
+            "@REVISION"
+        )
+    cached = None if found[2] else _cached_model(found[1], cache)
     try:
         directory = _download("model", found[1], found[2], MODEL_FILES, cache)
     except UnreachableError:
-        if kept is None:
+        if cached is None:
             raise
-        directory = kept
-    if not _is_whole(directory):
-        # The newest revision was fetched in part before the hub stopped to answer.
-        directory = kept or directory
+        directory = cached
+    if not _is_complete(directory):
+        # The newest revision was only partly downloaded before the Hub stopped responding.
+        directory = cached or directory
     if not any(directory.glob("*.safetensors")):
-        raise UserError(f"{model}: no safetensors weights, the only format that Shoal reads")
+        raise UserError(
+            f"{model} has no safetensors weights, the only format that Shoal reads; convert it or "
+            "choose another model"
+        )
     return directory
 
 
-def _kept_model(name: str, cache: Path | None) -> Path | None:
-    """Return the newest revision of a model that lies whole in the cache."""
+def _cached_model(name: str, cache: Path | None) -> Path | None:
+    """Return the newest revision of a model that is completely cached."""
     from huggingface_hub import constants
 
     snapshots = Path(cache or constants.HF_HUB_CACHE) / f"models--{name.replace('/', '--')}"
-    kept = [each for each in snapshots.glob("snapshots/*") if _is_whole(each)]
-    return max(kept, key=lambda each: each.stat().st_mtime, default=None)
+    cached = [each for each in snapshots.glob("snapshots/*") if _is_complete(each)]
+    return max(cached, key=lambda each: each.stat().st_mtime, default=None)
 
 
-def _is_whole(model: Path) -> bool:
+def _is_complete(model: Path) -> bool:
     """Whether a directory has all weights of a model."""
     try:
         shards = set(json.loads((model / INDEX).read_bytes())["weight_map"].values())
@@ -88,13 +94,13 @@ def _is_whole(model: Path) -> bool:
 
 
 def base_setting(base: Path | None) -> str | None:
-    """The value of train.base for a directory or hub:NAME; raises as `local_model`."""
+    """Return the value of train.base for a directory or hub:NAME; raises like `local_model`."""
     found = local_model(base)
     return None if found is None else str(found.resolve())
 
 
 def model_name(directory: Path) -> str:
-    """Return a model's public name: ORG/NAME if it is in the hub's cache, else the directory's."""
+    """Return a model's public name: ORG/NAME if it is from the Hub, else the directory name."""
     found = _SNAPSHOT.search(directory.as_posix())
     return found[1].replace("--", "/") if found else directory.name
 
@@ -102,60 +108,68 @@ def model_name(directory: Path) -> str:
 def local_data(data: str, *, fetch: bool = True) -> str:
     """Resolve hub:NAME@REVISION#PATTERN?text=COLUMN to a path; return other sources unchanged.
 
-    fetch: False uses only what is in the cache. Raises as `local_model`.
+    If `fetch` is false, only the cache is used. Raises like `local_model`.
     """
     if not data.startswith(PREFIX):
         return data
     found = _DATA.fullmatch(data)
     if found is None:
         raise UserError(
-            f"{data}: write hub:NAME or hub:ORG/NAME, then @REVISION, #FILES (like "
-            "#data/train-*.parquet) and ?text=COLUMN as needed"
+            f"{data} is not a valid Hub name; write hub:NAME or hub:ORG/NAME, optionally followed "
+            "by @REVISION, #FILES (such as #data/train-*.parquet) and ?text=COLUMN"
         )
-    patterns = found[3].split(",") if found[3] else _to_train_on(data, found[1], found[2], fetch)
+    patterns = (
+        found[3].split(",") if found[3] else _training_patterns(data, found[1], found[2], fetch)
+    )
     if not all(_is_any(each, (*DATA_FILES, *TABLE_FILES)) for each in patterns):
-        kinds = ", ".join(kind[1:] for kind in (*DATA_FILES, *TABLE_FILES))
-        raise UserError(f"{data}: only files that end with one of {kinds} are read")
+        extensions = ", ".join(kind[1:] for kind in (*DATA_FILES, *TABLE_FILES))
+        raise UserError(
+            f"{data}: unsupported file type; the file names must end with one of {extensions}"
+        )
     directory = _download("dataset", found[1], found[2], patterns, fetch=fetch)
     # The directory may hold files of other patterns, or of other programs.
     local = f"{directory}?files={','.join(patterns)}" + (f"&{found[4]}" if found[4] else "")
     try:
         FileDocuments.of(local).stamps()
     except TrainingError:
-        raise UserError(f"{data}: the data set has no files like {' or '.join(patterns)}") from None
+        raise UserError(
+            f"{data}: the dataset has no files that match {' or '.join(patterns)}"
+        ) from None
     return local
 
 
-def _to_train_on(data: str, name: str, revision: str | None, fetch: bool) -> Sequence[str]:
-    """Return patterns for the files of the training split; raises as `local_model`."""
-    with _explained("dataset", name, revision):
+def _training_patterns(data: str, name: str, revision: str | None, fetch: bool) -> Sequence[str]:
+    """Return patterns for the files of the training split; raises like `local_model`."""
+    with _hub_errors("dataset", name, revision):
         files, configs = _listing(name, revision, fetch)
     data_files = [each for each in files if _is_any(each, DATA_FILES)]
     files = data_files or [each for each in files if _is_any(each, TABLE_FILES)]
     chosen = training_files(files, configs)
     rest = sorted(set(files) - set(chosen))
     if rest and not chosen:
-        raise UserError(f"{data}: it has no training split; name the files to use, like #{rest[0]}")
+        raise UserError(
+            f"{data} has no training split; select files by appending a pattern such as #{rest[0]}"
+        )
     if rest and fetch:
         more = f" and {len(rest) - 1} more" if len(rest) > 1 else ""
         _notify(
-            f"{data}: skipped {rest[0]}{more}, not in the training split; name files with #FILES"
+            f"{data}: using only the training split and skipping {rest[0]}{more}; select other "
+            "files with #FILES"
         )
     return as_patterns(chosen, files) or DATA_FILES
 
 
-def _is_any(file: str, kinds: Sequence[str]) -> bool:
-    return file.endswith(tuple(kind[1:] for kind in kinds))
+def _is_any(file: str, extensions: Sequence[str]) -> bool:
+    return file.endswith(tuple(kind[1:] for kind in extensions))
 
 
 def _listing(name: str, revision: str | None, fetch: bool) -> tuple[list[str], object]:
-    """List a data set's files and the `configs` of its page: from the hub, or from the cache if it
-    does not answer."""
+    """Return a dataset's files and the `configs` of its card, from the Hub or else the cache."""
     from huggingface_hub import HfApi, hf_hub_download
     from huggingface_hub.errors import LocalEntryNotFoundError
 
     if not fetch:
-        return _kept_listing(name, revision)
+        return _cached_listing(name, revision)
     try:
         # With an explicit list of files the library would try a dead connection for 30 s.
         found = HfApi().dataset_info(name, revision=revision)
@@ -164,22 +178,22 @@ def _listing(name: str, revision: str | None, fetch: bool) -> tuple[list[str], o
             return files, None
         page = hf_hub_download(name, PAGE, repo_type="dataset", revision=revision)
         return files, _configs(Path(page))
-    except Exception:  # Network errors come from libraries below the hub's.
+    except Exception:  # Network errors come from several underlying libraries.
         with suppress(LocalEntryNotFoundError):
-            return _kept_listing(name, revision)
+            return _cached_listing(name, revision)
         raise
 
 
-def _kept_listing(name: str, revision: str | None) -> tuple[list[str], object]:
+def _cached_listing(name: str, revision: str | None) -> tuple[list[str], object]:
     from huggingface_hub import snapshot_download
 
     # No patterns: a partial snapshot is fine.
     found = snapshot_download(
         name, repo_type="dataset", revision=revision, allow_patterns=[], local_files_only=True
     )
-    kept = Path(found)
-    files = [each.relative_to(kept).as_posix() for each in kept.rglob("*") if each.is_file()]
-    return files, _configs(kept / PAGE)
+    cached = Path(found)
+    files = [each.relative_to(cached).as_posix() for each in cached.rglob("*") if each.is_file()]
+    return files, _configs(cached / PAGE)
 
 
 def _configs(page: Path) -> object:
@@ -187,7 +201,7 @@ def _configs(page: Path) -> object:
 
     try:
         return (metadata_load(page) or {}).get("configs")
-    except Exception:  # No page, or an unreadable one.
+    except Exception:  # The dataset card is missing or unreadable.
         return None
 
 
@@ -203,8 +217,8 @@ def _download(
     from huggingface_hub import snapshot_download
 
     if fetch:
-        report_progress(f"asking the hub for {name}")
-    with _explained(kind, name, revision):
+        report_progress(f"fetching {name} from the Hugging Face Hub")
+    with _hub_errors(kind, name, revision):
         path = snapshot_download(
             name,
             repo_type=kind,
@@ -217,7 +231,7 @@ def _download(
 
 
 @contextmanager
-def _explained(kind: str, name: str, revision: str | None) -> Iterator[None]:
+def _hub_errors(kind: str, name: str, revision: str | None) -> Iterator[None]:
     """Turn the library's exceptions into one-line errors."""
     from huggingface_hub.errors import (
         GatedRepoError,
@@ -230,19 +244,19 @@ def _explained(kind: str, name: str, revision: str | None) -> Iterator[None]:
         yield
     except GatedRepoError:
         raise UserError(
-            f"{name} is gated: request access on the hub, then run `hf auth login`"
+            f"{name} is gated; request access on the Hugging Face Hub, then run `hf auth login`"
         ) from None
     except (RepositoryNotFoundError, RevisionNotFoundError, HFValidationError):
         at = f" at {revision}" if revision else ""
-        raise UserError(f"the hub has no {kind} {name}{at}; check the name there") from None
+        raise UserError(f"the Hugging Face Hub has no {kind} {name}{at}; check the name") from None
     except Exception as error:  # As above: not only OSError.
         why = " ".join(str(error).split())[:200]
-        raise UnreachableError(f"the hub did not deliver {name}: {why}") from None
+        raise UnreachableError(f"cannot download {name} from the Hugging Face Hub: {why}") from None
 
 
 @once
 def _notify(line: str) -> None:
-    """Print a notice for the operator: in a node's log, or below a command."""
+    """Show a notice to the operator, in the node's log or on stderr."""
     if structlog.is_configured():
         structlog.get_logger().info("hub.left_out", what=line)
     else:

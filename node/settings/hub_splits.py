@@ -1,8 +1,8 @@
-"""Which files of a data set are its training split.
+"""Find the files that make up a dataset's training split.
 
-Data sets on the Hugging Face hub declare splits on their page, under `configs`, or in file and
-directory names: data/train-00000-of-00003.parquet, test/rows.jsonl. Both are read as the library
-`datasets` does, so that a model is not trained on its test data.
+Datasets on the Hugging Face Hub declare splits in their dataset card, under `configs`, or in file
+and directory names: data/train-00000-of-00003.parquet, test/rows.jsonl. Both are interpreted as the
+`datasets` library does, so that a model is not trained on its test data.
 """
 
 import re
@@ -19,10 +19,10 @@ _VARIABLE = re.compile(r"[0-9]+|[][*?,&#=]")
 def training_files(files: Sequence[str], configs: object) -> list[str]:
     """Return the files of the training split; empty if all belong to other splits.
 
-    configs: the value of that key in the metadata of the data set's page, if any.
+    `configs` is the value of that key in the dataset card's metadata, if any.
     """
-    splits = _on_page(files, configs) or {file: _is_training(file) for file in files}
-    # Without a split called train, files of no split are the training data.
+    splits = _splits_in_card(files, configs) or {file: _is_training(file) for file in files}
+    # If no split is called train, the files outside any split are the training data.
     return [file for file in files if splits.get(file, False)] or [
         file for file in files if splits.get(file, False) is None
     ]
@@ -42,7 +42,7 @@ def as_patterns(chosen: Sequence[str], files: Sequence[str]) -> list[str]:
 
 
 def _is_training(name: str) -> bool | None:
-    """Whether the name of a path or split means training data; None if it does not tell."""
+    """Return whether a path or split name indicates training data; None if it is unclear."""
     for part in name.lower().split("/"):
         words = frozenset(_BETWEEN_WORDS.split(part))
         if words & TRAINING:
@@ -52,14 +52,14 @@ def _is_training(name: str) -> bool | None:
     return None
 
 
-def _on_page(files: Sequence[str], configs: object) -> dict[str, bool | None]:
-    """The files listed on the page; of several configurations the default one, else all."""
+def _splits_in_card(files: Sequence[str], configs: object) -> dict[str, bool | None]:
+    """Classify the files in the dataset card's default configuration, or else in all of them."""
     found: dict[str, bool | None] = {}
-    every = [each for each in _listed(configs) if isinstance(each, dict)]
+    all_configs = [each for each in _listed(configs) if isinstance(each, dict)]
     default = [
-        each for each in every if each.get("default") or each.get("config_name") == "default"
+        each for each in all_configs if each.get("default") or each.get("config_name") == "default"
     ]
-    for config in default or every:
+    for config in default or all_configs:
         folder = str(config.get("data_dir") or "").removeprefix("./").strip("/")
         for split, pattern in _data_files(config.get("data_files", {"": "**"})):
             place = f"{folder}/{pattern}" if folder else pattern.removeprefix("./")
@@ -69,18 +69,18 @@ def _on_page(files: Sequence[str], configs: object) -> dict[str, bool | None]:
     return found
 
 
-def _data_files(said: object) -> Iterator[tuple[str, str]]:
+def _data_files(entry: object) -> Iterator[tuple[str, str]]:
     """Yield (split, pattern) from `data_files`: a pattern, a list, or one of them per split."""
-    match said:
+    match entry:
         case str():
-            yield "train", said
+            yield "train", entry
         case {"split": split, "path": paths}:
             yield from ((str(split), str(each)) for each in _listed(paths))
         case Mapping():
-            for split, paths in said.items():
+            for split, paths in entry.items():
                 yield from ((str(split), str(each)) for each in _listed(paths))
         case list():
-            for each in said:
+            for each in entry:
                 yield from _data_files(each)
 
 

@@ -1,9 +1,9 @@
-"""The settings of a node: one TOML file, every field documented.
+"""The settings of a node: one TOML file, with every field documented.
 
-Four layers, each overriding the one before: the defaults below, node.toml, environment variables
-(SHOAL_NODE__LISTEN sets [node] listen), command line flags. An unknown key is an error that names
-the nearest one, since a setting that is silently ignored is hard to find; every error names the
-layer.
+There are four layers, each overriding the one before: the defaults below, node.toml, environment
+variables (SHOAL_NODE__LISTEN sets [node] listen) and command-line flags. An unknown key is an error
+that suggests the nearest one, because a silently ignored setting is hard to find. Every error names
+its layer.
 """
 
 import difflib
@@ -32,7 +32,7 @@ from shoal.node.settings.toml_file import line_of, merge, nested, read_toml, tom
 
 OFF = "off"
 CONFIG_NAME = "node.toml"
-# The settings of the last start, beside them.
+# A backup of the settings from the last start.
 KEPT_NAME = "node.toml.last"
 # Paths relative to the file that contains them, besides [node] directory.
 PATHS = (
@@ -61,7 +61,7 @@ def _comma_separated(value: object) -> object:
 
 
 def _number(value: object) -> object:
-    """Environment variables and flags are text."""
+    """Parse a number from an environment variable or flag, which is always a string."""
     return int(value) if isinstance(value, str) and value.isdecimal() else value
 
 
@@ -82,23 +82,23 @@ class NodeSettings(_Section):
     name: Annotated[str, Field(min_length=1, max_length=64)] = "node"
     """display name of this node"""
     listen: Address = DEFAULT_LISTEN
-    """host:port for other members; mutual TLS"""
+    """host:port to listen on for other members (mutual TLS)"""
     advertise: Address | Literal[""] = ""
-    """host:port that other members dial; "": same as listen"""
+    """host:port that other members connect to; if empty, the same as listen"""
     directory: Path = Path()
-    """directory for keys, checkpoints and logs; relative to this file"""
+    """directory for keys, checkpoints and logs, relative to this file"""
     join: Address | Literal["", "off"] = ""
-    """host:port for nodes that want to join, TLS; "": 100 ports above listen, "off": none"""
+    """host:port to listen on for joining nodes (TLS), or "off"; if empty, the listen port + 100"""
     join_advertise: Address | Literal[""] = ""
-    """host:port given to joining nodes; "": the host of advertise and the port of join"""
+    """host:port that joining nodes connect to; if empty, the advertise host with the join port"""
     inspect: Address | Literal["", "off"] = ""
-    """loopback host:port for `shoal status`, not encrypted; "": 200 ports above listen"""
+    """loopback host:port for `shoal status` (unencrypted); if empty, the listen port + 200"""
     metrics: Address | Literal["", "off"] = ""
-    """host:port for Prometheus, not encrypted; "": loopback, 300 ports above listen"""
+    """host:port for Prometheus (unencrypted); if empty, loopback with the listen port + 300"""
     peers: Annotated[list[PeerAddress], NoDecode, BeforeValidator(_comma_separated)] = []
-    """ID@host:port of members to dial first; the ledger lists the others"""
+    """ID@host:port of the members to connect to first; the others are found in the ledger"""
     contacts: Annotated[list[PeerAddress], NoDecode, BeforeValidator(_comma_separated)] = []
-    """ID@host:port of join ports to ask until the ledger lists this node as a member"""
+    """ID@host:port of the join ports to contact until this node has become a member"""
 
     @property
     def advertised(self) -> str:
@@ -107,7 +107,7 @@ class NodeSettings(_Section):
 
     @property
     def join_listen(self) -> str:
-        """Where joining nodes are served; "" for nowhere."""
+        """The address that serves joining nodes, or "" if disabled."""
         return "" if self.join == OFF else self.join or port_above(self.listen, JOIN_PORT_ABOVE)
 
     @property
@@ -135,116 +135,117 @@ class NodeSettings(_Section):
 
 class TrainSettings(_Section):
     enabled: bool = True
-    """false: relay and validate without training"""
+    """whether this node trains; if false, it only relays updates and validates checkpoints"""
     program: bool = False
-    """true: a program of yours makes the steps, see docs/your-program.md"""
+    """whether your own training loop runs the steps (shoal.join_training)"""
     device: Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:\d{1,3})?)$")] = "auto"
-    """auto, cpu, cuda or cuda:N"""
+    """device to train on: auto, cpu, cuda or cuda:N"""
     data: Annotated[str, Field(min_length=1)] = "builtin:0/4"
-    """builtin:I/N, a file or directory of text (relative to this file), or hub:NAME"""
+    """training data: a file or directory (relative to this file), hub:NAME or builtin:I/N"""
     base: str = ""
-    """directory of the base model if the mesh trains adapters; relative to this file"""
+    """directory of the base model if the mesh trains LoRA adapters, relative to this file"""
     base_bits: Annotated[Literal[16, 8, 4], BeforeValidator(_number)] = 16
-    """bits of the base's linear layers in memory; 8 and 4 need bitsandbytes"""
+    """bits per weight of the base model's linear layers in memory; 8 and 4 need bitsandbytes"""
     token_cache: str = ""
-    """directory for tokens that outgrow memory, relative to this file; "": ~/.cache/shoal/tokens"""
+    """directory for large tokenized data, relative to this file; if empty, ~/.cache/shoal/tokens"""
     task: Annotated[str, Field(pattern=r"^([A-Za-z0-9_.]+:[A-Za-z0-9_.]+)?$")] = ""
-    """module:Class to import as the mesh's task, if no installed package registers its name"""
+    """module:Class of the mesh's custom task, if no installed package registers it"""
     threads: Count = 1
     """CPU threads for training"""
     processes: Annotated[int, Field(ge=1, le=64)] = 1
-    """processes that share each batch, one GPU each if available; batch must be a multiple"""
+    """data-parallel processes, one per GPU if available; batch must be a multiple of this"""
     shard_base: bool = False
-    """hold only a part of the base in each of the `processes`: for one that a GPU cannot hold"""
+    """shard the base model across `processes`, for a model that does not fit on one GPU"""
     nice: Annotated[int, Field(ge=0, le=19)] = 10
     """nice value of the training process, 0 to 19"""
     batch: Count = 8
-    """sequences per step"""
+    """batch size: sequences or examples per step"""
     sequence: Annotated[int, Field(ge=2, le=65536)] = 128
     """tokens per sequence"""
     micro_batch: Annotated[int, Field(ge=0)] = 0
-    """sequences computed at a time; fewer need less memory, 0: the whole batch"""
+    """sequences per forward pass, with gradient accumulation to save memory; 0: the whole batch"""
     rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.2
-    """share of sequences in which a tuned chat model repeats what it said before, to remember it"""
+    """fraction of sequences that replay the original chat model's replies, to limit forgetting"""
     activation_checkpointing: bool = False
-    """compute activations twice instead of keeping them: less memory, more time"""
+    """recompute activations in the backward pass, which saves memory but takes longer"""
     attention: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = "auto"
-    """how to compute attention, by transformers' names; auto is its choice for the model"""
+    """Transformers attention implementation; auto uses the model's default"""
     compile: bool = False
-    """compile the model's layers with torch.compile at the start, which needs a C++ compiler"""
+    """compile the model's layers with torch.compile at startup; needs a C++ compiler"""
     max_rounds: Annotated[int, Field(ge=0)] = 0
-    """stop training after this many rounds; 0: never"""
+    """stop training after this many rounds; 0: no limit"""
     snapshot_rounds: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = []
-    """rounds after which this node's weights and the live anchor are written to snapshots/"""
+    """rounds after which to save this node's local weights and the shared model in snapshots/"""
     own_mean_rounds: Annotated[int, Field(ge=0, le=10_000)] = 0
-    """rounds over which this node averages its own weights, for `shoal own`; 0: no average"""
+    """number of rounds over which to average the local weights for `shoal own`; 0: disabled"""
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     """seed for the order of this node's batches"""
     share_permille: Annotated[int, Field(ge=1, le=1000)] = 1000
-    """share of the machine's time for training, in thousandths"""
+    """fraction of the time that this node spends training, in thousandths"""
     eval_batches: Count = 8
-    """batches of held-out text per evaluation"""
+    """batches of held-out data per evaluation"""
 
 
 class GossipSettings(_Section):
     degree: Annotated[int, Field(ge=1, le=64)] = 8
-    """neighbours to keep; with up to 16 members, all are neighbours"""
+    """number of gossip neighbours; in a mesh of up to 16 members, all are neighbours"""
     summary_interval_s: Seconds = 5.0
-    """seconds between summaries of the deltas held"""
+    """seconds between the summaries that tell neighbours which deltas this node holds"""
     fetch_timeout_s: Seconds = 20.0
-    """seconds before a delta is requested from another holder"""
+    """seconds to wait for a delta before requesting it from another peer"""
     fetch_parallel: Annotated[int, Field(ge=1, le=64)] = 4
-    """fetches in flight per neighbour"""
+    """concurrent delta downloads per neighbour"""
     patience: Annotated[float, Field(ge=0.25, le=16, allow_inf_nan=False)] = 1.0
-    """multiplier for all timeouts of failure detection, which are otherwise learned"""
+    """multiplier for the failure detector's timeouts, which adapt to the network"""
 
 
 class ConsensusSettings(_Section):
     base_timeout_s: Seconds = 2.0
-    """seconds without progress before the first view change; doubles each time"""
+    """seconds without progress before the first PBFT view change; doubles with each further one"""
     candidate_timeout_s: Seconds = 5.0
-    """seconds that a proposer has for its candidate cut, and 0.2 per million parameters"""
+    """seconds to wait for a checkpoint proposal; 0.2 s per million parameters is added"""
     willing: bool = True
     """whether this node offers to become a validator when it joins"""
     validators_wanted: Annotated[int, Field(ge=0, le=31)] = 0
-    """approve willing members until there are this many validators; 0: none by itself"""
+    """automatically vote to promote candidates until there are this many validators; 0: never"""
     capture: bool = False
-    """record every consensus message and decision in capture/, for audits; grows without limit"""
+    """record all consensus messages and decisions in capture/ for audits; grows without limit"""
 
 
 class RetentionSettings(_Section):
     keep_whole: Annotated[int, Field(ge=2, le=1000)] = 2
-    """newest checkpoints kept whole; the same on all nodes, like keep_every and archived_max"""
+    """number of recent checkpoints that every node stores in full; must be equal on all nodes"""
     keep_every: Annotated[int, Field(ge=1, le=1_000_000)] = 10
-    """older checkpoints at multiples of this height are kept in chunks, spread over the members"""
+    """archive every n-th checkpoint, in chunks spread over the members; must be equal on all
+    nodes"""
     archived_max: Annotated[int, Field(ge=0, le=10_000)] = 16
-    """at most this many old checkpoints; the oldest is deleted first"""
+    """maximum number of archived checkpoints (oldest deleted first); must be equal on all nodes"""
     pinned: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = []
-    """heights of checkpoints of which this node always keeps every chunk"""
+    """heights of the checkpoints for which this node always keeps every chunk"""
     repair_bytes_per_s: Annotated[int, Field(ge=1024, le=1 << 40)] = 8 << 20
-    """limit for fetching chunks that this node should keep and lacks, in bytes per second"""
+    """bandwidth limit for downloading missing archive chunks, in bytes per second"""
 
 
 class TrackingSettings(_Section):
     trackers: Annotated[list[Tracker], NoDecode, BeforeValidator(_comma_separated)] = []
-    """trackers that also receive the runs: tensorboard, wandb, mlflow (docs/tracking.md)"""
+    """experiment trackers to log runs to: tensorboard, wandb, mlflow"""
     directory: str = ""
-    """where trackers write, relative to this file; "": tracking/ in the node's directory"""
+    """output directory for trackers, relative to this file; if empty, tracking/"""
     project: Annotated[str, Field(pattern=r"^[\w.-]{1,64}$")] = "shoal"
-    """W&B project and MLflow experiment"""
+    """name of the W&B project and the MLflow experiment"""
     wandb_online: bool = False
-    """true: W&B uploads every run; false: nothing leaves this machine"""
+    """whether W&B uploads runs; if false, nothing leaves this machine"""
 
 
 class LogSettings(_Section):
     level: Literal["debug", "info", "warning", "error"] = "info"
     """lowest level to log: debug, info, warning or error"""
     format: Literal["auto", "json", "console"] = "auto"
-    """json, console, or auto: console on a terminal, JSON lines elsewhere"""
+    """log format: json, console, or auto (console on a terminal, otherwise JSON lines)"""
 
 
 class Settings(BaseSettings):
-    """All sections. The constructor takes arguments alone; load_settings reads the layers."""
+    """All sections. The constructor reads only its arguments; load_settings reads the layers."""
 
     model_config = SettingsConfigDict(
         frozen=True, extra="forbid", env_prefix="SHOAL_", env_nested_delimiter="__"
@@ -279,19 +280,19 @@ def setting_names() -> list[str]:
     return [f"{name}.{key}" for name, section in SECTIONS.items() for key in section.model_fields]
 
 
-def nearest(wrong: str, known: Iterable[str]) -> str:
-    """The known name most likely meant: the same key in another section, or a similar spelling."""
+def nearest(unknown: str, known: Iterable[str]) -> str:
+    """Return the likely intended name: the same key in another section, or a similar spelling."""
     names = sorted(known)
-    key = wrong.rpartition(".")[2]
+    key = unknown.rpartition(".")[2]
     same_key = [name for name in names if name.rpartition(".")[2] == key]
-    return (same_key or difflib.get_close_matches(wrong, names, n=1, cutoff=0.0))[0]
+    return (same_key or difflib.get_close_matches(unknown, names, n=1, cutoff=0.0))[0]
 
 
 def load_settings(path: Path | None, overrides: Mapping[str, object] | None = None) -> Settings:
     """Load the settings of one node.
 
-    path: its node.toml, the directory that contains one, or None for defaults.
-    overrides: flags by dotted name, as {"node.listen": "127.0.0.1:7401"}; None is no override.
+    `path` is its node.toml, the directory that contains one, or None for the defaults. `overrides`
+    has flags by dotted name, such as {"node.listen": "127.0.0.1:7401"}; None values are ignored.
     Raises UserError for an unreadable file, an unknown key or an invalid value.
     """
     if path is not None and path.is_dir():
@@ -324,65 +325,67 @@ def load_settings(path: Path | None, overrides: Mapping[str, object] | None = No
 def document_settings(values: Mapping[str, object]) -> str:
     """Return a node.toml that documents every key; those not in `values` are commented out.
 
-    values: by dotted name. Raises AssertionError for an unknown name.
+    `values` is keyed by dotted name. Raises AssertionError for an unknown name.
     """
     unknown = sorted(set(values) - set(setting_names()))
     assert not unknown, f"not settings: {unknown}"
-    lines = ["# One Shoal node; SHOAL_NODE__LISTEN=... in the environment and flags override this."]
+    lines = [
+        "# Shoal node settings. Flags and environment variables (SHOAL_NODE__LISTEN) override them."
+    ]
     for name, section in SECTIONS.items():
         lines += ["", f"[{name}]"]
         for key, field in section.model_fields.items():
-            given = f"{name}.{key}" in values
-            value = values[f"{name}.{key}"] if given else field.get_default()
+            is_set = f"{name}.{key}" in values
+            value = values[f"{name}.{key}"] if is_set else field.get_default()
             lines += [
                 f"# {field.description}",
-                f"{'' if given else '# '}{key} = {toml_value(value)}",
+                f"{'' if is_set else '# '}{key} = {toml_value(value)}",
             ]
     return "\n".join(lines) + "\n"
 
 
 def _from_file(path: Path) -> dict[str, Any]:
     if path.is_file() and (path.parent / "identity.key").exists():
-        _refuse_torn(path)
+        _refuse_damaged(path)
     values = read_toml(path)
     # pydantic-settings would accept [Node] for [node], but its paths would not be resolved.
     for section in values:
         if section not in SECTIONS:
             raise UserError(_no_such(_origin(path, {}, section, ""), section, ""))
-    return _anchored(values, path)
+    return _resolve_paths(values, path)
 
 
-def _refuse_torn(path: Path) -> None:
-    """Raise UserError for a node's settings that a power cut or a disk has damaged.
+def _refuse_damaged(path: Path) -> None:
+    """Raise UserError if a power failure or disk fault has damaged a node's settings.
 
-    With the defaults it would listen elsewhere, and learn other text.
+    Falling back to the defaults would listen on another address and train on other data.
     """
-    text, kept = path.read_bytes(), path.with_name(KEPT_NAME)
-    last = kept.read_bytes() if kept.exists() else b""
+    text, backup = path.read_bytes(), path.with_name(KEPT_NAME)
+    last = backup.read_bytes() if backup.exists() else b""
     if not text.strip():
         what = "is empty"
     elif b"\0" in text:
-        what = "holds zeros"
+        what = "contains zero bytes"
     elif last != text and last.startswith(text) and not text.endswith(b"\n"):
-        what = "is cut short"
+        what = "is truncated"
     else:
         return
-    way = (
-        f"bring back its last settings: cp {kept} {path}"
+    advice = (
+        f"restore the last working settings with: cp {backup} {path}"
         if last.strip() and b"\0" not in last
-        else "write at least listen under [node] and data under [train] into it again"
+        else "write it again, with at least listen under [node] and data under [train]"
     )
-    raise UserError(f"{path} {what}, as after a power cut; {way}")
+    raise UserError(f"{path} {what}, possibly after a power failure; {advice}")
 
 
 def keep_settings(directory: Path) -> None:
-    """Keep a copy of settings that have loaded, for the day on which the file is damaged."""
-    path, kept = directory / CONFIG_NAME, directory / KEPT_NAME
-    if path.is_file() and not (kept.is_file() and kept.read_bytes() == path.read_bytes()):
-        write_durably(kept, path.read_bytes())
+    """Back up settings that loaded successfully, in case the file is damaged later."""
+    path, backup = directory / CONFIG_NAME, directory / KEPT_NAME
+    if path.is_file() and not (backup.is_file() and backup.read_bytes() == path.read_bytes()):
+        write_durably(backup, path.read_bytes())
 
 
-def _anchored(values: dict[str, Any], path: Path) -> dict[str, Any]:
+def _resolve_paths(values: dict[str, Any], path: Path) -> dict[str, Any]:
     """Resolve relative paths against the directory of the file."""
     home = path.resolve().parent
     node = values.get("node", {})
@@ -404,22 +407,25 @@ def _explain(error: ValidationError, path: Path | None, flags: Mapping[str, Any]
     if first["type"] == "extra_forbidden":
         return _no_such(where, section, key)
     if not key:
-        return f"{where}: is a table; write [{section}] and its keys below it"
+        return f"{where} must be a table; write [{section}] with its keys below it"
     problem = first["msg"].removeprefix("Value error, ")
     problem = problem[:1].lower() + problem[1:]
-    given = first["input"]
-    if isinstance(given, str | int | float) and str(given) not in problem:
-        problem += f", not {given!r}"
-    return f"{where}: {problem} (it is: {SECTIONS[section].model_fields[key].description})"
+    value = first["input"]
+    if isinstance(value, str | int | float) and str(value) not in problem:
+        problem += f", not {value!r}"
+    return f"{where}: {problem} ({key}: {SECTIONS[section].model_fields[key].description})"
 
 
 def _no_such(where: str, section: str, key: str) -> str:
     if section == "mesh":
         change = "`shoal parameters DIR --set KEY=VALUE`"
-        return f"{where}: all members share these; {change} proposes other values"
+        return (
+            f"{where}: mesh parameters are shared by all members and cannot be set for one node; "
+            f"propose a change with {change}"
+        )
     known = setting_names() if key else [*SECTIONS, *setting_names()]
-    meant = nearest(f"{section}.{key}" if key else section, known)
-    return f"{where}: there is no such setting; did you mean {meant}?"
+    suggestion = nearest(f"{section}.{key}" if key else section, known)
+    return f"{where}: there is no such setting; did you mean {suggestion}?"
 
 
 def _origin(path: Path | None, flags: Mapping[str, Any], section: str, key: str) -> str:

@@ -1,6 +1,6 @@
-"""Parse a change of the mesh's parameters from the command line, and format those in force.
+"""Parse a change of the mesh parameters from the command line, and format the current ones.
 
-gossip/rule/mesh_parameters.py says which ones can change, parameters_in_force.py how.
+gossip/rule/mesh_parameters.py defines which ones can change, and parameters_in_force.py how.
 """
 
 import tomllib
@@ -17,7 +17,7 @@ from shoal.node.settings.parameters_in_force import differences
 
 @dataclass(frozen=True, slots=True)
 class MeshAnswer:
-    """A node's reply about the mesh parameters. decided: those of the next epoch, if any."""
+    """A node's reply about the mesh parameters. `decided` has those of the next epoch, if any."""
 
     epoch: int
     members: int
@@ -31,19 +31,19 @@ def parse_settings(pairs: Iterable[str]) -> dict[str, str]:
     for pair in pairs:
         name, separator, text = pair.partition("=")
         if not (separator and name.strip() and text.strip()):
-            raise UserError(f"--set {pair}: write key=value, like --set clip_factor=3")
+            raise UserError(f"--set {pair}: expected KEY=VALUE, such as --set clip_factor=3")
         parsed[name.strip()] = text.strip()
     return parsed
 
 
 def answer_lines(answer: MeshAnswer) -> list[str]:
     """One line per parameter: its value, the next one, and why it is fixed if so."""
-    coming = differences(answer.in_force, answer.decided) if answer.decided else {}
-    now = asdict(answer.in_force.worked_out(answer.members))
-    lines = [f"in force in epoch {answer.epoch}, {answer.members} members"]
+    upcoming = differences(answer.in_force, answer.decided) if answer.decided else {}
+    effective = asdict(answer.in_force.worked_out(answer.members))
+    lines = [f"parameters of validator epoch {answer.epoch} ({answer.members} members)"]
     for name, value in asdict(answer.in_force).items():
-        note = f"  now {now[name]:.4g}" if now[name] != value else ""
-        note = f"  decided: {coming[name]}" if name in coming else note
+        note = f"  effective value {effective[name]:.4g}" if effective[name] != value else ""
+        note = f"  next epoch: {upcoming[name]}" if name in upcoming else note
         note = f"  fixed: {FIXED[name]}" if name in FIXED else note
         lines.append(f"  {name:<22} {value!s:>12}{note}")
     return lines
@@ -51,8 +51,8 @@ def answer_lines(answer: MeshAnswer) -> list[str]:
 
 def as_plain(answer: MeshAnswer) -> dict[str, Any]:
     """The reply as JSON."""
-    now = asdict(answer.in_force.worked_out(answer.members))
-    return {**asdict(answer), "worked_out": now, "changeable": CHANGEABLE}
+    effective = asdict(answer.in_force.worked_out(answer.members))
+    return {**asdict(answer), "worked_out": effective, "changeable": CHANGEABLE}
 
 
 def changed(mesh: MeshParameters, settings: Mapping[str, str]) -> MeshParameters:
@@ -62,31 +62,35 @@ def changed(mesh: MeshParameters, settings: Mapping[str, str]) -> MeshParameters
     if problems := after.problems():
         raise UserError(f"--set {problems[0]}")
     if after == mesh:
-        raise UserError("no change: these values are already in force")
+        raise UserError("nothing to change; the mesh already has these values")
     return after
 
 
 def _value(name: str, text: str) -> int | float | bool:
     if name in FIXED:
-        raise UserError(f"--set {name}: fixed when the mesh was created: {FIXED[name]}")
+        raise UserError(
+            f"--set {name}: this parameter cannot change after the mesh is created: {FIXED[name]}"
+        )
     if name not in CHANGEABLE:
         raise UserError(
             f"--set {name}: no changeable parameter has that name; "
             f"did you mean {nearest(name, CHANGEABLE)}?"
         )
-    usual = getattr(MeshParameters(), name)
-    whole = isinstance(usual, int)
+    default = getattr(MeshParameters(), name)
+    is_integer = isinstance(default, int)
     try:
         value = tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:
         value = None
-    if isinstance(usual, bool):
+    if isinstance(default, bool):
         if not isinstance(value, bool):
-            raise UserError(f"--set {name}={text}: write true or false")
+            raise UserError(f"--set {name}={text}: the value must be true or false")
         return value
-    if isinstance(value, bool) or not isinstance(value, int if whole else (int, float)):
-        raise UserError(f"--set {name}={text}: write a {'whole ' if whole else ''}number")
+    if isinstance(value, bool) or not isinstance(value, int if is_integer else (int, float)):
+        raise UserError(
+            f"--set {name}={text}: the value must be {'an integer' if is_integer else 'a number'}"
+        )
     with suppress(OverflowError):
-        return int(value) if whole else float(value)
+        return int(value) if is_integer else float(value)
     # Outside every range, so the range check reports it.
     return int(value)

@@ -1,9 +1,9 @@
-"""Which mesh parameters are in force in each epoch, as a quorum has changed them.
+"""The mesh parameters of each validator epoch, following the changes that a quorum approved.
 
-An epoch's record carries them as bytes that consensus does not read: none for those of the
-genesis, or all changeable ones in a fixed layout. A quorum can agree on any bytes, so invalid ones
-change nothing. That is a pure function of the record, hence the same at every node. A checkpoint
-is computed under the parameters of the epoch whose validators certify it (docs/adr/0012);
+An epoch's record carries them as bytes that are opaque to consensus: empty for the genesis values,
+or all changeable parameters in a fixed layout. A quorum can agree on any bytes, so invalid ones
+change nothing. This is a pure function of the record and therefore the same on every node. A
+checkpoint is computed with the parameters of the epoch whose validators certify it (docs/adr/0012).
 `shoal verify` has its own parser (node/verify/parameters.py).
 """
 
@@ -25,8 +25,8 @@ log = structlog.get_logger()
 VERSIONS = sorted({each.since for each in DECLARED.values()})
 
 
-def _form(version: int) -> tuple[list[str], Struct]:
-    """The names in a record of this version, and its bytes, the first of which is the version."""
+def _layout(version: int) -> tuple[list[str], Struct]:
+    """Return the field names and binary layout of a record version. Byte 0 is the version."""
     names = [name for name in CHANGEABLE if DECLARED[name].since <= version]
     return names, Struct(">B" + "".join(DECLARED[name].code for name in names))
 
@@ -34,8 +34,8 @@ def _form(version: int) -> tuple[list[str], Struct]:
 def encode(mesh: MeshParameters) -> bytes:
     """Encode the changeable parameters for an epoch's record; they must be in range."""
     assert not mesh.problems(), "parameters out of range"
-    names, form = _form(mesh.version)
-    return form.pack(mesh.version, *(getattr(mesh, name) for name in names))
+    names, layout = _layout(mesh.version)
+    return layout.pack(mesh.version, *(getattr(mesh, name) for name in names))
 
 
 def decode(data: bytes, genesis: MeshParameters) -> MeshParameters:
@@ -43,20 +43,23 @@ def decode(data: bytes, genesis: MeshParameters) -> MeshParameters:
     if not data:
         return genesis
     if data[0] not in VERSIONS:
-        raise PeerError("bad-parameters", f"version {data[0]}, this Shoal reads {VERSIONS}")
-    names, form = _form(data[0])
+        raise PeerError(
+            "bad-parameters",
+            f"the record has version {data[0]}, but this release reads only {VERSIONS}",
+        )
+    names, layout = _layout(data[0])
     try:
-        _, *values = form.unpack(data)
+        _, *values = layout.unpack(data)
     except error as problem:
         raise PeerError("bad-parameters", str(problem)) from None
-    given = dict(zip(names, values, strict=True))
+    decoded = dict(zip(names, values, strict=True))
     switches = (name for name in names if isinstance(DECLARED[name].low, bool))
-    given |= {name: bool(given[name]) for name in switches if given[name] in (0, 1)}
-    mesh = MeshParameters(**given, **{name: getattr(genesis, name) for name in FIXED})
+    decoded |= {name: bool(decoded[name]) for name in switches if decoded[name] in (0, 1)}
+    mesh = MeshParameters(**decoded, **{name: getattr(genesis, name) for name in FIXED})
     problems = mesh.problems()
     if (mesh.ends or mesh.epochs) and not genesis.ends:
-        # Members of an older version may be in it, who would ignore all of this record.
-        problems.append("the mesh was founded without an end")
+        # Such a mesh may have members of an older release, which would ignore the whole record.
+        problems.append("the mesh was created without a fixed run length, so none can be set")
     if problems:
         raise PeerError("bad-parameters", "; ".join(problems))
     return mesh
@@ -116,7 +119,7 @@ class ParametersInForce:
             return None
 
     def refusal(self, signed: bytes, ledger: Ledger) -> str:
-        """Why this node does not relay this approval; "" if it does."""
+        """Return why this node refuses to relay an approval, or "" if it relays it."""
         operation = parse_operation(signed)
         if not isinstance(operation, Approve) or operation.change.kind is not ChangeKind.PARAMETERS:
             return ""
@@ -130,5 +133,5 @@ class ParametersInForce:
 
 
 def change_to(mesh: MeshParameters) -> Change:
-    """The change that puts these parameters in force."""
+    """Return the ledger change that applies these parameters."""
     return Change(ChangeKind.PARAMETERS, parameters=encode(mesh))

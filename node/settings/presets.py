@@ -1,8 +1,8 @@
 """Presets: TOML files with the settings that differ from the defaults, applied once to a new node.
 
-[mesh] holds what all members share, [lora] the adapters to train and [privacy] what is promised for
-each record, if any: they go into the genesis. The rest is written to node.toml, where the operator
-can change it.
+Three tables go into the genesis: [mesh] has the parameters that all members share, [lora] the
+adapters to train, and [privacy] the privacy guarantees. The rest is written to node.toml, where the
+operator can change it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -40,22 +40,26 @@ class Preset:
 
 
 def load_preset(path: Path | None) -> Preset:
-    """Read and check a preset: a file, or the name of one of ours; None gives an empty one.
+    """Read and check a preset, given as a file or the name of a built-in one.
 
-    Raises UserError.
+    None gives an empty preset. Raises UserError.
     """
     if path is None:
         return Preset(mesh={}, settings={})
-    # A directory of that name is not meant.
+    # A directory that happens to have a preset's name is ignored.
     if not path.exists() or path.is_dir():
         names = sorted(each.stem for each in OWN.glob("*.toml"))
         if str(path) not in names:
-            raise UserError(f"--preset {path}: no such file; ours are {', '.join(names)}")
+            raise UserError(
+                f"--preset {path}: no such file; the built-in presets are {', '.join(names)}"
+            )
         path = OWN / f"{path}.toml"
     content = read_toml(path)
     for name in ("mesh", "lora", "privacy"):
         if not isinstance(content.get(name, {}), dict):
-            raise UserError(f"{path}: {name} is a table; write [{name}] and its keys below it")
+            raise UserError(
+                f"{path}: {name} must be a table; write [{name}] with its keys below it"
+            )
     mesh, lora = content.pop("mesh", {}), content.pop("lora", {})
     privacy = content.pop("privacy", {})
     settings = flatten(content)
@@ -85,9 +89,9 @@ def with_preset(
 def apply_preset(
     preset: Preset, directory: Path, flags: Mapping[str, object] | None = None
 ) -> None:
-    """Write the preset's settings to directory/node.toml; existing values win.
+    """Write the preset's settings to directory/node.toml; existing values take precedence.
 
-    flags: by dotted name; they override existing values and so hold at the next start too.
+    `flags`, keyed by dotted name, override existing values and so persist across restarts.
     """
     path = directory / CONFIG_NAME
     before = flatten(read_toml(path))

@@ -19,7 +19,9 @@ def read_toml(path: Path) -> dict[str, Any]:
     """Return the file's content; raises UserError with the file and line of a syntax error."""
     try:
         if path.stat().st_size > _MAX_BYTES:
-            raise UserError(f"{path}: larger than 1 MiB, so it is not a Shoal configuration")
+            raise UserError(
+                f"{path} is larger than 1 MiB and cannot be a Shoal configuration; check the path"
+            )
         return tomllib.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         raise UserError(
@@ -28,7 +30,9 @@ def read_toml(path: Path) -> dict[str, Any]:
     except OSError as error:
         raise UserError(f"{path}: {error.strerror}; check the path and its permissions") from None
     except UnicodeDecodeError:
-        raise UserError(f"{path}: not UTF-8 text, so it is not a Shoal configuration") from None
+        raise UserError(
+            f"{path} is not UTF-8 text; check the path, or save the file as UTF-8"
+        ) from None
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise UserError(f"{path}: not valid TOML: {error}") from None
 

@@ -1,4 +1,4 @@
-"""Sorting: a label for a text, or for a picture."""
+"""Text and image classification."""
 
 from abc import abstractmethod
 from collections.abc import Sequence
@@ -14,11 +14,11 @@ from shoal.training.task_training import moved
 
 
 class Classifier(Kind):
-    """One label for each example."""
+    """Predicts one label per example."""
 
     @abstractmethod
     def inputs(self, given: Sequence[Any]) -> Tensors:
-        """What the model takes, without labels."""
+        """Return the model inputs, without labels."""
 
     def labels_in(self, wanted: str) -> Sequence[str]:
         return (wanted,)
@@ -44,7 +44,7 @@ class Classifier(Kind):
 
 
 class TextClassifier(Classifier):
-    """Mail by its department, reviews by their mood."""
+    """Text classification, such as routing mail or sentiment analysis."""
 
     name = "text-classification"
     auto_model = "AutoModelForSequenceClassification"
@@ -55,14 +55,14 @@ class TextClassifier(Classifier):
 
 
 class ImageClassifier(Classifier):
-    """Pictures by what they show."""
+    """Image classification."""
 
     name = "image-classification"
     auto_model, auto_processor = "AutoModelForImageClassification", "AutoImageProcessor"
     columns = Columns(
         ("image", "img", "file name", "filename", "file", "path"), NAMES[LABEL], PICTURES
     )
-    # A picture is hundreds of tokens.
+    # An image is hundreds of tokens long, so fewer layers and examples are affordable.
     learning_share, batch = 1 / 12, 8
 
     def checked(self, given: Any, wanted: Any) -> tuple[Any, str]:

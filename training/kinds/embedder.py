@@ -1,7 +1,7 @@
-"""Searching: vectors that are near each other for texts that belong together.
+"""Text embeddings for retrieval: related texts get similar vectors.
 
-The other pairs of a step are the wrong answers (Henderson et al., 2017). A text's vector is the
-mean of those of its tokens, as sentence-transformers takes it of any model of transformers.
+The loss uses in-batch negatives (Henderson et al., 2017). A text's embedding is the mean of its
+token embeddings, the pooling that sentence-transformers applies to any Transformers model.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ TEMPERATURE = 0.05
 
 
 class Embedder(Kind):
-    """Questions, and the passages that answer them."""
+    """Trains on pairs of a query and the passage that answers it."""
 
     name = "feature-extraction"
     auto_model = "AutoModel"
@@ -54,7 +54,7 @@ def _vectors(output: Any, tensors: Tensors) -> torch.Tensor:
 
 
 def _similarities(output: Any, tensors: Tensors) -> torch.Tensor:
-    """Of each question to each passage; copies of its own are no wrong answers."""
+    """Return the query-passage similarities. Duplicates of a query's positive are masked out."""
     asked, passages = _vectors(output, tensors).chunk(2)
     tokens = tensors["input_ids"][len(asked) :]
     is_copy = (tokens[:, None] == tokens).all(-1).fill_diagonal_(False)

@@ -1,4 +1,4 @@
-"""A member's examples of a kind: checked, counted, and divided into learned and held-out ones."""
+"""Validate and count a member's examples, and split them into training and held-out sets."""
 
 import hashlib
 from collections import Counter
@@ -12,22 +12,25 @@ from shoal.training.kinds.tables import Pair, Pairs
 from shoal.training.report import Report
 
 HELD_OUT_SHARE = 0.1
-# All are in memory, but for pictures and recordings in files of their own.
+# All examples are kept in memory, except images and audio that are stored in separate files.
 EXAMPLES_MAX = 5_000_000
 LABELS_SHOWN = 20
 
 
 @dataclass(slots=True)
 class Read:
-    """The examples of a source, how often each label occurs in them, and what was left out."""
+    """The examples of a data source, their label counts, and a report of what was skipped."""
 
     report: Report
     pairs: list[Pair] = field(default_factory=list)
     labels: Counter[str] = field(default_factory=Counter)
 
     def divided(self) -> tuple[list[Pair], list[Pair]]:
-        """Those to learn and those to hold out. Each goes by its own content, so that copies stay
-        together, and none changes sides when others are added."""
+        """Return the training and held-out examples.
+
+        An example is assigned by a hash of its content, so duplicates stay together and adding data
+        moves no existing example.
+        """
         train, held_out = list[Pair](), list[Pair]()
         for each in self.pairs:
             (held_out if _chance(each) < HELD_OUT_SHARE else train).append(each)
@@ -35,7 +38,10 @@ class Read:
 
 
 def read_examples(kind: Kind, source: str) -> Read:
-    """Raises TrainingError, also if there are none. A model that has labels takes no others."""
+    """Read a source. If the model already has labels, examples with other labels are skipped.
+
+    Raises TrainingError if the source is unreadable or has fewer than two usable examples.
+    """
     pairs = Pairs(source, kind.columns)
     found, refused, first = Read(pairs.report), Counter[Path](), dict[Path, str]()
     for pair in pairs:
@@ -51,28 +57,30 @@ def read_examples(kind: Kind, source: str) -> Read:
         found.pairs.append(pair._replace(given=given, wanted=wanted))
         found.labels.update(kind.labels_in(wanted))
         if len(found.pairs) > EXAMPLES_MAX:
-            raise TrainingError(f"{source}: more than {EXAMPLES_MAX:,} examples; divide them")
+            raise TrainingError(
+                f"{source} has more than {EXAMPLES_MAX:,} examples; split it across several nodes"
+            )
     for file, count in refused.items():
         found.report.left_out[str(file)] = (
             f"{count} rows: {first[file]}" if count > 1 else first[file]
         )
     if len(found.pairs) < 2:
-        why = next(iter(found.report.left_out.values()), "two at least are needed")
-        raise TrainingError(f"{source}: no examples for {kind.name}: {why}")
+        why = next(iter(found.report.left_out.values()), "at least two are needed")
+        raise TrainingError(f"{source} has too few usable examples for {kind.name}: {why}")
     return found
 
 
 def described(sources: Sequence[Read]) -> tuple[str, ...]:
-    """What sources hold together and what was left out, in a few lines."""
+    """Summarise in a few lines what the sources contain and what was skipped."""
     labels = sum((each.labels for each in sources), Counter[str]())
     counted = ", ".join(f"{label} {count:,}" for label, count in labels.most_common(LABELS_SHOWN))
     left_out = [f"{file}: {why}" for each in sources for file, why in each.report.left_out.items()]
     notes = [f"{file}: {note}" for each in sources for file, note in each.report.notes.items()]
-    more = f", and of {len(left_out) - 1} more files" if len(left_out) > 1 else ""
+    more = f" (and data in {len(left_out) - 1} more files)" if len(left_out) > 1 else ""
     return (
         f"{sum(len(each.pairs) for each in sources):,} examples"
         + (f"; {len(labels)} labels: {counted}" if labels else ""),
-        f"left out of {left_out[0]}{more}" if left_out else "nothing left out",
+        f"skipped in {left_out[0]}{more}" if left_out else "nothing skipped",
         *notes[:1],
     )
 
@@ -84,7 +92,7 @@ def _require_known(kind: Kind, labels: Iterable[str]) -> None:
 
 
 def _chance(pair: Pair) -> float:
-    """A number from 0 to 1 that follows from an example, wherever its folder lies."""
+    """Hash an example to a number in [0, 1) that does not depend on the dataset's location."""
     content = pair.record or pair.given
     if isinstance(content, Path):
         content = f"{content.parent.name}/{content.name}"

@@ -1,4 +1,4 @@
-"""What has to be said of a task of transformers for a mesh to learn it: columns, loss, metric."""
+"""Interface for built-in Transformers tasks: data columns, loss and metrics."""
 
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -13,31 +13,31 @@ import torch
 from shoal.training.conversations import as_seen
 from shoal.training.kinds.tables import Columns
 
-# Longer texts are cut: the memory of attention grows with the square.
+# Longer texts are truncated, because attention memory grows quadratically.
 TOKENS_MAX = 512
 Tensors = dict[str, torch.Tensor]
 
 
 class Kind(ABC):
-    """One such task, with the processor and the labels of a model."""
+    """A built-in task, together with a model's processor and labels."""
 
-    # As the hub and `pipeline` call it.
+    # The task's name on the Hugging Face Hub and in `pipeline`.
     name: ClassVar[str]
-    # The classes of transformers for its models, and for what prepares their input.
+    # The Transformers auto classes for the model and its processor.
     auto_model: ClassVar[str]
     auto_processor: ClassVar[str] = "AutoTokenizer"
     columns: ClassVar[Columns]
-    # The share of the layers that learn, the last ones, unless the founder says otherwise.
+    # The default fraction of layers to fine-tune, counted from the top.
     learning_share: ClassVar[float] = 1 / 3
-    # Its learning rate, as a share of the usual one.
+    # A factor on the default learning rate.
     rate_share: ClassVar[float] = 1.0
-    # Examples in a step.
+    # Examples per step.
     batch: ClassVar[int] = 16
-    # Held-out examples that are answered for its metrics; None: all that are measured.
+    # The number of held-out examples to compute metrics on; None means all evaluated examples.
     answered: ClassVar[int | None] = None
 
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:
-        """files: the directory with those of the processor."""
+        """`files` is the directory that contains the processor's files."""
         self.config, self.files = config, files
         named = {int(number): name for number, name in config.get("id2label", {}).items()}
         self.labels: list[str] = [named[number] for number in sorted(named)]
@@ -45,7 +45,7 @@ class Kind(ABC):
 
     @cached_property
     def processor(self) -> Any:
-        """Tokenizer, image processor, or both for sound."""
+        """The tokenizer or image processor; for audio, a feature extractor and a tokenizer."""
         import transformers
 
         return getattr(transformers, self.auto_processor).from_pretrained(
@@ -53,40 +53,40 @@ class Kind(ABC):
         )
 
     def checked(self, given: Any, wanted: Any) -> tuple[Any, Any]:
-        """An example as the other methods take it; raises ValueError if it cannot be learned."""
+        """Validate and normalise an example; raises ValueError if it is unusable."""
         return text_of(given), text_of(wanted)
 
     def labels_in(self, wanted: Any) -> Sequence[str]:
-        """The labels that an example uses."""
+        """Return the labels that occur in an example."""
         return ()
 
     def outputs_for(self, labels: Sequence[str]) -> list[str]:
-        """What a model has to tell apart for these labels."""
+        """Return the model's output classes for these labels."""
         return [*labels]
 
     @abstractmethod
     def encode(self, given: Sequence[Any], wanted: Sequence[Any]) -> Tensors:
-        """What the model takes for some examples; padded at the end."""
+        """Return the model inputs for a batch of examples, padded on the right."""
 
     def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
-        """The mean loss, from what the model has returned for them."""
+        """Return the mean loss, given the model's output for the batch."""
         loss: torch.Tensor = output.loss
         return loss
 
     @abstractmethod
     def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
-        """What the model says, and what is right, for each example."""
+        """Return the prediction and the reference for each example."""
 
     @abstractmethod
     def metrics(self, said: Sequence[Any], right: Sequence[Any]) -> dict[str, float]:
-        """What people in the field expect to read of these."""
+        """Compute the task's standard metrics from predictions and references."""
 
     @abstractmethod
     def answer(self, module: Any, given: Any) -> Any:
-        """What `pipeline` returns for one input; raises ValueError."""
+        """Return what `pipeline` returns for one input; raises ValueError for invalid input."""
 
     def tokenized(self, texts: Sequence[Any] | None = None, **how: Any) -> Any:
-        """A padded batch of texts."""
+        """Tokenize texts into a padded batch."""
         most = min(
             TOKENS_MAX,
             self.processor.model_max_length,
@@ -104,18 +104,18 @@ class Kind(ABC):
 
 
 def text_of(value: Any) -> str:
-    """A cell as text; raises ValueError if it has none."""
+    """Return a table cell as text; raises ValueError if it is empty or not a single value."""
     if isinstance(value, list | dict | bytes):
-        raise ValueError("several values, where one text is needed")
+        raise ValueError("expected one text, but the cell has several values")
     text = "" if value is None else as_seen(value).replace("\r\n", "\n").strip()
     if not text:
         raise ValueError("a text or a label is missing")
-    # Half an emoji is nothing that a tokenizer takes.
+    # Tokenizers reject lone surrogates, such as half of an emoji.
     return text.encode(errors="ignore").decode()
 
 
 def f1_scores(said: set[tuple[Any, ...]], right: set[tuple[Any, ...]]) -> dict[str, float]:
-    """F1 of each label, the worst first, and their mean. Each finding is its label and place."""
+    """Return macro F1 and per-label F1, worst first. Each item is a label and its position."""
     hits = Counter(each[0] for each in said & right)
     both = Counter(each[0] for each in (*said, *right))
     scores = sorted((2 * hits[label] / count, f"f1/{label}") for label, count in both.items())

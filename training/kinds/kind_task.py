@@ -1,4 +1,4 @@
-"""A kind as a Task, so that a mesh trains it like any other."""
+"""Adapt a built-in task to the Task interface, so that a mesh trains it like any other."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -21,19 +21,19 @@ from shoal.training.task_training import TaskModel
 
 
 class Batch(NamedTuple):
-    """What some examples give the model, as they were read and as it takes them."""
+    """The raw inputs of a batch and their encoded tensors."""
 
     given: Sequence[Any]
     tensors: Tensors
 
 
 class KindTask(Task):
-    """weights: the directory of those to begin with; None where the mesh's replace all of them."""
+    """`weights` is the directory of the initial weights, or None if the mesh supplies them all."""
 
     def __init__(self, kind: Kind, weights: Path | None = None, lora: Lora | None = None) -> None:
         super().__init__(kind.config)
         self.kind, self._weights, self.lora = kind, weights, lora
-        # By source.
+        # Keyed by data source.
         self.sources: dict[str, Read] = {}
         self._remembered: RememberedStates | None = None
 
@@ -65,15 +65,15 @@ class KindTask(Task):
 
     @contextmanager
     def computed(self, module: Any, batch: Batch) -> Iterator[Any]:
-        """Yield what the module returns; further calls with this batch are as cheap."""
+        """Yield the module's output. Within the context, further calls reuse cached activations."""
         lower = self.prepared(module)
         with lower.passing(lower.states(*batch)):
             yield module(**batch.tensors)
 
     def prepared(self, module: Any) -> RememberedStates:
-        """Keep what does not learn from changing; returns what its frozen layers give."""
+        """Put frozen modules into evaluation mode and return the activation cache."""
         for each in module.modules():
-            # Members cannot add up running statistics, so these stay as they came.
+            # Running statistics cannot be aggregated across members, so they stay fixed.
             if each.training and (isinstance(each, _BatchNorm) or is_frozen(each)):
                 each.eval()
         self._remembered = self._remembered or RememberedStates(module)
@@ -81,14 +81,14 @@ class KindTask(Task):
 
 
 class KindModel(TaskModel):
-    """Its module as one vector."""
+    """The module of a built-in task, as one flat parameter vector."""
 
     task: KindTask
 
     def __init__(self, task: KindTask, seed: int, device: torch.device | None = None) -> None:
         super().__init__(task, seed, device)
         if task.lora is not None:
-            # peft writes a head in the same way as the adapters beside it.
+            # PEFT saves the head under the same prefix as the adapters.
             self._named = [
                 (ADAPTER_PREFIX + name.removeprefix(ADAPTER_PREFIX), each)
                 for name, each in self._named

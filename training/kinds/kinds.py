@@ -1,4 +1,4 @@
-"""All kinds, and which of them a model and its data ask for."""
+"""The registry of built-in tasks, and task detection from a model and its data."""
 
 import re
 from collections.abc import Mapping
@@ -31,14 +31,17 @@ KINDS = {each.name: each for each in _ALL}
 
 
 def kind_of(config: Mapping[str, Any], files: Path) -> Kind:
-    """That of a mesh's model; raises TrainingError."""
+    """Return the built-in task of a mesh's model; raises TrainingError if it is unknown."""
     if (kind := KINDS.get(str(config[KIND]))) is None:
-        raise TrainingError(f"this mesh learns {config[KIND]!r:.60}, which takes a newer Shoal")
+        raise TrainingError(
+            f"this version of Shoal does not support the mesh's task {config[KIND]!r:.60}; update "
+            "Shoal"
+        )
     return kind(config, files)
 
 
 def recognised(config: Mapping[str, Any], source: str) -> type[Kind] | None:
-    """What a pretrained model is to learn from a source; None: to go on as a language model."""
+    """Infer the task from a pretrained model and a data source; None means language modelling."""
     saved, model_type = (
         "".join(map(str, config.get("architectures") or ())),
         config.get("model_type"),
@@ -60,7 +63,7 @@ def recognised(config: Mapping[str, Any], source: str) -> type[Kind] | None:
     try:
         return _of_encoder(source, is_masked=is_masked_lm(config))
     except TrainingError:
-        # It is no table, and whoever reads it as text says what is wrong with it.
+        # The source is not a table. The text reader will report any problem with it.
         return None
 
 
@@ -70,13 +73,13 @@ def _of_encoder(source: str, *, is_masked: bool) -> type[Kind] | None:
         return Tagger
     if Pairs(source, TextClassifier.columns).are_named():
         return TextClassifier
-    # To a masked language model, questions and answers are text.
+    # For a masked language model, question-answer pairs are plain training text.
     pairs = Columns((), ("positive",)) if is_masked else Embedder.columns
     return Embedder if Pairs(source, pairs).are_named() else None
 
 
 def _has_marks(cell: object) -> bool:
-    """Whether it has tags of words, or spans; "tags" may as well be keywords."""
+    """Return whether a cell holds token tags or spans; a "tags" column may also hold keywords."""
     words = re.findall(r"[\w-]+", str(cell))
     has_spans = re.match(r"\[\s*[\[({]", str(cell)) is not None
     return (

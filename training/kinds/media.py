@@ -1,4 +1,4 @@
-"""Pictures by Pillow and sound by FFmpeg, from a file or its bytes. Both raise ValueError."""
+"""Decode images (Pillow) and audio (FFmpeg) from a path or bytes; bad input raises ValueError."""
 
 import importlib
 import io
@@ -15,34 +15,35 @@ from shoal.training.errors import TrainingError
 PICTURES = (".png", ".jpg", ".jpeg", ".webp", ".bmp", ".gif", ".tif", ".tiff")
 SOUNDS = (".wav", ".flac", ".mp3", ".m4a", ".ogg", ".opus", ".webm")
 PIXELS_MAX = 64_000_000
-# Others run programs (EPS), or name further files and addresses to read (playlists).
+# Other formats can run programs (EPS) or refer to further files and URLs (playlists).
 _PICTURE_FORMATS = ("PNG", "JPEG", "WEBP", "BMP", "GIF", "TIFF")
 _SOUND_FORMATS = "wav,flac,mp3,mov,ogg,matroska"
 Medium = Path | bytes
 
 
 def library(name: str) -> Any:
-    """Import a module of the extra; raises TrainingError."""
+    """Import a module of the `tasks` extra; raises TrainingError if it is not installed."""
     try:
         return importlib.import_module(name)
     except ImportError:
         raise TrainingError(
-            f"this needs {name}; pip install '.[tasks]' in a clone of Shoal"
+            f"this task needs the package {name}; run `pip install '.[tasks]'` in a clone of Shoal"
         ) from None
 
 
 def picture(medium: Medium) -> Any:
-    """As a person sees it, in RGB: upright, on white, and in eight bits."""
+    """Decode an image to 8-bit RGB, with EXIF rotation applied and on a white background."""
     image = library("PIL.Image")
     try:
         with _opened(medium) as file, image.open(file, formats=_PICTURE_FORMATS) as found:
             if found.width * found.height > PIXELS_MAX:
-                raise ValueError(f"a picture of more than {PIXELS_MAX:,} pixels")
+                raise ValueError(f"the image has more than {PIXELS_MAX:,} pixels")
             upright = library("PIL.ImageOps").exif_transpose(found)
     except (OSError, SyntaxError, image.DecompressionBombError):
-        raise ValueError("no picture that can be read") from None
+        raise ValueError("the image is damaged or has an unsupported format") from None
     if upright.mode[0] in "IF":
-        # Pillow would make all but the darkest of an X-ray white.
+        # Pillow would clip a 16-bit image, such as an X-ray, to white except for its darkest
+        # pixels.
         values = np.asarray(upright, np.float32).clip(0)
         upright = image.fromarray((values * 255 / (values.max() or 1)).astype(np.uint8))
     white = image.new("RGBA", upright.size, "white")
@@ -50,7 +51,7 @@ def picture(medium: Medium) -> Any:
 
 
 def sound(medium: Medium, rate: int, longest_s: float) -> NDArray[np.float32]:
-    """One channel with `rate` samples a second."""
+    """Decode audio to one channel with `rate` samples per second."""
     av = library("av")
     resampler, parts, count = av.AudioResampler("flt", "mono", rate), [], 0
     try:
@@ -63,16 +64,16 @@ def sound(medium: Medium, rate: int, longest_s: float) -> NDArray[np.float32]:
                     parts.append(part.to_ndarray()[0])
                     count += part.samples
                 if count > longest_s * rate:
-                    raise ValueError(f"a recording of more than {longest_s:g} seconds")
+                    raise ValueError(f"the audio is longer than {longest_s:g} seconds")
     except (av.FFmpegError, IndexError, OSError):
         parts = []
     if not parts:
-        raise ValueError("no recording that can be read")
+        raise ValueError("the audio is damaged or has an unsupported format")
     return np.concatenate(parts)
 
 
 def cut_at_pauses(samples: NDArray[np.float32], most: int) -> Iterator[NDArray[np.float32]]:
-    """Parts of up to so many samples; each ends in the quietest hundredth of its second half."""
+    """Split audio into chunks of at most `most` samples, at the quietest 1% of each second half."""
     step = most // 100
     while len(samples) > most:
         loudness = np.abs(samples[50 * step : 100 * step]).reshape(-1, step).sum(1)

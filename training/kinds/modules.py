@@ -1,7 +1,7 @@
-"""The module of a kind, and which of its parts learn.
+"""Build the module of a built-in task and select its trainable parts.
 
-What does not learn is part of the mesh's weights all the same, so that each checkpoint is a whole
-model. With adapters it is not: each member has that base.
+Frozen parameters are still part of the mesh's weights, so each checkpoint is a complete model. With
+LoRA they are not: each member has its own copy of the base model.
 """
 
 from collections.abc import Iterator, Mapping
@@ -17,23 +17,27 @@ from shoal.training.lora import Lora
 from shoal.training.model import PARAMETERS_MAX, offline, one_line, parsed_config
 from shoal.training.sharded_base import layers_of
 
-# In a configuration. transformers ties the output layer of every new T5, and sees from a file alone
-# that FLAN-T5 has its own.
+# A key in the model configuration. Transformers ties the output layer of every new T5, and only
+# detects from the weights file that FLAN-T5 has a separate one.
 UNTIED = "shoal_untied"
 
 
 def module_of(kind: Kind, weights: Path | None, lora: Lora | None) -> Any:
-    """The module with the weights in a directory, and new ones where that has none or is None.
+    """Build the module and load the weights in a directory; raises TrainingError.
 
-    Raises TrainingError."""
+    Weights that the directory lacks, or all if `weights` is None, are newly initialised.
+    """
     with torch.device("meta"):
         outline = dict(_made(kind, None).named_parameters())
     size = sum(each.numel() for each in outline.values())
     if size > PARAMETERS_MAX:
-        raise TrainingError(f"the model has {size} parameters; at most {PARAMETERS_MAX} allowed")
+        raise TrainingError(
+            f"the model has {size:,} parameters, but at most {PARAMETERS_MAX:,} are supported"
+        )
     module = _made(kind, weights)
     for name, each in outline.items():
-        # From a file, transformers would have fixed ones learn too, such as Marian's positions.
+        # Loading from a file makes fixed parameters trainable, such as Marian's position
+        # embeddings.
         module.get_parameter(name).requires_grad_(each.requires_grad)
     if kind.config.get(UNTIED) and is_tied(module):
         output = module.get_output_embeddings()
@@ -46,7 +50,7 @@ def module_of(kind: Kind, weights: Path | None, lora: Lora | None) -> Any:
 
 
 def is_tied(module: Any) -> bool:
-    """Whether a model writes with the weights of its embeddings."""
+    """Return whether a generative model ties its output layer to its input embeddings."""
     return bool(
         module.can_generate()
         and module.get_output_embeddings().weight is module.get_input_embeddings().weight
@@ -54,24 +58,24 @@ def is_tied(module: Any) -> bool:
 
 
 def head_of(module: Any) -> list[str]:
-    """The names of the modules that turn the base model's states into labels."""
+    """Return the names of the modules that map the base model's hidden states to labels."""
     if module.base_model is module or module.can_generate():
         return []
     parts = {name: each for name, each in module.named_children() if each is not module.base_model}
-    # It may be new too: a masked language model has none.
+    # The pooler may also be newly initialised, because a masked language model has none.
     if (pooler := getattr(module.base_model, "pooler", None)) is not None:
         parts[f"{module.base_model_prefix}.pooler"] = pooler
     return [name for name, each in parts.items() if [*each.parameters()]]
 
 
 def last_layers(module: torch.nn.Module, count: int) -> dict[str, torch.nn.Module]:
-    """By name; those of a decoder come after those of its encoder."""
+    """Return the top `count` layers by name. Decoder layers come after encoder layers."""
     last = [*layers_of(module)][-count:]
     return {name: each for name, each in module.named_modules() if each in last}
 
 
 def linear_layers(layers: Mapping[str, torch.nn.Module]) -> Iterator[str]:
-    """The names of what can get an adapter in them."""
+    """Yield the names of the linear modules in these layers, which LoRA can adapt."""
     for prefix, layer in layers.items():
         for name, each in layer.named_modules(prefix=prefix):
             if isinstance(each, torch.nn.Linear):
@@ -84,7 +88,7 @@ def _made(kind: Kind, weights: Path | None) -> Any:
 
     logs: Any = transformers.logging
     logs.disable_progress_bar()
-    # Or it lists the weights of the new head as missing.
+    # Otherwise Transformers warns that the weights of the new head are missing.
     logs.set_verbosity_error()
     factory = getattr(transformers, kind.auto_model)
     try:
@@ -97,15 +101,19 @@ def _made(kind: Kind, weights: Path | None) -> Any:
                 dtype=torch.float32,
                 use_safetensors=True,
                 local_files_only=True,
-                # The head may have been one for other labels.
+                # The saved head may have a different number of labels.
                 ignore_mismatched_sizes=True,
                 output_loading_info=True,
             )
-    except Exception as error:  # transformers does not document what it raises.
-        raise TrainingError(f"this model cannot learn {kind.name}: {one_line(error)}") from None
+    except Exception as error:  # Transformers does not document what it raises.
+        raise TrainingError(
+            f"this model cannot be loaded for {kind.name}: {one_line(error)}"
+        ) from None
     new = {*loading["missing_keys"], *(each[0] for each in loading["mismatched_keys"])}
     if lacking := sorted(
         name for name in new if not {*head_of(module), "pooler"} & {*name.split(".")}
     ):
-        raise TrainingError(f"{weights}: its files do not hold {lacking[0]}")
+        raise TrainingError(
+            f"the model in {weights} lacks the tensor {lacking[0]}; download it again"
+        )
     return module

@@ -1,7 +1,7 @@
-"""What the frozen layers of an encoder give, computed once for each example.
+"""Activation cache: compute the output of an encoder's frozen layers once per example.
 
-As for language models (lower_layers.py), the model is called as always while these layers pass on
-what is remembered, and whether that works is tried on the model itself.
+As for language models (lower_layers.py), the model is called normally while its frozen layers
+return cached activations. A trial run on the model itself checks that this gives the same output.
 """
 
 from collections.abc import Hashable, Sequence
@@ -16,18 +16,18 @@ from shoal.training.flat_model import are_alike
 from shoal.training.kinds.kind import Tensors
 from shoal.training.output_loss import acting_as
 
-# Further examples are computed each time.
+# Examples beyond this size are recomputed every time.
 BYTES_MAX = 2 << 30
-# One of so many frozen weights is looked at, to see that they have changed.
+# Every n-th frozen weight is sampled to detect that the weights have changed.
 LOOK_EVERY = 1009
 
 
 class _Reached(Exception):
-    """Ends a pass after the last frozen layer."""
+    """Stops a forward pass after the last frozen layer."""
 
 
 class RememberedStates:
-    """For a module in which what is frozen has no dropout."""
+    """The activation cache of a module whose frozen layers have dropout disabled."""
 
     def __init__(self, module: Any) -> None:
         self._module = module
@@ -42,7 +42,7 @@ class RememberedStates:
         self._gives_tuples = False
 
     def states(self, keys: Sequence[Hashable], tensors: Tensors) -> torch.Tensor | None:
-        """What the frozen layers give for these inputs; None if the model needs them."""
+        """Return the frozen layers' output for these inputs, or None if caching does not work."""
         if self._works is None:
             self._works = bool(self._lower) and self._try(keys, tensors)
         return self._of(keys, tensors) if self._works else None
@@ -64,7 +64,7 @@ class RememberedStates:
         return pad_sequence(found, batch_first=True).to(self._module.device)
 
     def _compute(self, tensors: Tensors) -> list[torch.Tensor]:
-        """The states of each row, without its padding."""
+        """Compute the activations of each row, without its padding."""
         found: list[torch.Tensor] = []
 
         def keep(layer: torch.nn.Module, given: Any, output: Any) -> None:
@@ -79,14 +79,14 @@ class RememberedStates:
         return [row[:end].to("cpu", copy=True) for row, end in zip(found, lengths, strict=True)]
 
     def passing(self, states: torch.Tensor | None) -> ExitStack:
-        """Have the frozen layers give these, and compute nothing."""
+        """Make the frozen layers return `states` instead of computing."""
         given, stack = (states,) if self._gives_tuples else states, ExitStack()
         for layer in () if states is None else self._lower:
             stack.enter_context(acting_as(layer, lambda *_, **__: given))
         return stack
 
     def _try(self, keys: Sequence[Hashable], tensors: Tensors) -> bool:
-        """Whether the model says the same of the longest example in both ways."""
+        """Return whether the longest example gives the same logits with and without the cache."""
         if any(len(each) != len(keys) for each in tensors.values()):
             return False
         row = int(tensors["attention_mask"].sum(1).argmax()) if "attention_mask" in tensors else 0
@@ -97,7 +97,7 @@ class RememberedStates:
                 usual = self._module.eval()(**one).logits
                 with self.passing(self._of([keys[row]], one)):
                     return are_alike(self._module(**one).logits, usual)
-        except Exception:  # Any exception of the model's code.
+        except Exception:  # The model's code may raise anything.
             return False
         finally:
             for each, was_training in modes.items():
@@ -105,5 +105,5 @@ class RememberedStates:
 
 
 def is_frozen(module: torch.nn.Module) -> bool:
-    """Whether it has weights, and none of them learns."""
+    """Return whether a module has parameters and none of them is trainable."""
     return {each.requires_grad for each in module.parameters()} == {False}

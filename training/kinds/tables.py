@@ -1,7 +1,7 @@
-"""Read examples as pairs: what a model is given, and what it should make of that.
+"""Read examples as pairs of an input and a target.
 
-They come from two columns of a table, from folders that are named after their labels, or from
-recordings with their text beside them.
+They come from two columns of a table, from folders named after their labels, or from audio files
+with a transcript next to each.
 """
 
 import json
@@ -35,7 +35,7 @@ Numbered = Iterator[tuple[int, Row]]
 
 
 class Pair(NamedTuple):
-    """An example, and where it stands. record: whose it is, "" for its own."""
+    """An example and its location. `record` is its privacy record; "" means a record by itself."""
 
     given: Any
     wanted: Any
@@ -45,9 +45,10 @@ class Pair(NamedTuple):
 
 
 class Columns(NamedTuple):
-    """The usual names of both columns, in their order of preference.
+    """The default names of the input and target columns, in order of preference.
 
-    media: extensions of the files that the first one names, () if it has text."""
+    `media` lists the extensions of the files that the input column refers to; it is empty for text.
+    """
 
     given: Sequence[str]
     wanted: Sequence[str]
@@ -56,7 +57,7 @@ class Columns(NamedTuple):
 
 @dataclass(slots=True)
 class Pairs:
-    """Those of a source, as documents.py writes it. All methods raise TrainingError."""
+    """The pairs of a data source (syntax in documents.py). All methods may raise TrainingError."""
 
     source: str
     columns: Columns
@@ -65,7 +66,7 @@ class Pairs:
     def __iter__(self) -> Iterator[Pair]:
         tables, media = self._files()
         if not tables and not media:
-            raise TrainingError(f"{self.source}: holds no table, and no other examples")
+            raise TrainingError(f"{self.source} contains no table and no other examples")
         for path in tables:
             try:
                 for rows in self._sheets(path):
@@ -76,7 +77,7 @@ class Pairs:
             yield from map(self._of_file, media)
 
     def are_named(self) -> bool:
-        """Whether a table says by the name of a column that it has what is wanted."""
+        """Return whether a table has a column whose name identifies it as the target."""
         for path in self._files()[0][:HEAD_ROWS]:
             try:
                 for rows in self._sheets(path):
@@ -88,12 +89,15 @@ class Pairs:
         return False
 
     def _files(self) -> tuple[list[Path], list[Path]]:
-        """Tables, and pictures or recordings."""
+        """Return the tables, and the image or audio files."""
         where = FileDocuments.of(self.source)
         if where.is_shared:
-            raise TrainingError(f"{self.source}: split=members is for language models alone")
+            raise TrainingError(
+                f"{self.source}: split=members is only supported for language models; give each "
+                "member its own data"
+            )
         if not where.path.exists():
-            raise TrainingError(f"{where.path}: does not exist; name a table or a folder as data")
+            raise TrainingError(f"{where.path} does not exist; set the data to a table or a folder")
         if not where.path.is_dir() or is_dataset(where.path):
             return [where.path], []
         files = [*filter(where.matches, files_below(where.path))]
@@ -124,14 +128,14 @@ class Pairs:
                 yield from csv_rows(path, text, self._choose)
 
     def _named(self, names: Sequence[str]) -> tuple[str, str]:
-        """Both columns by the user's word or by their usual names; "" for one that has neither."""
+        """Return the input and target columns, as specified or by default name; "" if not found."""
         options, here = options_of(self.source), {plain(name): name for name in reversed(names)}
 
         def column(said: str | None, usual: Sequence[str], taken: str = "") -> str:
             sought = [plain(said)] if said else [name + end for name in usual for end in ("", "s")]
             found = next((here[name] for name in sought if here.get(name, taken) != taken), "")
             if said and not found:
-                raise NoColumns(f'no column "{said}" among {_listed(names)}')
+                raise NoColumns(f'there is no column "{said}"; the columns are {_listed(names)}')
             return found
 
         given = column(options.get(TEXT) or options.get(PROMPT), self.columns.given)
@@ -152,7 +156,9 @@ class Pairs:
         record = FileDocuments.of(self.source).record
         names = [*dict.fromkeys(name for _, row in first for name in row)]
         if record and record not in names:
-            raise TrainingError(f'{path}: no column "{record}" among {_listed(names)}')
+            raise TrainingError(
+                f'{path} has no column "{record}"; the columns are {_listed(names)}'
+            )
         given, wanted = named = self._named(names)
         others = [
             name for name in names if plain(name) not in ("", "id", *map(plain, (*named, record)))
@@ -161,12 +167,15 @@ class Pairs:
             given = max(others, key=lambda name: sum(len(str(row.get(name))) for _, row in first))
         elif len(others) == named.count(""):
             given, wanted = (name or others.pop(0) for name in named)
-        how = "end data with ?text=NAME&label=NAME"
+        how = "append ?text=NAME&label=NAME to the data path"
         if not given or not wanted:
-            raise NoColumns(f"which of {_listed(names)} is learned from which? Say it: {how}")
+            raise NoColumns(
+                f"cannot tell which of the columns {_listed(names)} are the input and the target; "
+                f"{how}"
+            )
         if (given, wanted) != named:
             self.report.notes[str(path)] = (
-                f'"{wanted}" is learned from "{given}"; for others, {how}'
+                f'using "{given}" as the input and "{wanted}" as the target; to change this, {how}'
             )
         self.report.files += 1
         for number, row in chain(first, rows):
@@ -176,7 +185,7 @@ class Pairs:
             )
 
     def _of_file(self, path: Path) -> Pair:
-        """With the name of its folder where labels are wanted, else with the text beside it."""
+        """Pair a media file with its folder's name if the task has labels, else its transcript."""
         if LABEL in self.columns.wanted:
             is_sorted = path.parent != FileDocuments.of(self.source).path
             return Pair(path, path.parent.name if is_sorted else None, path)
@@ -191,12 +200,12 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _flat(row: Row) -> Row:
-    """Data sets of translations have both languages within one column."""
+    """Translation datasets nest both languages in one column."""
     return inner if isinstance(inner := row.get("translation"), dict) else row
 
 
 def _medium(value: Any, table: Path) -> Path | bytes | None:
-    """A file as tables name it, or as `datasets` keeps it in them."""
+    """Resolve a cell that holds a file path, or a file embedded by `datasets`."""
     if isinstance(value, dict):
         value = value.get("bytes") or value.get("path")
     if isinstance(value, str) and value.strip():
@@ -205,7 +214,7 @@ def _medium(value: Any, table: Path) -> Path | bytes | None:
 
 
 def _conll_rows(text: TextIO) -> Numbered:
-    """A word and its tag on each line, and an empty line after each sentence."""
+    """Read CoNLL: one word and its tag per line, and a blank line after each sentence."""
     lines = enumerate(map(str.split, text), start=1)
     for is_filled, group in groupby(lines, key=lambda line: bool(line[1])):
         numbers, fields = zip(*group, strict=True)

@@ -1,7 +1,7 @@
-"""Finding: which words of a text are names, places, drugs.
+"""Token classification, such as named-entity recognition (NER).
 
-People have words with a tag each, or a text with spans. Both become spans, and these become the
-tags B-, I- and O of the model's own tokens.
+The data has either one tag per word or a text with spans. Both are converted to spans, and the
+spans to B-, I- and O tags on the model's own tokens.
 """
 
 import ast
@@ -17,14 +17,14 @@ from shoal.training.kinds.tables import Columns
 from shoal.training.masking import NOT_ASKED
 
 OUTSIDE = "O"
-# Tokens that two parts of a long text have in common.
+# The number of tokens shared by consecutive chunks of a long text.
 OVERLAP = 16
-# Its label, where it begins, and where it ends.
+# Label, start and end.
 Span = tuple[str, int, int]
 
 
 class Tagger(Kind):
-    """Labels for parts of a text."""
+    """Predicts labelled spans of a text."""
 
     name = "token-classification"
     auto_model = "AutoModelForTokenClassification"
@@ -37,13 +37,13 @@ class Tagger(Kind):
         if marks and all(isinstance(each, str) for each in marks):
             words = [*map(text_of, _as_list(given))]
             if len(words) != len(marks):
-                raise ValueError(f"{len(words)} words, but {len(marks)} tags")
+                raise ValueError(f"the row has {len(words)} words but {len(marks)} tags")
             starts = [0, *accumulate(len(word) + 1 for word in words)]
             return " ".join(words), [
                 (label, starts[a], starts[b] - 1) for label, a, b in spans_of(marks)
             ]
         text_of(given)
-        # Spans count its characters as they are.
+        # Span offsets refer to the original characters, so the text must not be stripped.
         text = str(given).encode(errors="replace").decode()
         return text, [_span(each, len(text)) for each in marks]
 
@@ -86,7 +86,7 @@ class Tagger(Kind):
 
 
 def spans_of(tags: Sequence[str]) -> Iterator[Span]:
-    """What tags mark, in any of the usual schemes: IO, IOB, IOBES and BILOU."""
+    """Yield the spans that tags mark, in any of the schemes IO, IOB, IOBES and BILOU."""
     label, start, has_ended = OUTSIDE, 0, False
     for place, tag in enumerate([*tags, OUTSIDE]):
         part, name = (tag[0], tag[2:]) if tag[1:2] == "-" else ("I", tag)
@@ -98,7 +98,7 @@ def spans_of(tags: Sequence[str]) -> Iterator[Span]:
 
 
 def _as_list(cell: Any) -> list[Any]:
-    """A list, also as JSON or Python write it into a table, or with spaces between its items."""
+    """Parse a cell as a list: a real list, a JSON or Python literal, or space-separated items."""
     if isinstance(cell, list):
         return cell
     text = text_of(cell)
@@ -116,4 +116,6 @@ def _span(mark: Any, length: int) -> Span:
             | {"start": int(start), "end": int(end), "labels": [label]}
         ) if 0 <= start < end <= length:
             return text_of(label), start, end
-    raise ValueError(f"{mark!r:.60} is no name of a tag, and no [start, end, label] in the text")
+    raise ValueError(
+        f"{mark!r:.60} is neither a tag name nor a [start, end, label] span within the text"
+    )

@@ -1,4 +1,4 @@
-"""Translating and hearing: a text from a text, or from speech."""
+"""Sequence-to-sequence tasks: translation, summarisation and speech recognition."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -10,15 +10,15 @@ from shoal.training.kinds.tables import Columns
 from shoal.training.masking import NOT_ASKED
 from shoal.training.task_training import moved
 
-# Of a recording that is transcribed; those to learn from must fit the model's window.
+# The longest audio that is transcribed. Training examples must fit the model's window.
 SECONDS_MAX = 3600
 LANGUAGE = "shoal_language"
 
 
 class Writer(Kind):
-    """An encoder, and a decoder that writes."""
+    """An encoder-decoder model that generates text."""
 
-    # Writing takes a pass for each token.
+    # Generation takes one forward pass per token, so few examples are scored.
     batch, answered = 8, 16
 
     def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[str, str]]:
@@ -29,12 +29,12 @@ class Writer(Kind):
         return [*zip(self.texts(written), self.texts(right), strict=True)]
 
     def texts(self, rows: Any) -> list[str]:
-        """Rows of tokens as people read them."""
+        """Decode rows of token IDs to text."""
         return [self.processor.decode(row, skip_special_tokens=True).strip() for row in rows]
 
 
 class TextToText(Writer):
-    """Translations and summaries."""
+    """Translation and summarisation."""
 
     name = "text2text-generation"
     auto_model = "AutoModelForSeq2SeqLM"
@@ -61,7 +61,7 @@ class TextToText(Writer):
 
 
 class SpeechToText(Writer):
-    """Whisper, with the words of a trade."""
+    """Speech recognition with Whisper, for example to teach it a domain's vocabulary."""
 
     name = "automatic-speech-recognition"
     auto_model, auto_processor = "AutoModelForSpeechSeq2Seq", "AutoProcessor"
@@ -70,23 +70,25 @@ class SpeechToText(Writer):
         ("transcription", "transcript", *NAMES[TEXT]),
         SOUNDS,
     )
-    # The decoder.
+    # The top half of the layers is the decoder.
     learning_share, batch, answered = 1 / 2, 4, 8
-    # It has no new head to learn, and much to forget.
+    # There is no new head to train, and a high learning rate makes the model forget.
     rate_share = 1 / 8
 
     def checked(self, given: Any, wanted: Any) -> tuple[Any, str]:
         self._sound(given or b"")
         text = text_of(wanted)
         if 2 * self._labels([text]).shape[1] > self.config["max_target_positions"]:
-            raise ValueError("more words than the model writes for one recording")
+            raise ValueError(
+                "the transcript is longer than the model can generate for one audio file"
+            )
         return given, text
 
     def encode(self, given: Sequence[Any], wanted: Sequence[str]) -> Tensors:
         return {**self.features(given), "labels": self._labels(wanted)}
 
     def features(self, given: Sequence[Any]) -> Tensors:
-        """What the encoder takes for some recordings."""
+        """Return the encoder's input features for a batch of audio files."""
         hear = self.processor.feature_extractor
         return dict(
             hear([*map(self._sound, given)], sampling_rate=hear.sampling_rate, return_tensors="pt")
@@ -99,7 +101,7 @@ class SpeechToText(Writer):
 
     def answer(self, module: Any, given: bytes) -> dict[str, str]:
         hear, texts = self.processor.feature_extractor, []
-        # Whisper's own way through a long recording needs timestamps, which tuning does not teach.
+        # Whisper's own long-form decoding needs timestamps, which fine-tuning does not train.
         for part in cut_at_pauses(sound(given, hear.sampling_rate, SECONDS_MAX), hear.n_samples):
             heard = hear(part, sampling_rate=hear.sampling_rate, return_tensors="pt")
             most = self.config["max_target_positions"] // 2
@@ -114,7 +116,7 @@ class SpeechToText(Writer):
         tokenizer = self.processor.tokenizer
         if tokenizer.language != (language := self.config.get(LANGUAGE)):
             tokenizer.set_prefix_tokens(language=language, task="transcribe")
-        # It begins its texts with a space, and puts the first token before them by itself.
+        # Whisper's transcripts start with a space, and the model prepends the first token itself.
         return _asked(tokenizer([f" {each}" for each in texts], padding=True, return_tensors="pt"))[
             :, 1:
         ]

@@ -1,7 +1,8 @@
-"""The privacy budget of a node: what its steps have cost, and the noise that makes it last.
+"""A node's privacy budget: accounting for its DP-SGD steps, and calibrating their noise.
 
-A step draws each record with a small probability and adds noise to the sum of their gradients.
-dp-accounting composes the privacy losses of all steps; its epsilon is an upper bound.
+Each step samples records independently (Poisson sampling) and adds Gaussian noise to the sum of
+their gradients. dp-accounting composes the privacy loss of all steps; its epsilon is an upper
+bound.
 """
 
 from collections.abc import Iterable, Sequence
@@ -11,17 +12,20 @@ from typing import Any, NamedTuple, Self
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.privacy import Privacy, coarse
 
-# Width of the steps in which privacy losses are counted. Wider ones are faster; these overstate
-# epsilon by less than 1 %.
+# Discretisation intervals of the privacy loss distribution. Wider ones are faster; these overstate
+# epsilon by less than 1%.
 INTERVAL, COARSE_INTERVAL = 5e-4, 5e-3
-# The noise is found to the first factor, after a search to the second.
+# The noise multiplier is found to within the first factor, after a coarse search to the second.
 PRECISION, COARSE_PRECISION = 1.005, 1.04
 NOISE_MIN, NOISE_MAX = 0.05, 1e6
 
 
 class Steps(NamedTuple):
-    """Steps that were alike. rate: probability with which each record took part in one; noise: its
-    standard deviation, in units of the longest gradient of a record."""
+    """A number of DP-SGD steps with the same parameters.
+
+    `rate` is the sampling probability of each record. `noise` is the noise multiplier: the standard
+    deviation in units of the clipping norm.
+    """
 
     rate: float
     noise: float
@@ -29,7 +33,7 @@ class Steps(NamedTuple):
 
 
 class Spent(NamedTuple):
-    """The state of a budget. epsilon: an upper bound; steps_left: how many more it allows."""
+    """The state of a budget: an upper bound on the epsilon spent, and the steps that remain."""
 
     epsilon: float
     steps: list[Steps]
@@ -37,12 +41,13 @@ class Spent(NamedTuple):
 
 
 def epsilon_of(spent: Iterable[Steps], delta: float, interval: float = INTERVAL) -> float:
-    """Return what some steps cost; raises TrainingError if dp-accounting is missing."""
+    """Return the epsilon of these steps; raises TrainingError if dp-accounting is missing."""
     try:
         import dp_accounting as accounting
     except ImportError:
         raise TrainingError(
-            "privacy needs dp-accounting; pip install '.[privacy]' in a clone of Shoal"
+            "differential privacy needs the package dp-accounting; run `pip install "
+            "'.[privacy]'` in a clone of Shoal"
         ) from None
 
     accountant: Any = accounting.pld.PLDAccountant(value_discretization_interval=interval)
@@ -55,7 +60,7 @@ def epsilon_of(spent: Iterable[Steps], delta: float, interval: float = INTERVAL)
 
 @cache
 def noise_for(privacy: Privacy, rate: float) -> float:
-    """Return the least noise with which the planned steps cost at most epsilon."""
+    """Return the smallest noise multiplier that keeps the planned steps within epsilon."""
 
     def is_enough(noise: float, interval: float = COARSE_INTERVAL) -> bool:
         planned = [Steps(rate, noise, privacy.steps)]
@@ -65,40 +70,43 @@ def noise_for(privacy: Privacy, rate: float) -> float:
     while not is_enough(high):
         high *= 2
         if high > NOISE_MAX:
-            raise TrainingError(f"no noise makes epsilon {privacy.epsilon:g} last; raise it")
+            raise TrainingError(
+                f"no noise level keeps the planned steps within epsilon {privacy.epsilon:g}; "
+                "raise privacy.epsilon"
+            )
     low = high / 2
     while low > NOISE_MIN and is_enough(low):
         low, high = low / 2, low
     while high / low > COARSE_PRECISION:
         middle = (low * high) ** 0.5
         low, high = (low, middle) if is_enough(middle) else (middle, high)
-    # Coarse steps overstate epsilon, so less noise may be enough.
+    # The coarse interval overstates epsilon, so less noise may be enough.
     while is_enough(high / PRECISION, INTERVAL):
         high /= PRECISION
     return high
 
 
 def require_records(privacy: Privacy, records: int) -> None:
-    """Raise TrainingError if a node has too few records, or so many that delta is no promise."""
+    """Raise TrainingError if a node has too few records for a batch, or too many for delta."""
     if records < privacy.lot:
         raise TrainingError(
-            f"{records} records are fewer than the {privacy.lot} that a step of this mesh learns "
-            "from; add some, or found a mesh with a smaller lot under [privacy]"
+            f"the data has {records} records, fewer than the mesh's DP batch size of "
+            f"{privacy.lot}; add records, or create a mesh with a lower privacy.lot"
         )
     if privacy.delta * records >= 1:
         raise TrainingError(
-            f"with {records} records, this mesh's delta of {privacy.delta:g} could betray one of "
-            "them; it must be below 1 / the number of records"
+            f"the mesh's privacy.delta of {privacy.delta:g} is too large to protect {records} "
+            f"records; use fewer records, or create a mesh whose delta is below 1/{records}"
         )
 
 
 class Budget:
-    """What this node has spent, and may still."""
+    """Tracks how much of its privacy budget this node has spent."""
 
     def __init__(
         self, privacy: Privacy, rate: float, noise: float, earlier: Sequence[Steps]
     ) -> None:
-        """earlier: the steps of all its former runs."""
+        """`earlier` holds the steps of all previous runs of this node."""
         self._privacy = privacy
         self.rate, self.noise = rate, noise
         self._spent = [Steps(*each) for each in earlier]
@@ -108,7 +116,7 @@ class Budget:
 
     @classmethod
     def of(cls, privacy: Privacy, records: int, earlier: Sequence[Steps]) -> Self:
-        """Return the budget of a node with this number of records; raises as `require_records`."""
+        """Return the budget of a node with this many records; raises like `require_records`."""
         require_records(privacy, records)
         rate = privacy.lot / coarse(records)
         same = [noise for before, noise, _ in earlier if before == rate]
@@ -120,18 +128,18 @@ class Budget:
         return [each for each in self._spent if each.made]
 
     def charge(self, count: int) -> None:
-        """Count steps, before anything that follows from them leaves this process."""
+        """Account for steps. Call this before any result of them leaves the process."""
         assert count <= self.steps_left, "the budget does not allow these steps"
         rate, noise, before = self._spent[-1]
         self._spent[-1] = Steps(rate, noise, before + count)
         self.steps_left -= count
 
     def state(self) -> "Spent":
-        """What all steps so far have cost."""
+        """Return the privacy cost of all steps so far."""
         return Spent(epsilon_of(self._spent, self._privacy.delta), self.spent, self.steps_left)
 
     def _find_left(self) -> int:
-        """How many more steps epsilon allows."""
+        """Return how many more steps fit within epsilon."""
         before = self._spent[-1].made
         if len(self._spent) == 1:
             return max(0, self._privacy.steps - before)

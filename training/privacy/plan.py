@@ -1,9 +1,9 @@
-"""How to spend a budget so that something is learned: steps, lots and the learning rate. Pure.
+"""Plan DP-SGD for a given budget: steps, batch size and learning rate. These functions are pure.
 
-In T steps that draw each record with the probability q, k records with a common pattern push the
-weights k q T clip lengths its way, while the noise s of m members pushes them s sqrt(m T) in every
-direction. The ratio of both says what can be learned. It grows with q, ever more slowly, and hardly
-with T: so steps are few, and lots as large as there is time for.
+In T steps with sampling rate q, k records that share a pattern move the weights k q T clipping
+norms in its direction, while the noise s of m members moves them s sqrt(m T) in every direction.
+The ratio of the two determines what can be learned. It grows with q, with diminishing returns, and
+hardly at all with T. The plan therefore uses few steps and batches as large as time allows.
 """
 
 import math
@@ -15,22 +15,25 @@ from shoal.training.errors import TrainingError
 from shoal.training.privacy.budget import noise_for, require_records
 from shoal.training.privacy.privacy import Privacy, coarse
 
-# The steps for a member with up to so many records; with more they grow as the root of that.
+# The number of steps for a member with up to RECORDS records. Above that it grows with the square
+# root of the record count.
 STEPS, RECORDS = 40, 1024
-# Of a run: members should hear of each other often, as most of each one's way is noise.
+# Rounds per run. Members should synchronise often, because each one's update is mostly noise.
 ROUNDS, ROUND_STEPS_MAX = 20, 10
-# How often a record is drawn: the most that take no more than so many seconds, or else the fewest.
+# Expected passes over the data: the most that fit into SECONDS, or else the fewest.
 PASSES, SECONDS = (4, 8, 16), 240
-# The ratio of signal to noise from which a pattern can be learned: a rule of thumb.
+# The signal-to-noise ratio above which a pattern can be learned (a rule of thumb).
 LEARNED_FROM = 60
-# The learning rate of adapters as a multiple of the usual one.
+# A factor on the default learning rate of adapters.
 RATE_TIMES = 3
 
 
 class Spending(NamedTuple):
-    """A promise with its steps and lots, and what follows from them.
+    """Privacy settings with planned steps and batch size, and the utility to expect.
 
-    records: of all members, rounded; pattern: how many of them must share what is learned."""
+    `records` is the rounded total over all members. `pattern` is the number of records that must
+    share a pattern for the model to learn it.
+    """
 
     privacy: Privacy
     records: int
@@ -38,41 +41,51 @@ class Spending(NamedTuple):
 
     @property
     def round_steps(self) -> int:
-        """The steps of a round."""
+        """Local steps per round."""
         return min(max(1, self.privacy.steps // ROUNDS), ROUND_STEPS_MAX)
 
     @property
     def rate_times(self) -> float:
-        """The learning rate of adapters as a multiple of the usual one: noise adds up as the root
-        of the steps, so that it leads equally far in every run."""
+        """The factor on the adapters' default learning rate.
+
+        Noise accumulates with the square root of the steps, so this scaling keeps its total effect
+        equal across runs.
+        """
         return RATE_TIMES * min(1.0, math.sqrt(STEPS / self.privacy.steps))
 
     @property
     def teaches(self) -> bool:
-        """Whether at least what all records share can be learned."""
+        """Whether the model can learn at least a pattern that all records share."""
         return self.pattern <= self.records
 
     @property
     def gain(self) -> str:
-        """What to expect, as a sentence."""
-        given = f"about {self.records:,} records, epsilon {self.privacy.epsilon:g}"
+        """The expected utility, as a sentence."""
+        given = f"with about {self.records:,} records and epsilon {self.privacy.epsilon:g}"
         if self.teaches:
-            return f"{given}: at best patterns that {self.pattern:,} or more share, no single facts"
-        return f"{given}: too few to learn anything, which takes {self.pattern:,} that are alike"
+            return (
+                f"{given}, the model can at best learn patterns shared by {self.pattern:,} or "
+                "more records, not individual facts"
+            )
+        return (
+            f"{given}, the model cannot learn anything: that needs at least {self.pattern:,} "
+            "similar records"
+        )
 
 
 def is_planned(said: Collection[str]) -> bool:
-    """Whether a founder who has named these settings has a plan of their own."""
+    """Return whether these explicit settings mean that the user has planned the budget."""
     return "lot" in said or "steps" in said
 
 
 def plan_spending(
     privacy: Privacy, said: Collection[str], counts: Sequence[int], record_s: float
 ) -> Spending:
-    """Choose the settings that the founder has not `said`; raises TrainingError.
+    """Choose the settings that are not in `said`, the explicit ones; raises TrainingError.
 
-    counts: the records of each member, which enter as others are told them. record_s: how long the
-    gradient of one takes."""
+    `counts` has the record count of each member; only the rounded counts that members disclose
+    affect the plan. `record_s` is the time to compute one record's gradient.
+    """
     told = [*map(coarse, counts)]
     fewest = min(told)
     if "delta" not in said:

@@ -1,7 +1,7 @@
-"""Local steps with differential privacy for each record.
+"""Local DP-SGD steps with record-level differential privacy.
 
-The optimiser sees the sum of clipped gradients with noise, and nothing else of the text. So all
-that follows from it costs no more privacy: weights, deltas, what others make of them.
+The optimiser sees only the noisy sum of clipped gradients. Everything derived from it is
+post-processing and costs no further privacy: weights, deltas and other members' use of them.
 """
 
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -16,14 +16,15 @@ from shoal.training.privacy.privacy import Privacy
 from shoal.training.privacy.record_gradients import record_gradients
 from shoal.training.privacy.secret_numbers import SecretNumbers
 
-# The share of the steps in which the learning rate falls to zero.
+# The final fraction of the steps, over which the learning rate decays to zero.
 DECAY_SHARE = 0.5
-# The share of the steps that momentum spans: the usual ten would be a quarter of a short run.
+# The momentum horizon as a fraction of the steps. The default of ten steps would be a quarter of a
+# short run.
 MOMENTUM_SHARE = 0.05
 
 
 class PrivateTrainer(LocalTrainer):
-    """The optimiser of a model, and the node's own records."""
+    """Trains a model with DP-SGD on this node's records."""
 
     def __init__(
         self,
@@ -38,8 +39,11 @@ class PrivateTrainer(LocalTrainer):
         muon_scale: float = 0.0,
         at_once: int = 0,
     ) -> None:
-        """spent: the steps of all former runs. sequence: tokens of a record in a step. at_once: as
-        in RecordGradients. Raises TrainingError."""
+        """Set up DP-SGD; raises TrainingError.
+
+        `spent` holds the steps of all previous runs, and `sequence` is the number of tokens per
+        record in a step. For `at_once`, see RecordGradients.
+        """
         super().__init__(
             model,
             corpus,
@@ -48,7 +52,7 @@ class PrivateTrainer(LocalTrainer):
             sequence=sequence,
             weight_decay=weight_decay,
             muon_scale=muon_scale,
-            # Nothing here follows from a seed.
+            # Private training uses no seeded randomness.
             seed=0,
         )
         self.optimiser.shorten_momentum(max(2, MOMENTUM_SHARE * privacy.steps))
@@ -62,19 +66,21 @@ class PrivateTrainer(LocalTrainer):
         self._accountant = ThreadPoolExecutor(1, "privacy")
 
     def spend(self, steps: int) -> Future[Spent]:
-        """Charge the budget for steps, before they are made; the result is what all have cost,
-        worked out meanwhile."""
+        """Charge the budget before the steps run; the total cost is computed in the background."""
         self.budget.charge(steps)
         return self._accountant.submit(self.budget.state)
 
     def _learning_rate(self, tokens: int) -> float:
-        """Falls as this member's budget ends, however many have joined, so that the noise of the
-        last steps does not stay. The warm-up of a late member could take all of it."""
+        """Decay to zero as this member's budget runs out, regardless of the number of members.
+
+        This keeps the noise of the last steps out of the model. A member that joins late gets no
+        warm-up of its own, which could use up its whole budget.
+        """
         left = (self._steps_allowed - self._steps_done) / self._privacy.steps
         return min(self.schedule.at(tokens), self.schedule.learning_rate * left / DECAY_SHARE)
 
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
-        """Leave the noisy mean of the records' gradients in the model; returns their mean loss."""
+        """Store the noisy mean gradient in the model and return the records' mean loss."""
         del round, step
         drawn = self._numbers.draw(self._gradients.count, self.budget.rate)
         total = torch.zeros((), device=self._model.device)
@@ -83,6 +89,6 @@ class PrivateTrainer(LocalTrainer):
         gradient = self._model.gradient
         noise = torch.from_numpy(self._numbers.normal(len(gradient))).to(gradient.device)
         gradient.add_(noise, alpha=self.budget.noise * self._privacy.clip)
-        # By the expected number of records: the real one is private.
+        # Divide by the expected batch size, because the actual size is private.
         gradient.div_(self._privacy.lot)
         return total / max(1, len(drawn))

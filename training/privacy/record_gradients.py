@@ -1,7 +1,7 @@
-"""The gradient of each record by itself, shortened to a common length.
+"""Per-record gradients, clipped to a common norm.
 
-torch.func computes the gradients of several records at once. Their sum changes by at most one clip
-length when a record is added or removed, which is what the noise has to hide.
+torch.func computes the gradients of several records at once. Adding or removing a record changes
+their sum by at most the clipping norm, which is the sensitivity that the noise must cover.
 
 Source: Abadi et al., Deep Learning with Differential Privacy (2016).
 """
@@ -28,21 +28,21 @@ from shoal.training.privacy.records import Numbers, Records, Rows, by_record
 from shoal.training.privacy.secret_numbers import SecretNumbers
 from shoal.training.task_training import moved
 
-# Of the records that are computed at once: memory for their gradients, and tokens.
+# Limits on the records that are computed together: gradient memory and tokens.
 GRADIENT_BYTES = 96 << 20
 TOKENS = 4096
-# Among the tensors of a record: what the layers below the trained ones give.
-STATES = "remembered states"
+# The key of the frozen layers' cached activations among a record's tensors.
+STATES = "cached activations"
 
 
 class RecordGradients(ABC):
-    """Adds up the clipped gradients of a member's records in `model.gradient`."""
+    """Accumulates the clipped gradients of a member's records in `model.gradient`."""
 
-    # How many it has.
+    # The number of records.
     count: int
 
     def __init__(self, model: FlatModel, clip: float, at_once: int, usual: int) -> None:
-        """at_once: records to compute together; 0: the usual number, if there is room."""
+        """`at_once` is the number of records per pass; 0 means `usual`, if memory allows."""
         fitting = GRADIENT_BYTES // (4 * len(model.gradient))
         self.at_once = at_once or max(1, min(usual, fitting))
         self._model, self._clip = model, clip
@@ -57,18 +57,18 @@ class RecordGradients(ABC):
 
     @abstractmethod
     def groups(self, records: Numbers) -> Iterator[Tensors]:
-        """What `add` takes for these records, each of which is one row of one group."""
+        """Yield the inputs of `add` for these records. Each record is one row of one group."""
 
     @abstractmethod
     def _loss(self, values: Tensors, record: Tensors) -> torch.Tensor:
-        """The loss of one row with these trained weights."""
+        """Return the loss of one row, with `values` as the trainable weights."""
 
     def add(self, group: Tensors) -> torch.Tensor:
-        """Add the gradients of some records; returns the sum of their losses, a scalar.
+        """Accumulate the gradients of a group of records and return the sum of their losses.
 
-        Raises TrainingError if the model cannot compute them.
+        Raises TrainingError if the model does not support per-record gradients.
         """
-        # torch computes attention for one record after the other, which is fast enough.
+        # Under vmap, PyTorch computes attention record by record, which is fast enough.
         warnings.filterwarnings("ignore", message="There is a performance drop")
         values = {name: each.detach() for name, each in self._parameters.items()}
         try:
@@ -78,12 +78,12 @@ class RecordGradients(ABC):
                 raise
             why = " ".join(str(error).split())[:300]
             raise TrainingError(
-                f"{type(self._model.module).__name__} cannot be trained with [privacy], which "
-                f"needs the gradient of each record: {why}"
+                f"{type(self._model.module).__name__} cannot be trained with differential "
+                f"privacy, because its per-record gradients cannot be computed: {why}"
             ) from None
         squares = [each.flatten(1).square().sum(1) for each in gradients.values()]
         norms = torch.stack(squares).sum(0).sqrt()
-        # A record whose gradient is not finite does not count; 0 times it would still be NaN.
+        # A record with a non-finite gradient is ignored. Multiplying by 0 alone would leave NaN.
         is_finite = norms.isfinite()
         factors = torch.where(is_finite, (self._clip / norms).clamp(max=1.0), 0.0)
         all_finite = bool(is_finite.all())
@@ -102,7 +102,7 @@ class RecordGradients(ABC):
 
 
 class TextGradients(RecordGradients):
-    """Of a causal language model: the mean loss of a record's tokens."""
+    """For a causal language model: the loss of a record is the mean over its tokens."""
 
     def __init__(
         self, model: FlatModel, corpus: Corpus, clip: float, sequence: int, at_once: int
@@ -116,7 +116,7 @@ class TextGradients(RecordGradients):
         return map(self.group, self.records.rows(records, self._sequence, self.at_once))
 
     def group(self, rows: Rows) -> Tensors:
-        """The same of some rows. The output layer works only where something is learned."""
+        """Build a group from rows. The output layer runs only at positions that have a label."""
         is_idle = rows.asked == NOT_ASKED
         where = is_idle.argsort(dim=1, stable=True)[:, : max(1, int((~is_idle).sum(1).max()))]
         group = {"shown": rows.shown, "where": where, "asked": rows.asked.gather(1, where)}
@@ -140,7 +140,7 @@ class TextGradients(RecordGradients):
 
 
 class ExampleGradients(RecordGradients):
-    """Of a classifier: the loss of one of a record's examples."""
+    """For a classifier: the loss of a record is that of one of its examples, chosen at random."""
 
     def __init__(
         self, model: KindModel, examples: Sequence[Pair], clip: float, at_once: int
@@ -150,7 +150,8 @@ class ExampleGradients(RecordGradients):
         self.count = len(self._records)
 
     def groups(self, records: Numbers) -> Iterator[Tensors]:
-        # Texts of one length need no mask, at which transformers looks in ways that vmap refuses.
+        # Texts of equal length need no attention mask, which Transformers inspects in ways that
+        # vmap does not support.
         by_length = defaultdict[int, list[Pair]](list)
         for record, chance in zip(records, self._numbers.uniform(len(records)), strict=True):
             example = self._records[record][int(chance * len(self._records[record]))]
@@ -177,9 +178,11 @@ class ExampleGradients(RecordGradients):
 def record_gradients(
     model: FlatModel, source: Source, clip: float, *, sequence: int, at_once: int = 0
 ) -> RecordGradients:
-    """Those of a model and its data. sequence: tokens of a record in a step.
+    """Return the per-record gradient computation for a model and its data.
 
-    Raises TrainingError if the records are unknown."""
+    `sequence` is the number of tokens per record in a step. Raises TrainingError if the data is not
+    divided into records.
+    """
     if isinstance(source, Corpus):
         return TextGradients(model, source, clip, sequence, at_once)
     assert isinstance(model, KindModel), "other tasks have no records"

@@ -1,7 +1,7 @@
-"""Random numbers that nobody can predict or repeat, for privacy.
+"""Cryptographically secure random numbers for DP-SGD.
 
-The stream cipher ChaCha20 makes them, with a key of the operating system that is never stored.
-Noise that followed from a seed could be subtracted by whoever knows it.
+They come from the ChaCha20 stream cipher, with a key from the operating system that is never
+stored. Seeded noise could be subtracted by anyone who knows the seed.
 """
 
 import os
@@ -11,9 +11,9 @@ import numpy.typing as npt
 from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 
-# Numbers to make at a time.
+# The number of values generated at a time.
 PIECE = 1 << 18
-# A key is good for 256 GiB, and a new one costs nothing.
+# A key is safe for 256 GiB, but rekeying much earlier costs nothing.
 KEY_BYTES = 32 << 20
 
 
@@ -28,21 +28,21 @@ class SecretNumbers:
         self._left = KEY_BYTES
 
     def uniform(self, count: int) -> npt.NDArray[np.float64]:
-        """Return numbers from 0 to below 1."""
+        """Return uniform samples from [0, 1)."""
         if 8 * count > self._left:
             self._renew()
         self._left -= 8 * count
         words = np.frombuffer(self._cipher.update(bytes(8 * count)), np.uint64)
-        # As many bits as a float64 has.
+        # Keep 53 bits, the precision of a float64.
         return (words >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
     def normal(self, count: int) -> npt.NDArray[np.float32]:
-        """Return normally distributed numbers, of mean 0 and variance 1."""
+        """Return samples from the standard normal distribution."""
         found = np.empty(count, np.float32)
         for start in range(0, count, PIECE):
             part = found[start : start + PIECE]
             half = (len(part) + 1) // 2
-            # Box and Muller (1958). The first factor is never the logarithm of 0.
+            # The Box-Muller transform (1958). log1p(-u) never takes the logarithm of 0.
             length = np.sqrt(-2 * np.log1p(-self.uniform(half)))
             angle = 2 * np.pi * self.uniform(half)
             part[:half] = length * np.cos(angle)
@@ -50,5 +50,5 @@ class SecretNumbers:
         return found
 
     def draw(self, count: int, rate: float) -> npt.NDArray[np.int64]:
-        """Return numbers below `count`, each taken with probability `rate`."""
+        """Return the indices below `count`, each included independently with probability `rate`."""
         return np.flatnonzero(self.uniform(count) < rate)
