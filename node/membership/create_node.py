@@ -32,11 +32,13 @@ from shoal.node.settings.data_sources import absolute_source, token_cache
 from shoal.node.settings.hub import local_data, local_model, model_name
 from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings, setting_names
 from shoal.node.settings.presets import (
+    SECURE_AGGREGATION,
     Preset,
     apply_preset,
     check_names,
     load_preset,
     planned_settings,
+    stored_privacy,
     with_preset,
 )
 from shoal.node.settings.run_length import usual_epochs
@@ -472,9 +474,8 @@ def chosen_privacy(preset: Preset, where: str) -> Privacy | None:
     """The preset's [privacy], None without one; raises UserError."""
     if not preset.privacy:
         return None
-    check_names(
-        f"{where}: [privacy] ", preset.privacy, [f.name for f in dataclasses.fields(Privacy)]
-    )
+    known = [SECURE_AGGREGATION, *(f.name for f in dataclasses.fields(Privacy))]
+    check_names(f"{where}: [privacy] ", preset.privacy, known)
     if preset.mesh.get("evict_harmful"):
         raise UserError(
             f"{where}: [mesh] evict_harmful lets members vote by their private text, which "
@@ -516,12 +517,14 @@ def end_of(parameters: MeshParameters, text_tokens: int) -> str:
 def _shared_by_all(preset: Preset, flags: Mapping[str, object]) -> tuple[Preset, dict[str, object]]:
     """Move flags for [mesh] and [privacy] to the preset; returns both."""
     rest = dict(flags)
-    tables: dict[str, dict[str, Any]] = {"mesh": {**preset.mesh}, "privacy": {**preset.privacy}}
+    tables: dict[str, dict[str, Any]] = {"mesh": {}, "privacy": {}}
     for name in flags:
         table, _, key = name.partition(".")
         if table in tables:
             tables[table][key] = rest.pop(name)
-    return dataclasses.replace(preset, **tables), rest
+    mesh = {**preset.mesh, **tables["mesh"]}
+    privacy = {**preset.privacy, **stored_privacy(tables["privacy"], "--set")}
+    return dataclasses.replace(preset, mesh=mesh, privacy=privacy), rest
 
 
 def _usual_adapters(

@@ -24,7 +24,9 @@ from shoal.node.settings.node_settings import (
     setting_names,
 )
 from shoal.node.settings.toml_file import read_toml
+from shoal.training.privacy.privacy import CLEAR, MASKED
 
+SECURE_AGGREGATION = "secure_aggregation"
 OWN = Path(shoal.__file__).parent / "configs"
 
 
@@ -61,7 +63,7 @@ def load_preset(path: Path | None) -> Preset:
                 f"{path}: {name} must be a table; write [{name}] with its keys below it"
             )
     mesh, lora = content.pop("mesh", {}), content.pop("lora", {})
-    privacy = content.pop("privacy", {})
+    privacy = stored_privacy(content.pop("privacy", {}), str(path))
     settings = flatten(content)
     check_names(f"{path}: ", settings, setting_names())
     try:
@@ -71,6 +73,28 @@ def load_preset(path: Path | None) -> Preset:
         name = ".".join(map(str, first["loc"][:2]))
         raise UserError(f"{path}: {name}: {first['msg']}, not {first['input']!r}") from None
     return Preset(mesh=mesh, settings=settings, lora=lora, privacy=privacy)
+
+
+def stored_privacy(table: Mapping[str, Any], where: str) -> dict[str, Any]:
+    """Translate `secure_aggregation` in a [privacy] table to `aggregation`, which a genesis stores.
+
+    Raises UserError if its value is not a boolean or contradicts `aggregation`.
+    """
+    stored = dict(table)
+    if SECURE_AGGREGATION not in stored:
+        return stored
+    enabled = stored.pop(SECURE_AGGREGATION)
+    if not isinstance(enabled, bool):
+        raise UserError(
+            f"{where}: privacy.{SECURE_AGGREGATION} must be true or false, not {enabled!r:.60}"
+        )
+    aggregation = MASKED if enabled else CLEAR
+    if stored.setdefault("aggregation", aggregation) != aggregation:
+        raise UserError(
+            f"{where}: privacy.{SECURE_AGGREGATION} contradicts privacy.aggregation; "
+            "set only one of them"
+        )
+    return stored
 
 
 def planned_settings(preset: Path | None, flags: Mapping[str, object]) -> Settings:

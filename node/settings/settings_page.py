@@ -8,15 +8,16 @@ import ast
 import inspect
 import sys
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
 from typing import Any
 
 from shoal.gossip.rule.mesh_parameters import FIXED, RANGES, MeshParameters
 from shoal.node.settings.node_settings import SECTIONS, Settings
+from shoal.node.settings.presets import SECURE_AGGREGATION
 from shoal.node.settings.toml_file import toml_value
+from shoal.training.privacy.privacy import CHOICES, Privacy
 from shoal.training.privacy.privacy import RANGES as PRIVACY_RANGES
-from shoal.training.privacy.privacy import Privacy
 
 # Settings with an option of their own; --set section.key=value works for all.
 FLAGS: Mapping[str, tuple[str, str]] = {
@@ -77,11 +78,11 @@ def page() -> str:
     blocks += [_section(name) for name in SECTIONS]
     blocks.append(MESH)
     columns = ("type and range", "default", "description")
-    blocks.append(_table(("parameter", *columns), _shared_rows(MeshParameters, RANGES)))
+    blocks.append(_table(("parameter", *columns), _shared_rows(MeshParameters, RANGES, {})))
     fixed = (f"- `{name}`: {why}." for name, why in FIXED.items())
     blocks.append("Fixed in the genesis:\n\n" + "\n".join(fixed) + "\n")
     blocks.append(PRIVACY)
-    blocks.append(_table(("setting", *columns), _shared_rows(Privacy, PRIVACY_RANGES)))
+    blocks.append(_table(("setting", *columns), _privacy_rows()))
     return "\n".join(blocks)
 
 
@@ -102,14 +103,26 @@ def _rows(section: str) -> Iterator[tuple[str, ...]]:
         yield names, _describe_type(properties[key]), default, field.description or ""
 
 
+def _privacy_rows() -> Iterator[tuple[str, ...]]:
+    yield (
+        f"`{SECURE_AGGREGATION}`",
+        _describe_type({"type": "boolean"}),
+        "`false`",
+        "whether members see only sums of updates, never the update of a single member",
+    )
+    yield from _shared_rows(Privacy, PRIVACY_RANGES, CHOICES)
+
+
 def _shared_rows(
-    settings_class: Any, ranges: Mapping[str, tuple[float, float]]
+    settings_class: Any,
+    ranges: Mapping[str, tuple[float, float]],
+    choices: Mapping[str, Sequence[str]],
 ) -> Iterator[tuple[str, ...]]:
     """Yield a table row for each field of a class of mesh-wide settings."""
     texts = _docstrings(settings_class)
     for each in fields(settings_class):
         if isinstance(each.default, str):
-            schema: dict[str, Any] = {"const": each.default}
+            schema: dict[str, Any] = {"enum": choices[each.name]}
         elif isinstance(each.default, bool):
             schema = {"type": "boolean"}
         else:

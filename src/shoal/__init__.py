@@ -1,14 +1,15 @@
-"""Shoal: train one model together on many machines, with no server in the middle.
+"""Shoal: peer-to-peer federated learning for PyTorch.
 
-`shoal.load` opens a checkpoint, and `shoal.losses` returns those of a run as a table. With
-`shoal.join_training` or `shoal.MeshCallback` a program of your own trains as a member. `shoal.Task`
-is what a mesh trains that is not text.
+`shoal.create_mesh` creates a mesh from a model. `shoal.join_training`, `shoal.MeshCallback` and
+`shoal.LightningCallback` connect your own training loop to it. `shoal.load` loads a checkpoint, and
+`shoal.losses` returns a run's losses as a table. Subclass `shoal.Task` to train a custom module on
+custom data.
 """
 
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from shoal.node.membership.own_model import found_mesh
+    from shoal.node.membership.own_model import create_mesh, found_mesh
     from shoal.node.models.open_model import load
     from shoal.node.telemetry.run_summary import loss_table as losses
     from shoal.training.lightning_callback import LightningCallback
@@ -22,6 +23,7 @@ __all__ = [
     "LightningCallback",
     "MeshCallback",
     "Task",
+    "create_mesh",
     "found_mesh",
     "join_training",
     "load",
@@ -30,15 +32,15 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    # Loaded when they are asked for: `shoal status` has no use for torch.
+    # Imported lazily, so that commands such as `shoal status` do not load torch.
     if name in ("Cursor", "Task"):
         from shoal.training import task
 
         return getattr(task, name)
-    if name == "found_mesh":
-        from shoal.node.membership.own_model import found_mesh
+    if name in ("create_mesh", "found_mesh"):
+        from shoal.node.membership.own_model import create_mesh
 
-        return found_mesh
+        return create_mesh
     if name == "join_training":
         from shoal.training.own_program import join_training
 
@@ -59,4 +61,4 @@ def __getattr__(name: str) -> Any:
         from shoal.node.telemetry.run_summary import loss_table
 
         return loss_table
-    raise AttributeError(f"module shoal has no {name}")
+    raise AttributeError(f"module 'shoal' has no attribute {name!r}")

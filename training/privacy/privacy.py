@@ -14,6 +14,7 @@ from shoal.training.task_name import TaskName
 
 EXAMPLES, NONE = "examples", "none"
 CLEAR, MASKED = "clear", "masked"
+CHOICES = {"mode": (EXAMPLES, NONE), "aggregation": (CLEAR, MASKED)}
 # The built-in tasks that support DP-SGD: they have a per-example loss and few trainable parameters.
 KINDS = ("text-classification", "image-classification")
 # The data size that every member reports, because the real size depends on its records. All members
@@ -41,7 +42,7 @@ class Privacy:
     mode: str = EXAMPLES
     """examples: train with DP-SGD, which protects each record; none: no differential privacy"""
     aggregation: str = CLEAR
-    """clear: members see each other's updates; masked: secure aggregation, they see only sums"""
+    """stored form of secure_aggregation: "masked" for true, "clear" for false"""
     epsilon: float = 8.0
     """privacy budget of each member; a smaller value gives more privacy and lower accuracy"""
     delta: float = 1e-5
@@ -64,15 +65,14 @@ class Privacy:
                 f"unknown setting privacy.{unknown[0]:.60}; the settings are {', '.join(known)}"
             )
         found = cls(**content)
-        for name, words in (("mode", (EXAMPLES, NONE)), ("aggregation", (CLEAR, MASKED))):
+        for name, words in CHOICES.items():
             if getattr(found, name) not in words:
                 raise TrainingError(
-                    f'privacy.{name} must be "{words[0]}" or "{words[1]}", not '
-                    f"{getattr(found, name)!r:.60}"
+                    f'{name} must be "{words[0]}" or "{words[1]}", not {getattr(found, name)!r:.60}'
                 )
         if (found.mode, found.aggregation) == (NONE, CLEAR):
             raise TrainingError(
-                'privacy.mode "none" without secure aggregation protects nothing; set '
+                'mode "none" without secure aggregation protects nothing; set '
                 "privacy.secure_aggregation = true, or remove [privacy]"
             )
         for name, (low, high) in RANGES.items():
@@ -81,7 +81,7 @@ class Privacy:
             if isinstance(value, bool) or not isinstance(value, kind) or not low <= value <= high:
                 whole = "an integer " if kind is int else ""
                 raise TrainingError(
-                    f"privacy.{name} must be {whole}from {low:g} to {high:g}, not {value!r:.60}"
+                    f"{name} must be {whole}from {low:g} to {high:g}, not {value!r:.60}"
                 )
         return found
 
