@@ -216,8 +216,7 @@ class RetentionSettings(_Section):
     keep_whole: Annotated[int, Field(ge=2, le=1000)] = 2
     """number of recent checkpoints that every node stores in full; must be equal on all nodes"""
     keep_every: Annotated[int, Field(ge=1, le=1_000_000)] = 10
-    """archive every n-th checkpoint, in chunks spread over the members; must be equal on all
-    nodes"""
+    """archive every n-th checkpoint in chunks across the members; must be equal on all nodes"""
     archived_max: Annotated[int, Field(ge=0, le=10_000)] = 16
     """maximum number of archived checkpoints (oldest deleted first); must be equal on all nodes"""
     pinned: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = []

@@ -51,7 +51,7 @@ async def lose_settings(cluster: Cluster, index: int) -> None:
     directory = cluster.directories[index]
     os.truncate(directory / CONFIG_NAME, 0)
     code = await cluster.until_refused(index, directory)
-    _, found, way = last_refusal(directory).rpartition("bring back its last settings: ")
+    _, found, way = last_refusal(directory).rpartition("restore the last working settings with: ")
     if code != BAD_INPUT or not found:
         raise Lost(f"{directory.name} ended with {code} and no way back from empty settings")
     copy, kept, path = shlex.split(way)

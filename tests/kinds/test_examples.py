@@ -99,10 +99,10 @@ def test_what_cannot_be_learned_is_counted_or_refused(tmp_path):
     found = read_examples(TextClassifier({"id2label": {"0": "a", "1": "b"}}, Path()), str(path))
     assert described([found]) == (
         "2 examples; 2 labels: a 1, b 1",
-        f'left out of {path}: 2 rows: the mesh has no label "c" (row 4)',
+        f'skipped in {path}: 2 rows: the mesh has no label "c" (row 4)',
     )
     path.write_text("x,y,z\none,two,three\n")
-    with pytest.raises(TrainingError, match='which of "x", "y", "z" is learned from which'):
+    with pytest.raises(TrainingError, match='which of the columns "x", "y", "z" are the input'):
         read(TextClassifier, path)
 
 
@@ -127,11 +127,11 @@ def test_a_picture_is_what_a_person_sees():
 def test_sound_is_resampled_bounded_and_names_no_other_file(tmp_path, monkeypatch):
     samples = sound(tone(440, 1.0, 44_100), 16_000, 30)
     assert len(samples) == 16_000 and np.abs(np.fft.rfft(samples)).argmax() == 440
-    with pytest.raises(ValueError, match="more than 1 seconds"):
+    with pytest.raises(ValueError, match="longer than 1 seconds"):
         sound(tone(440, 2.0), 16_000, 1)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a.wav").write_bytes(tone(440))
-    with pytest.raises(ValueError, match="no recording"):
+    with pytest.raises(ValueError, match="the audio is damaged"):
         sound(b"ffconcat version 1.0\nfile a.wav\n", 16_000, 30)
 
 

@@ -101,7 +101,7 @@ def test_without_adapters_a_mesh_begins_with_the_weights_of_the_directory(tmp_pa
     [
         ("[lora]\nrank = 0\n", r"\[lora\] rank must be a whole number from 1"),
         ("[lora]\nranks = 2\n", "did you mean rank"),
-        ("lora = 3\n", r"lora is a table; write \[lora\]"),
+        ("lora = 3\n", r"lora must be a table; write \[lora\]"),
         (PRESET.replace("q_proj", "qkv"), "'qkv'.* not found in the base model"),
     ],
 )

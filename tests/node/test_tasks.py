@@ -137,7 +137,7 @@ def test_four_nodes_learn_to_read_digits(tmp_path: Path, monkeypatch: pytest.Mon
         UserError, match=r'of the task "shoal_digits:Digits", which produces no text'
     ):
         continue_text(checkpoint, "a", base=None, tokens=1, temperature=0.0, seed=0)
-    with pytest.raises(ValueError, match="if you have it and trust it"):
+    with pytest.raises(ValueError, match="only with your consent"):
         shoal.load(checkpoint)
 
 

@@ -100,9 +100,9 @@ def test_what_is_no_number_or_another_model_is_refused(
 ) -> None:
     with rounds(session, 1), shoal.join_training(tmp_path) as mesh:
         weights = mesh.receive()
-        with pytest.raises(ValueError, match="there is no bias"):
+        with pytest.raises(ValueError, match="lack the tensor bias"):
             mesh.send({"weight": weights["weight"]})
-        with pytest.raises(ValueError, match="the mesh has no scale"):
+        with pytest.raises(ValueError, match="the mesh has no tensor scale"):
             mesh.send({**weights, "scale": weights["bias"]})
         with pytest.raises(ValueError, match=r"bias has the shape \(3,\), the mesh's \(2,\)"):
             mesh.send({**weights, "bias": np.zeros(3)})
@@ -161,11 +161,11 @@ def test_names_are_those_of_the_files() -> None:
     wrapped = torch.nn.Module()
     wrapped.module = module
     assert [*shared_tensors(wrapped, shapes)] == [*shapes]
-    with pytest.raises(ValueError, match=r"trains module\.0\.bias, which the mesh does not share"):
+    with pytest.raises(ValueError, match=r"trains module\.0\.bias, which is not part of the mesh"):
         shared_tensors(wrapped, {"0.weight": (2, 3)})
-    with pytest.raises(ValueError, match=r"shares 1\.weight, which this module does not have"):
+    with pytest.raises(ValueError, match=r"lacks the mesh's tensor 1\.weight"):
         shared_tensors(wrapped, {**shapes, "1.weight": (1,)})
-    with pytest.raises(ValueError, match="this is another model"):
+    with pytest.raises(ValueError, match=r"in the module but .* in the mesh"):
         shared_tensors(wrapped, {**shapes, "0.bias": (5,)})
 
 
@@ -203,9 +203,9 @@ def test_a_command_reads_one_file_and_writes_another(
 
 def test_a_command_that_fails_is_named(session: ProgramSession, tmp_path: Path) -> None:
     with rounds(session, 1), ArrayTraining(tmp_path) as mesh:
-        with pytest.raises(TrainingError, match="false ended with 1"):
+        with pytest.raises(TrainingError, match="false exited with code 1"):
             file_program.train(mesh, ["false"], tmp_path)
-        with pytest.raises(TrainingError, match=r"true wrote no \{result\}"):
+        with pytest.raises(TrainingError, match=r"true did not write the file \{result\}"):
             file_program.train(mesh, ["true"], tmp_path)
         mesh.send(mesh.receive())
         mesh.receive()
@@ -246,7 +246,9 @@ def test_of_metrics_the_numbers_are_passed_on(session, tmp_path):
 
 def test_a_module_that_is_refused_makes_room_for_the_next(session, tmp_path):
     with rounds(session, 1):
-        with pytest.raises(ValueError, match="another model") as kept:
+        with pytest.raises(
+            ValueError, match="use the model that the mesh was created from"
+        ) as kept:
             shoal.join_training(tmp_path, torch.nn.Linear(4, 2))
         with shoal.join_training(tmp_path, torch.nn.Linear(3, 2)) as mesh:
             mesh.step()

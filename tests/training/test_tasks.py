@@ -54,7 +54,7 @@ def test_a_peers_word_alone_imports_nothing(place: Path) -> None:
     config = task_config(write_line(place), {})
     del sys.modules["line"]
     for named in (None, "another:Line"):
-        with pytest.raises(TrainingError, match="if you have it and trust it, allow it: task = "):
+        with pytest.raises(TrainingError, match=r"if you trust it, pass --task .* or set task = "):
             installed_task(config, named)
         assert "line" not in sys.modules
     assert type(installed_task(config, "line:Line")).__name__ == "Line"
@@ -123,9 +123,9 @@ def test_a_strange_name_is_refused(content: object) -> None:
 @pytest.mark.parametrize(
     ("module", "message"),
     [
-        ("torch.nn.BatchNorm1d(1)", "holds running_mean, which is not trained.*GroupNorm"),
-        ("torch.nn.Linear(1, 1).requires_grad_(False)", "0 parameters to train"),
-        ("torch.nn.ReLU()", "0 parameters to train"),
+        ("torch.nn.BatchNorm1d(1)", "contains running_mean, which is not a parameter.*GroupNorm"),
+        ("torch.nn.Linear(1, 1).requires_grad_(False)", "has 0 trainable parameters"),
+        ("torch.nn.ReLU()", "has 0 trainable parameters"),
         ("3", r"build\(\) must return a torch.nn.Module"),
         ("1 / 0", 'the task "Line": ZeroDivisionError: division by zero'),
     ],
@@ -198,7 +198,7 @@ def test_what_is_held_out_is_measured_in_equal_batches_evenly_spread(place: Path
 
 def test_data_that_the_task_cannot_read_is_one_line(place: Path) -> None:
     name = write_line(place)
-    for data, message in (("many", '"Line": invalid literal for int'), ("0", "no examples")):
+    for data, message in (("many", '"Line": invalid literal for int'), ("0", "empty training set")):
         with pytest.raises(TrainingError, match=message):
             read_material(SessionConfig.from_json(settings(name, data=data)))
 

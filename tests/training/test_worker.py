@@ -231,7 +231,7 @@ def test_a_missing_compiler_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         worker.rebase(tiny_weights())
         worker.order(1)
         message = worker.event()["message"]
-    assert message.startswith("torch cannot compile the model, so set compile = false: ")
+    assert message.startswith("torch.compile failed for this model; set train.compile = false. ")
     assert "No working C++ compiler" in message
 
 

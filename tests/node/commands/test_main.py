@@ -178,7 +178,7 @@ def test_a_server_that_is_not_a_node_is_named_as_such(shoal: Shoal) -> None:
         (["init", "somewhere", "--nodes", "99"], "31"),
         (
             ["init", "somewhere", "--preset", "wam"],
-            "--preset wam: no such file; ours are lan, local",
+            "--preset wam: no such file; the built-in presets are lan, local",
         ),
         (["init", "somewhere", "--set", "local_steps=3"], "for a new mesh: mesh.local_steps=3"),
         (["init", "somewhere", "--set", "mesh.local_step=3"], "did you mean local_steps?"),

@@ -25,6 +25,7 @@ from shoal.node.settings.presets import Preset
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.lora import Lora
 from shoal.training.model_config import default_config
+from shoal.training.privacy.privacy import Privacy
 from tests.node.inviting import invitation_of_nobody
 
 
@@ -303,11 +304,11 @@ PRIVATE = {"privacy.lot": 8, "privacy.delta": 1e-3}
     [
         ({"privacy.epsilon": 0}, r"\[privacy\] epsilon must be from 0.01 to 100"),
         ({"privacy.epsilom": 1}, "epsilom: there is no such setting; did you mean epsilon"),
-        ({"train.processes": 2}, "processes under .train. cannot be combined with .privacy."),
-        ({"train.activation_checkpointing": True}, "activation_checkpointing .* cannot"),
+        ({"train.processes": 2}, "train.processes cannot be combined with differential privacy"),
+        ({"train.activation_checkpointing": True}, "activation_checkpointing cannot"),
         ({"mesh.evict_harmful": True}, "evict_harmful lets members vote by their private text"),
-        ({"privacy.lot": 5000}, "records are fewer than the 5000"),
-        ({"privacy.delta": 0.01}, "must be below 1 / the number of records"),
+        ({"privacy.lot": 5000}, "records, fewer than the mesh's DP batch size of 5000"),
+        ({"privacy.delta": 0.01}, "delta of 0.01 is too large to protect"),
     ],
 )
 def test_what_a_promise_of_privacy_excludes_is_refused(tmp_path: Path, flags, why) -> None:
@@ -322,7 +323,7 @@ def test_a_masked_model_cannot_promise_privacy(tmp_path: Path) -> None:
     config = {"model_type": "bert", "architectures": ["BertForMaskedLM"], "mask_token_id": 1}
     sizes = {"hidden_size": 16, "num_attention_heads": 2, "intermediate_size": 16}
     (tmp_path / "config.json").write_text(json.dumps({**config, **sizes, "vocab_size": 256}))
-    with pytest.raises(UserError, match="a masked model cannot be combined"):
+    with pytest.raises(UserError, match="a masked language model cannot be combined"):
         make(tmp_path / "mesh", model=tmp_path / "config.json", flags=PRIVATE)
 
 
@@ -348,12 +349,35 @@ def test_masked_sums_bring_the_parameters_that_they_need(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
+    ("table", "flags"),
+    [
+        ("", {"privacy.secure_aggregation": True}),
+        ("secure_aggregation = true", {}),
+        ('aggregation = "clear"', {"privacy.secure_aggregation": True}),
+        ("secure_aggregation = false", {"privacy.aggregation": "masked"}),
+    ],
+)
+def test_secure_aggregation_is_stored_as_masked_and_a_flag_overrides_a_preset(
+    tmp_path: Path, table, flags
+) -> None:
+    preset = tmp_path / "preset.toml"
+    preset.write_text(f'[privacy]\nmode = "none"\n{table}\n')
+    make(tmp_path / "mesh", preset=preset, flags=flags)
+    genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
+    assert genesis.privacy == Privacy(mode="none", aggregation="masked")
+    assert "secure_aggregation" not in genesis.privacy.to_json()
+
+
+@pytest.mark.parametrize(
     ("flags", "why"),
     [
         ({"mesh.trust": True}, "trust must be false with masked sums"),
         ({"mesh.staleness": 1}, "staleness must be 2 or more with masked sums"),
-        ({"privacy.aggregation": "clear"}, 'mode "none" promises something only with'),
-        ({"privacy.aggregation": "hidden"}, 'aggregation is "clear" or "masked"'),
+        ({"privacy.aggregation": "clear"}, 'mode "none" without secure aggregation protects'),
+        ({"privacy.aggregation": "hidden"}, 'aggregation must be "clear" or "masked"'),
+        ({"privacy.secure_aggregation": False}, "contradicts privacy.aggregation"),
+        ({"privacy.secure_aggregation": "yes"}, "must be true or false, not 'yes'"),
+        ({"privacy.secure_agregation": True}, "did you mean secure_aggregation"),
     ],
 )
 def test_what_masked_sums_exclude_is_refused(tmp_path: Path, flags, why) -> None:

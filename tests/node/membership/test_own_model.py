@@ -7,13 +7,14 @@ from safetensors.torch import save_file
 from transformers import AutoModelForCausalLM
 
 import shoal
+from shoal.node.membership import own_model
 from shoal.node.storage.genesis import load_genesis
 from tests.training.base_models import write_base
 from tests.training.worker_process import TINY_MODEL
 
 
 def founded(place, model, **more):
-    (node,) = shoal.found_mesh(place, model, **more)
+    (node,) = shoal.create_mesh(place, model, **more)
     genesis, anchor, _ = load_genesis(node / "genesis")
     values = anchor.to_weights().split(genesis.schema.layout.sizes)
     tensors = zip(genesis.schema.tensors, values, strict=True)
@@ -45,14 +46,19 @@ def test_a_saved_model_brings_its_tokenizer(tmp_path):
 
 def test_running_statistics_need_a_choice(tmp_path):
     module = torch.nn.BatchNorm1d(2)
-    with pytest.raises(ValueError, match=r'running_mean\. Say statistics="frozen"'):
+    with pytest.raises(ValueError, match=r'running_mean cannot be .* Pass statistics="frozen"'):
         founded(tmp_path / "a", module)
     assert [*founded(tmp_path / "a", module, statistics="local")[1]] == ["weight", "bias"]
     assert "running_var" in founded(tmp_path / "b", module, statistics="frozen")[1]
 
 
-def test_sums_may_be_masked(tmp_path):
-    genesis, _ = founded(tmp_path / "m", torch.nn.Linear(3, 2), masked_sums=True)
+def test_found_mesh_is_an_alias():
+    assert shoal.found_mesh is shoal.create_mesh is own_model.found_mesh
+
+
+@pytest.mark.parametrize("argument", ["secure_aggregation", "masked_sums"])
+def test_secure_aggregation_under_both_names(tmp_path, argument):
+    genesis, _ = founded(tmp_path / "m", torch.nn.Linear(3, 2), **{argument: True})
     assert genesis.privacy.masked_sums and genesis.budget is None
 
 
@@ -60,7 +66,7 @@ def test_sums_may_be_masked(tmp_path):
     ("model", "why"),
     [
         ({}, "has no weights"),
-        ({"layer": {"w": np.ones(2)}}, "layer is no array"),
+        ({"layer": {"w": np.ones(2)}}, "layer is not a numeric array"),
         ("nowhere.safetensors", "cannot be read"),
         (__file__, "cannot be read as safetensors"),
     ],
@@ -68,5 +74,5 @@ def test_sums_may_be_masked(tmp_path):
 )
 def test_what_is_no_model_is_refused(tmp_path, model, why):
     with pytest.raises(ValueError, match=why):
-        shoal.found_mesh(tmp_path / "m", model)
+        shoal.create_mesh(tmp_path / "m", model)
     assert not (tmp_path / "m").exists()

@@ -101,8 +101,8 @@ def test_a_revision_may_be_named_and_a_path_is_left_alone(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("name", "error", "why"),
     [
-        ("hub:org/none", UnreachableError, "did not deliver org/none"),
-        ("hub:org/tiny@v9", UnreachableError, "did not deliver org/tiny"),
+        ("hub:org/none", UnreachableError, "cannot download org/none"),
+        ("hub:org/tiny@v9", UnreachableError, "cannot download org/tiny"),
         ("hub:../../etc", UserError, "write hub:NAME"),
         ("hub:", UserError, "write hub:NAME"),
     ],
@@ -204,10 +204,10 @@ def test_the_doctor_says_what_has_not_been_fetched() -> None:
 @pytest.mark.parametrize(
     ("name", "error", "why"),
     [
-        ("hub:org/none", UnreachableError, "did not deliver org/none"),
+        ("hub:org/none", UnreachableError, "cannot download org/none"),
         ("hub:../../etc", UserError, "write hub:NAME"),
-        ("hub:org/texts#load.py", UserError, "only files that end with one of .txt, .jsonl"),
-        ("hub:org/texts#*.parquet", UserError, "has no files like [*].parquet"),
+        ("hub:org/texts#load.py", UserError, "must end with one of .txt, .jsonl"),
+        ("hub:org/texts#*.parquet", UserError, "has no files that match [*].parquet"),
     ],
 )
 def test_data_that_cannot_be_had_is_one_line(name: str, error: type[UserError], why: str) -> None:
@@ -219,8 +219,8 @@ def test_data_that_cannot_be_had_is_one_line(name: str, error: type[UserError], 
 @pytest.mark.parametrize(
     ("refusal", "why"),
     [
-        (GatedRepoError, "is gated: request access on the hub"),
-        (RepositoryNotFoundError, "the hub has no dataset org/texts at v2"),
+        (GatedRepoError, "is gated; request access on the Hugging Face Hub"),
+        (RepositoryNotFoundError, "the Hugging Face Hub has no dataset org/texts at v2"),
     ],
 )
 def test_what_the_hub_refuses_is_one_line(

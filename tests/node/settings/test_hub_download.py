@@ -54,7 +54,7 @@ def init(hub: MockHub, place: Path, *words: str) -> subprocess.CompletedProcess[
 def test_data_is_asked_for_and_its_training_split_arrives(hub: MockHub, tmp_path: Path) -> None:
     done = init(hub, tmp_path, "--data", "hub:org/texts")
     assert done.returncode == 0, done.stderr
-    assert "skipped data/part-2.jsonl, not in the training split" in done.stderr
+    assert "only the training split and skipping data/part-2.jsonl;" in done.stderr
     cache = tmp_path / "cache" / "hub" / "datasets--org--texts" / "snapshots"
     assert sorted(each.name for each in cache.glob("*/*/*")) == ["part-0.jsonl", "part-1.jsonl"]
     assert load_settings(tmp_path / "mesh" / "node0").train.data == "hub:org/texts"

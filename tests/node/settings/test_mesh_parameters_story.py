@@ -79,7 +79,7 @@ async def a_quorum_decides(nodes: list[RunningNode]) -> None:
     assert in_force(nodes[2]).clip_factor == 1.25
     assert in_force(nodes[2]).staleness == before.staleness
     assert await asyncio.to_thread(main.main, ["parameters", str(nodes[1].directory)]) == OK
-    with pytest.raises(UserError, match="already in force"):
+    with pytest.raises(UserError, match="already has these values"):
         await approved_by(nodes[1])
     answer = await asyncio.to_thread(mesh_parameters, nodes[2].directory)
     assert answer.in_force == in_force(nodes[2]) and answer.decided is None

@@ -54,12 +54,13 @@ def test_settings_of_a_node_that_a_power_cut_emptied_are_no_defaults(config: Pat
     kept = config.with_name("node.toml.last")
     config.write_text("")
     assert complaint(config).endswith(
-        f"is empty, as after a power cut; bring back its last settings: cp {kept} {config}"
+        "is empty, possibly after a power failure; restore the last working settings with: cp "
+        f"{kept} {config}"
     )
     kept.replace(config)
     assert load_settings(config).train.batch == 3
     config.write_text("\n")
-    assert "write at least listen" in complaint(config)
+    assert "with at least listen" in complaint(config)
 
 
 def test_a_flag_beats_the_environment_which_beats_the_file(

@@ -65,7 +65,7 @@ def test_a_run_may_get_another_end_but_not_where_older_versions_may_take_part() 
     longer = replace(ENDING, epochs=12.5)
     assert decode(encode(longer), ENDING) == longer
     assert decode(encode(GENESIS), ENDING) == GENESIS
-    with pytest.raises(PeerError, match="founded without an end"):
+    with pytest.raises(PeerError, match="created without a fixed run length"):
         decode(encode(longer), GENESIS)
     assert len(encode(GENESIS)) == 66
 
@@ -163,22 +163,22 @@ def test_a_wish_is_read_against_what_is_in_force() -> None:
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [
-        (["clip_factor"], "write key=value"),
-        (["clip_factor="], "write key=value"),
+        (["clip_factor"], "expected KEY=VALUE"),
+        (["clip_factor="], "expected KEY=VALUE"),
         (["clip_facto=3"], "did you mean clip_factor"),
-        (["clip_factor=much"], "write a number"),
-        (["clip_factor=true"], "write a number"),
+        (["clip_factor=much"], "must be a number"),
+        (["clip_factor=true"], "must be a number"),
         (["clip_factor=nan"], "must be from 0.1"),
         (["clip_factor=1" + "0" * 400], "must be from 0.1"),
-        (["local_steps=1.5"], "write a whole number"),
+        (["local_steps=1.5"], "must be an integer"),
         (["local_steps=100001"], "must be from 0 to 100000"),
         (["budget=0"], "must be from 0.0001 to 1000"),
-        (["normalise_steps=yes"], "write true or false"),
-        (["normalise_steps=1"], "write true or false"),
-        (["normalise_steps=false"], "no change: these values are already in force"),
-        (["alpha=2"], "fixed when the mesh was created"),
-        (["staleness=2"], "fixed when the mesh was created"),
-        (["clip_factor=2.0"], "no change: these values are already in force"),
+        (["normalise_steps=yes"], "must be true or false"),
+        (["normalise_steps=1"], "must be true or false"),
+        (["normalise_steps=false"], "the mesh already has these values"),
+        (["alpha=2"], "cannot change after the mesh is created"),
+        (["staleness=2"], "cannot change after the mesh is created"),
+        (["clip_factor=2.0"], "the mesh already has these values"),
     ],
 )
 def test_a_bad_wish_is_refused_in_one_line(words: list[str], complaint: str) -> None:
@@ -190,7 +190,7 @@ def test_a_bad_wish_is_refused_in_one_line(words: list[str], complaint: str) -> 
 def test_a_person_sees_what_holds_what_comes_and_what_never_changes() -> None:
     answer = MeshAnswer(4, 4, GENESIS, replace(GENESIS, clip_factor=3.0))
     text = "\n".join(answer_lines(answer))
-    assert "epoch 4" in text and "decided: 2.0 -> 3.0" in text
+    assert "epoch 4" in text and "next epoch: 2.0 -> 3.0" in text
     assert text.count("fixed: ") == len(FIXED)
     plain = json.loads(json.dumps(as_plain(answer)))
     assert plain["in_force"]["clip_factor"] == 2.0
@@ -201,9 +201,9 @@ def test_a_person_sees_what_holds_what_comes_and_what_never_changes() -> None:
 def test_a_person_sees_what_follows_from_the_dial_among_so_many() -> None:
     answer = MeshAnswer(0, 4, replace(GENESIS, budget=0.008), None)
     lines = {line.split()[0]: line for line in answer_lines(answer)[1:]}
-    assert lines["local_steps"].endswith("0  now 10")
-    assert lines["rounds_per_checkpoint"].endswith("8  now 4")
-    assert lines["start_share"].endswith("0.3  now 0.4")
-    assert "now" not in lines["clip_factor"]
+    assert lines["local_steps"].endswith("0  effective value 10")
+    assert lines["rounds_per_checkpoint"].endswith("8  effective value 4")
+    assert lines["start_share"].endswith("0.3  effective value 0.4")
+    assert "effective value" not in lines["clip_factor"]
     assert as_plain(answer)["worked_out"]["local_steps"] == 10
     assert as_plain(answer)["in_force"]["local_steps"] == 0

@@ -17,6 +17,12 @@ def test_the_page_is_what_the_settings_say_now() -> None:
     assert PAGE.read_text() == page(), "run `make configuration`"
 
 
+def test_privacy_settings_list_every_allowed_value() -> None:
+    assert '| `mode` | `"examples"`, `"none"` |' in page()
+    assert '| `aggregation` | `"clear"`, `"masked"` |' in page()
+    assert "| `secure_aggregation` | `true` or `false` |" in page()
+
+
 def test_it_has_a_row_for_every_setting_with_its_variable_and_default() -> None:
     text = PAGE.read_text()
     for name in setting_names():
@@ -24,7 +30,7 @@ def test_it_has_a_row_for_every_setting_with_its_variable_and_default() -> None:
         assert f"| `{key}`<br>`SHOAL_{section.upper()}__{key.upper()}`" in text
     for each in fields(MeshParameters):
         assert f"| `{each.name}` | " in text
-    assert "| whole number, 0 to 19 | `10` |" in text, "nice, with its range"
+    assert "| integer, 0 to 19 | `10` |" in text, "nice, with its range"
     assert r"`^(auto\|cpu\|cuda(:\d{1,3})?)$`" in text, "a bar would end the cell"
 
 

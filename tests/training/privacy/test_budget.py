@@ -74,9 +74,11 @@ def test_what_other_records_have_cost_counts() -> None:
 
 
 def test_too_few_and_too_many_records_are_refused() -> None:
-    with pytest.raises(TrainingError, match="49 records are fewer than the 50"):
+    with pytest.raises(
+        TrainingError, match="49 records, fewer than the mesh's DP batch size of 50"
+    ):
         Budget.of(PRIVACY, 49, [])
-    with pytest.raises(TrainingError, match="below 1 / the number of records"):
+    with pytest.raises(TrainingError, match="is too large to protect"):
         Budget.of(PRIVACY, 100_000, [])
 
 
@@ -89,10 +91,10 @@ def test_single_records_cannot_be_counted() -> None:
     [
         ({"epsilon": 0}, "epsilon must be from 0.01 to 100"),
         ({"epsilon": float("nan")}, "epsilon must be"),
-        ({"lot": 1.5}, "lot must be a whole number from 1 to"),
+        ({"lot": 1.5}, "lot must be an integer from 1 to"),
         ({"steps": True}, "steps must be"),
-        ({"mode": "central"}, 'mode is "examples"'),
-        ({"eps": 1}, "no setting eps"),
+        ({"mode": "central"}, 'mode must be "examples"'),
+        ({"eps": 1}, "unknown setting privacy.eps"),
         ([], "must be a table"),
     ],
 )

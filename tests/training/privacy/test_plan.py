@@ -15,7 +15,7 @@ def test_a_faster_machine_takes_larger_lots_and_learns_rarer_things():
     slow, fast = plan(600, 600, 600), plan(600, 600, 600, record_s=1e-3)
     assert (slow.privacy.steps, slow.privacy.lot, fast.privacy.lot) == (40, 64, 256)
     assert fast.pattern < slow.pattern < plan(600, 600, 600, epsilon=2.0).pattern
-    assert f"patterns that {slow.pattern} or more" in slow.gain
+    assert f"patterns shared by {slow.pattern} or more" in slow.gain
 
 
 def test_it_does_not_tell_how_many_records_there_are():
@@ -29,7 +29,7 @@ def test_many_records_get_more_steps_and_a_smaller_delta():
 
 
 def test_too_few_records_are_refused_unless_the_founder_has_a_plan():
-    with pytest.raises(TrainingError, match="too few to learn anything"):
+    with pytest.raises(TrainingError, match="cannot learn anything"):
         plan(20)
     own = plan(20, lot=5, steps=7)
-    assert own.privacy == Privacy(lot=5, steps=7) and "too few" in own.gain
+    assert own.privacy == Privacy(lot=5, steps=7) and "cannot learn" in own.gain

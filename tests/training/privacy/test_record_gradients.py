@@ -54,7 +54,7 @@ def opened(place, sequence):
 
 def test_init_plans_last_layers_whose_gradients_are_those_of_the_whole_model(tmp_path, capsys):
     assert found_for_text(tmp_path, 200) == 0
-    assert "no single facts" in capsys.readouterr().out
+    assert "not individual facts" in capsys.readouterr().out
     model, *texts = opened(tmp_path, 32)
     whole, short = (
         summed(model, record_gradients(model, each, CLIP, sequence=32)) for each in texts
@@ -77,7 +77,7 @@ def test_a_record_of_several_long_rows_counts_once_and_sees_no_other(tmp_path):
 
 def test_nothing_is_founded_on_too_few_records(tmp_path, capsys):
     assert found_for_text(tmp_path, 20) == 2
-    assert "too few to learn anything" in capsys.readouterr().err
+    assert "cannot learn anything" in capsys.readouterr().err
     assert not (tmp_path / "mesh/node0").exists()
 
 
