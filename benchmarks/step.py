@@ -50,6 +50,8 @@ DEMO = "demo"
 LIMIT = 1.5
 WARM_STEPS = 2
 ADAPTERS_GOAL = 3.5
+# The share of the layers, counted from the top, that get adapters.
+TOP_SHARE = 0.27
 # Few, so that the lower layers have seen all of them after some steps, which are those of a short
 # text (session.py).
 CONVERSATIONS, SEEING_STEPS, SHORT_BATCH = 12, 8, 2
@@ -116,7 +118,7 @@ def usual_loop(model: Path, corpus: Corpus) -> Iterator[int]:
 def compare_adapters(model: Path, *, steps: int) -> dict[str, Any]:
     """Time steps of adapters and of the usual loop in turns."""
     count = layer_count(json.loads((model / "config.json").read_text(encoding="utf-8")))
-    last = len(last_layers(count))
+    last = len(last_layers(count, TOP_SHARE))
     with tempfile.TemporaryDirectory() as directory:
         place = Path(directory)
         text = facts()[0][:CONVERSATIONS]

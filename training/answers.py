@@ -2,6 +2,8 @@
 
 import logging
 from collections.abc import Sequence
+from contextlib import nullcontext
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -14,6 +16,7 @@ from shoal.training.tokenizer import Tokenizer
 log = logging.getLogger("shoal")
 
 ANSWER_TOKENS = 32
+PROMPT_TOKENS = 512
 # Stands for any message, to find its place in a template.
 MESSAGE = "MESSAGE"
 
@@ -26,6 +29,15 @@ def answers(model: FlatModel, tokenizer: Tokenizer, questions: Sequence[Question
     prompts = [prompt(tokenizer, messages) for messages, _ in questions]
     texts = map(tokenizer.decode, continued(model, tokenizer, prompts, ANSWER_TOKENS))
     return [text.partition(PLAIN_CHAT_STOP)[0].strip() for text in texts]
+
+
+def affordable(tokenizer: Tokenizer, questions: Sequence[Question]) -> list[Question]:
+    """Return the first questions whose prompts fit into PROMPT_TOKENS together, at least one.
+
+    Training pauses while the model answers them.
+    """
+    lengths = accumulate(len(prompt(tokenizer, messages)) for messages, _ in questions)
+    return [*questions[: max(1, sum(length <= PROMPT_TOKENS for length in lengths))]]
 
 
 def continued(
@@ -62,7 +74,8 @@ def continued(
     module: Any = model.module
     module.eval()
     try:
-        with torch.no_grad():
+        # On a GPU, generation keeps the types in which the model is stored.
+        with torch.no_grad(), model.autocast() if model.device.type == "cpu" else nullcontext():
             if beginning:
                 shared = torch.tensor([beginning], device=model.device)
                 how |= _state_after(module, shared, len(prompts))

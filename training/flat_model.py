@@ -15,11 +15,12 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 
+from shoal.training.device import multiplies_bfloat16
 from shoal.training.errors import TrainingError
 from shoal.training.frozen import is_held
 from shoal.training.masking import NOT_ASKED, mask
@@ -38,6 +39,8 @@ from shoal.training.shared_beginnings import has_shared, seen, without_repeats
 
 KEPT_TENSORS = "kept_tensors"
 PIECE_VALUES = 1 << 20
+# In narrower models, the conversions to bfloat16 cost about as much as its products save.
+BFLOAT16_WIDTH = 256
 # Tolerated difference between logits, relative to the largest. GPUs compute in bfloat16.
 ROUNDING = {"cpu": 1e-4, "cuda": 3e-2}
 # The prefix that peft adds to the names of adapter tensors in files, and a part that it removes.
@@ -86,6 +89,8 @@ class FlatModel:
         # Whether to put documents in one long row: flash attention separates them only there.
         self.in_one_row = False
         self._adds_in_place = False
+        # Whether the loss is computed with bfloat16 products.
+        self.in_bfloat16 = self.device.type == "cuda"
         takes = inspect.signature(self.module.forward).parameters.values()
         # Whether its output layer can be told for which tokens to compute anything.
         self.picks_logits = any(each.name == "logits_to_keep" for each in takes)
@@ -212,7 +217,7 @@ class FlatModel:
         # Few answers may leave nothing to learn in a batch.
         count = max(1, count)
         shown = sent(shown, self.device)
-        autocast = torch.autocast("cuda", torch.bfloat16, enabled=self.device.type == "cuda")
+        autocast = self.autocast()
         head = output_layer(self.module)
         # Its own tensor for this gradient would be the largest of a step.
         adding = adding_gradient(head if self._adds_in_place else None)
@@ -237,6 +242,27 @@ class FlatModel:
             with autocast, knowing_documents(several=several), lower, adding:
                 logits = self.module(input_ids=shown, **further).logits.flatten(0, 1).float()
         return cross_entropy(logits, asked, likely) * processes / count
+
+    def autocast(self) -> AbstractContextManager[Any]:
+        """Return a reusable context in which products have the precision of training."""
+        if not self.in_bfloat16:
+            return nullcontext()
+        return torch.autocast(self.device.type, torch.bfloat16)
+
+    def use_bfloat16_if_faster(self) -> None:
+        """Train adapters with bfloat16 products on a CPU that has instructions for them.
+
+        The adapters, their gradients and the optimiser's state stay in float32.
+        """
+        width = getattr(text_config(self.module), "hidden_size", 0)
+        is_faster = width >= BFLOAT16_WIDTH and multiplies_bfloat16(self.device)
+        if self.device.type != "cpu" or not is_held(self.module) or not is_faster:
+            return
+        self.in_bfloat16 = True
+        for each in self.module.modules():
+            if hasattr(each, "cast_input_dtype_enabled"):
+                # peft would convert each input to float32, only for autocast to convert it back.
+                cast(Any, each).cast_input_dtype_enabled = False
 
     @cached_property
     def ends_with_output(self) -> bool:

@@ -28,6 +28,11 @@ READY_VALUES = 1 << 26
 Weights = Callable[[torch.dtype], torch.Tensor]
 
 
+def _is_autocast(inputs: torch.Tensor) -> bool:
+    """Whether products of these inputs are computed in bfloat16, as they always are on a GPU."""
+    return inputs.is_cuda or torch.is_autocast_enabled("cpu")
+
+
 class _Product(torch.autograd.Function):
     """x W^T + b, with a gradient for x alone."""
 
@@ -37,7 +42,7 @@ class _Product(torch.autograd.Function):
     @staticmethod
     def forward(inputs: torch.Tensor, weights: Weights, bias: torch.Tensor | None) -> torch.Tensor:
         # What autocast computes in on a GPU.
-        kind = HELD_AS if inputs.is_cuda else inputs.dtype
+        kind = HELD_AS if _is_autocast(inputs) else inputs.dtype
         return functional.linear(
             inputs.to(kind), weights(kind), None if bias is None else bias.to(kind)
         )
@@ -57,7 +62,7 @@ class FrozenLinear(torch.nn.Linear):
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the product in the type of the inputs."""
-        if inputs.is_cuda:
+        if _is_autocast(inputs):
             # Autocast computes in bfloat16.
             return super().forward(inputs)
         return self.product(inputs)

@@ -21,9 +21,6 @@ USUAL_ADAPTERS = {"rank": 8, "alpha": 16}
 WHOLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 SHARDS = "model-*-of-*.safetensors"
-# The share of a causal model's layers, the last ones, that get adapters by default. Chosen by
-# `python -m benchmarks.adapters`.
-LAST_SHARE = 0.27
 _OPTIONAL = {"layers", "modules_to_save"}
 _FILE = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors|model\.safetensors\.index\.json")
 _MODULE = re.compile(r"[A-Za-z0-9_.]{1,200}")
@@ -97,8 +94,8 @@ def _require_layers(layers: object) -> None:
         raise TrainingError("layers must be in ascending order")
 
 
-def last_layers(count: int, share: float = LAST_SHARE) -> list[int]:
-    """Return the numbers of the layers that get adapters by default, for a model of `count`."""
+def last_layers(count: int, share: float) -> list[int]:
+    """Return the numbers of the top `share` of `count` layers, at least one."""
     return [*range(count - max(1, round(share * count)), count)]
 
 

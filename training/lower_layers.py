@@ -50,7 +50,7 @@ class LowerLayers:
 
     def left_alone(self) -> None:
         """Prepare for steps that compute the layers above alone."""
-        if self._model.device.type == "cpu":
+        if not self._model.in_bfloat16:
             hold_ready((*self._upper, self._head))
 
     def states(self, tokens: torch.Tensor) -> torch.Tensor:
@@ -58,6 +58,10 @@ class LowerLayers:
 
         tokens: int64 [n, length].
         """
+        with self._model.autocast():
+            return self._states(tokens)
+
+    def _states(self, tokens: torch.Tensor) -> torch.Tensor:
         found: list[torch.Tensor] = []
 
         def keep(hidden: torch.Tensor) -> torch.Tensor:
@@ -78,19 +82,6 @@ class LowerLayers:
         there = sent(states, self._model.device)
         with self._passing(self._lower, lambda hidden: there.view_as(hidden).to(hidden.dtype)):
             yield
-
-    @contextmanager
-    def learning(self) -> Iterator[None]:
-        """Have gradients go through them, as if they had adapters."""
-
-        def require(layer: torch.nn.Module, given: Any, named: Any) -> None:
-            (given[0] if given else named["hidden_states"]).requires_grad_()
-
-        hook = self._lower[0].register_forward_pre_hook(require, with_kwargs=True)
-        try:
-            yield
-        finally:
-            hook.remove()
 
     @contextmanager
     def _passing(
@@ -124,7 +115,7 @@ class LowerLayers:
         hooks = [each.register_forward_hook(note) for each in (*self._lower, *self._upper)]
         try:
             usual = self._logits(tokens[None], positions)
-            states = self.states(tokens.view(2, TRIED))
+            states = self._states(tokens.view(2, TRIED))
             self.width = states.shape[-1]
             with self.giving(states):
                 found = self._logits(tokens[None], positions)

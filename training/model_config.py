@@ -9,6 +9,9 @@ MASKED_SUFFIX = "ForMaskedLM"
 BY_PROGRAMS = "shoal_by_programs"
 # In that of a model for another task of transformers than language modelling (kinds/): its name.
 KIND = "shoal_kind"
+# Marks a mesh that fine-tunes a pretrained causal model in shuffled epochs (shuffled_epochs.py),
+# with the run length and the defaults that go with them. Older meshes lack it and keep their rules.
+BY_EPOCHS = "shoal_by_epochs"
 # Keys that make transformers load code or kernels, such as attn_implementation. Caches name classes
 # of its own.
 _OTHER_CODE = re.compile(
@@ -45,6 +48,11 @@ def default_config() -> dict[str, Any]:
 def is_by_programs(config: Mapping[str, Any]) -> bool:
     """Whether Shoal's own steps cannot train a model, but programs of its members do."""
     return config.get(BY_PROGRAMS) is True
+
+
+def is_by_epochs(config: Mapping[str, Any]) -> bool:
+    """Whether a mesh's model is fine-tuned in shuffled epochs."""
+    return config.get(BY_EPOCHS) is True
 
 
 def is_masked_lm(config: Mapping[str, Any]) -> bool:

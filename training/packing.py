@@ -6,7 +6,7 @@ a sequence, the part up to that token is taken; where states are remembered, the
 of (remembered_text.py).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -25,6 +25,20 @@ if TYPE_CHECKING:
 DRAWS_MAX = 200
 # How far to look for the next learned token.
 SEARCH_TOKENS = 1 << 16
+# Marks that are scanned at a time, since they may be in a large file.
+BLOCK_TOKENS = 1 << 24
+
+
+class Window(NamedTuple):
+    """A range of input tokens within one document."""
+
+    begin: int
+    end: int
+
+    @property
+    def length(self) -> int:
+        """The number of tokens."""
+        return self.end - self.begin
 
 
 class Likely(NamedTuple):
@@ -106,6 +120,54 @@ def packed(
         torch.from_numpy(asked[:, 1:]),
         torch.from_numpy((places - begun)[:, :-1]),
         torch.from_numpy(starts[:, None] + places[:-1]),
+        None if text is None else text.giving,
+    )
+
+
+def document_begins(marks: Marks) -> npt.NDArray[np.int64]:
+    """Return the index of the first token of each document."""
+    blocks = range(0, len(marks), BLOCK_TOKENS)
+    found = [at + np.flatnonzero(marks[at : at + BLOCK_TOKENS] & FIRST) for at in blocks]
+    return np.concatenate(found)
+
+
+def split_into_windows(
+    marks: Marks, sequence: int
+) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Split each document into windows of at most `sequence` tokens; return their begins and
+    ends."""
+    documents = np.union1d(0, document_begins(marks))
+    windows = -(-np.diff(documents, append=len(marks)) // sequence)
+    before = np.repeat(np.cumsum(windows) - windows, windows)
+    begins = np.repeat(documents, windows) + sequence * (np.arange(len(before)) - before)
+    return begins, np.append(begins[1:], len(marks))
+
+
+def packed_windows(
+    tokens: Tokens,
+    marks: Marks,
+    rows: Sequence[Sequence[Window]],
+    sequence: int,
+    text: "RememberedText | None" = None,
+) -> Packed:
+    """Return one padded sequence for each row of windows. `text` is the activation cache."""
+    input_ids, labels, positions, indices = np.zeros((4, len(rows), sequence), np.int64)
+    labels[:] = NOT_ASKED
+    for row, windows in enumerate(rows):
+        at = 0
+        for begin, end in windows:
+            # The padding continues the last window, so it needs no attention mask of its own.
+            positions[row, at:] = np.arange(sequence - at)
+            indices[row, at:] = np.minimum(np.arange(begin, begin + sequence - at), end - 1)
+            input_ids[row, at : at + end - begin] = tokens[begin:end]
+            targets = np.flatnonzero(marks[begin + 1 : end + 1] == LEARNED)
+            labels[row, at + targets] = tokens[begin + 1 + targets]
+            at += end - begin
+    return Packed(
+        torch.from_numpy(input_ids),
+        torch.from_numpy(labels),
+        torch.from_numpy(positions),
+        torch.from_numpy(indices),
         None if text is None else text.giving,
     )
 

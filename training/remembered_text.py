@@ -19,8 +19,9 @@ import numpy.typing as npt
 import torch
 
 from shoal.training.data import Corpus
-from shoal.training.encoding import FIRST, Marks
+from shoal.training.encoding import Marks
 from shoal.training.lower_layers import LowerLayers
+from shoal.training.packing import split_into_windows
 from shoal.training.tokenizer import Tokens
 
 # For both parts of a corpus. What is larger is hardly read often enough.
@@ -47,11 +48,7 @@ class RememberedText:
         """at_once: sequences to compute together. directory: for the file. Raises OSError."""
         self._tokens, self.lower = tokens, lower
         self._at_once = at_once
-        documents = np.union1d(0, np.flatnonzero(marks & FIRST))
-        parts = -(-np.diff(documents, append=len(tokens)) // sequence)
-        before = np.repeat(np.cumsum(parts) - parts, parts)
-        self._begins = np.repeat(documents, parts) + sequence * (np.arange(len(before)) - before)
-        self._ends = np.append(self._begins[1:], len(tokens))
+        self._begins, self._ends = split_into_windows(marks, sequence)
         self._is_known = np.zeros(len(self._begins), bool)
         shape = (len(tokens), lower.width)
         with tempfile.TemporaryFile(dir=directory) as file:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 import torch
 
 from shoal.training.adapters import adapted_model
-from shoal.training.answers import answers
+from shoal.training.answers import affordable, answers
 from shoal.training.conversations import Question
 from shoal.training.data import Corpus, Source, load
 from shoal.training.device import device_of_rank, pick_device
@@ -31,7 +31,7 @@ from shoal.training.local_steps import LocalTrainer, Schedule
 from shoal.training.lora import Lora, require_base
 from shoal.training.lower_layers import LowerLayers
 from shoal.training.model import attend_by, build_model
-from shoal.training.model_config import KIND, is_masked_lm
+from shoal.training.model_config import KIND, is_by_epochs, is_masked_lm
 from shoal.training.privacy.budget import Spent, Steps
 from shoal.training.privacy.privacy import Privacy, require_private
 from shoal.training.privacy.private_steps import PrivateTrainer
@@ -42,6 +42,7 @@ from shoal.training.remembered_text import remembering
 from shoal.training.rewording import with_rewordings
 from shoal.training.run_ahead import compile_layers
 from shoal.training.shared_text import part_of
+from shoal.training.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
 from shoal.training.task_name import TaskName
 from shoal.training.task_training import Examples, TaskModel
 from shoal.training.token_files import MEMORY_BYTES
@@ -324,7 +325,12 @@ class TrainingSession:
         """material: the result of `read_material`; None to read it here. rank: of this process
         among those that share each batch."""
         self.tokenizer, self._source = material or read_material(config)
+        # Tokens per step, if the data is read in shuffled epochs.
+        self._epoch_step_tokens = config.batch * config.sequence
         if config.fit_batch and config.processes == 1 and isinstance(self._source, Corpus):
+            self._epoch_step_tokens = default_step_tokens(
+                len(self._source.train), batch=config.batch, sequence=config.sequence
+            )
             batch = fitting_batch(config.batch, config.sequence, len(self._source.train))
             config = replace(config, batch=batch)
         self._config = config
@@ -335,6 +341,8 @@ class TrainingSession:
             if isinstance(self._source, Examples):
                 self._source = replace(self._source, rank=rank, processes=config.processes)
         self.model = fresh_model(config, config.seed, pick_device(device))
+        if config.privacy is None and isinstance(self._source, Corpus):
+            self.model.use_bfloat16_if_faster()
         if config.attention != "auto":
             attend_by(self.model.module, config.attention)
             self.model.in_one_row = config.attention.startswith("flash")
@@ -381,17 +389,31 @@ class TrainingSession:
             return
         if config.processes == 1 and self.model.device.type == "cpu":
             self.model.add_gradients_in_place()
+        epochs = self._shuffled_epochs()
         self._trainer = LocalTrainer(
             self.model,
-            self._source,
+            epochs or self._source,
             schedule,
-            batch=config.batch,
+            batch=config.batch if epochs is None else epochs.sequences,
             sequence=sequence,
             # A task's batches cannot be divided.
             micro_batch=config.micro_batch if isinstance(self._source, Corpus) else 0,
             weight_decay=config.weight_decay,
             muon_scale=config.muon_scale,
             seed=config.seed,
+        )
+
+    def _shuffled_epochs(self) -> ShuffledEpochs | None:
+        """Return the training data in shuffled epochs, or None to sample it with replacement."""
+        source = self._source
+        if not is_by_epochs(self._config.model) or not isinstance(self._text, Corpus):
+            return None
+        assert isinstance(source, Corpus), "it is a part of the text"
+        # Replay is mixed in by chance, at a fixed rate.
+        if source.marks is None or self.rehearsal or len(self._text.train) > CORPUS_TOKENS_MAX:
+            return None
+        return ShuffledEpochs(
+            source, tokens=self._epoch_step_tokens, sequence=self._config.sequence
         )
 
     def lead(self, leader: "Leader") -> None:
@@ -423,7 +445,7 @@ class TrainingSession:
         if self._leader is not None:
             self._leader.share_text(members)
         self.lower_layers = self._learn_part(members)
-        self._trainer.corpus = self._source
+        self._trainer.corpus = self._shuffled_epochs() or self._source
 
     def _learn_part(self, members: Sequence[str]) -> str:
         """Take up what falls to the first of these members; returns as `_remember`."""
@@ -499,7 +521,8 @@ class TrainingSession:
     @property
     def step_tokens(self) -> int:
         """Number of tokens, or of a task's examples, per step."""
-        return self._trainer.step_tokens
+        data = self._trainer.corpus
+        return data.step_tokens if isinstance(data, ShuffledEpochs) else self._trainer.step_tokens
 
     def allows(self, steps: int) -> bool:
         """Whether the privacy budget, if there is one, has room for these steps."""
@@ -553,7 +576,7 @@ class TrainingSession:
             round=order.round,
             loss=loss,
             steps=order.steps,
-            tokens=order.steps * self._trainer.step_tokens,
+            tokens=order.steps * self.step_tokens,
             seconds=self._clock() - started,
             spent=None if spending is None else spending.result(),
         )
@@ -590,9 +613,9 @@ class TrainingSession:
     def questions(self) -> list[Question]:
         """Some of this node's text that nobody trains on, if the model could answer them."""
         is_alone = not self._config.shard_base and self.model.mask_token is None
-        return (
-            self._source.summary.questions if isinstance(self._source, Corpus) and is_alone else []
-        )
+        if not isinstance(self._source, Corpus) or self.tokenizer is None or not is_alone:
+            return []
+        return affordable(self.tokenizer, self._source.summary.questions)
 
     def answers(self, path: Path | None) -> list[str]:
         """Return what a checkpoint answers to these questions; as `evaluate_file`."""

@@ -15,7 +15,7 @@ import torch
 from shoal.training.masking import NOT_ASKED
 from shoal.training.packing import Packed
 
-# Tokens of a sequence. In longer ones, attention would cost more than beginnings save.
+# In a sequence of this many tokens, attention takes about half as long as all other operations.
 LENGTH = 512
 Places = npt.NDArray[np.int64]
 
@@ -35,11 +35,10 @@ def without_repeats(batch: Packed) -> Packed:
     """Return a batch with the same tokens to learn in other sequences, each after the same text:
     without beginnings that come up again, and what follows the last such token of a document."""
     shown = batch.shown.flatten()
-    documents = _documents(batch)
-    rows: list[list[_Document]] = [[] for _ in range(1 + sum(map(len, documents)) // LENGTH)]
-    for each in sorted(documents, key=len, reverse=True):
-        min(rows, key=lambda row: sum(map(len, row))).append(each)
-    kept = [torch.from_numpy(_kept(shown.numpy(), row)) for row in rows if row]
+    documents = sorted(_documents(batch), key=len, reverse=True)
+    fewest = 1 + sum(map(len, documents)) // (2 * LENGTH)
+    layouts = (_rows(shown.numpy(), documents, count) for count in range(fewest, 2 * fewest + 2))
+    kept = [torch.from_numpy(row) for row in min(layouts, key=_cost)]
     length = max(map(len, kept), default=1)
     places = torch.zeros((len(kept) or 1, length), dtype=torch.long)
     fills = torch.ones_like(places)
@@ -54,6 +53,20 @@ def without_repeats(batch: Packed) -> Packed:
         positions=batch.positions.flatten()[places] + fills.cumsum(1),
         places=batch.places.flatten()[places],
     )
+
+
+def _rows(input_ids: Places, documents: list[_Document], count: int) -> list[Places]:
+    """Divide documents, longest first, among at most `count` sequences of similar length."""
+    rows: list[list[_Document]] = [[] for _ in range(count)]
+    for each in documents:
+        min(rows, key=lambda row: sum(map(len, row))).append(each)
+    return [_kept(input_ids, row) for row in rows if row]
+
+
+def _cost(rows: list[Places]) -> int:
+    """Estimate the relative time of a step, including padding and attention."""
+    length = max(map(len, rows), default=0)
+    return len(rows) * length * (2 * LENGTH + length)
 
 
 def _documents(batch: Packed) -> list[_Document]:

@@ -17,15 +17,13 @@ import numpy as np
 import numpy.typing as npt
 
 from shoal.training.data import Corpus
-from shoal.training.encoding import FIRST, Marks
+from shoal.training.packing import document_begins
 from shoal.training.token_files import MEMORY_BYTES, Owners
 
 PRIVATE = (
     "?split=members: with [privacy], members do not tell each other how much text they have, so "
     "they cannot share one; leave it out"
 )
-# How many marks to look at at once.
-BLOCK_TOKENS = 1 << 24
 # Steps of a mixing function for 64 bits: a right shift, then a factor.
 # Source: SplitMix64 (Steele et al., 2014, doi:10.1145/2660193.2660195), in Stafford's variant 13.
 _MIX = ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1))
@@ -68,20 +66,13 @@ def part_of(
     train, marks = text.train, text.marks[0]
     # A single document, of which the end is held out, has no number.
     if len(members) > 1 and text.owners is not None:
-        begins = _begins(marks)
+        begins = document_begins(marks)
         ends = np.append(begins[1:], len(marks))
         own = fall_to_first(text.owners, members)
         if (ends - begins)[own].sum() >= least:
             places = [*zip(begins[own].tolist(), ends[own].tolist(), strict=True)]
             train, marks = (_taken(each, places, directory) for each in (train, marks))
     return replace(text, train=train, marks=None if one_stream else (marks, text.marks[1]))
-
-
-def _begins(marks: Marks) -> npt.NDArray[np.int64]:
-    """Return where documents begin."""
-    blocks = range(0, len(marks), BLOCK_TOKENS)
-    found = [at + np.flatnonzero(marks[at : at + BLOCK_TOKENS] & FIRST) for at in blocks]
-    return np.concatenate(found)
 
 
 def _taken(values: Any, places: Sequence[tuple[int, int]], directory: Path | None) -> Any:

@@ -2,7 +2,6 @@
 shows which layers are worth their time."""
 
 import time
-from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import cast
 
@@ -58,30 +57,6 @@ def require_learning(model: FlatModel, sequence: int) -> None:
         model.flat.copy_(weights)
     if not bool(torch.isfinite(loss)):
         raise TrainingError(f"{name} has a loss of {float(loss)} before the first step")
-
-
-def share_of_step(model: FlatModel) -> float | None:
-    """Return the processor time of a step that leaves out the layers below the first adapters, as a
-    share of one through all layers; None if the model does not work without them."""
-    lower = LowerLayers.of(model)
-    if lower is None:
-        return None
-    window = torch.arange(TIMED_TOKENS + 1)[None] % model.vocabulary_size
-
-    def seconds(of_lower: AbstractContextManager[None]) -> float:
-        began = time.process_time()
-        with of_lower:
-            loss = model.loss(window)
-            loss.backward()  # type: ignore[no-untyped-call]
-        return time.process_time() - began
-
-    states = lower.states(window[:, :-1])
-    try:
-        few = min(seconds(lower.giving(states)) for _ in range(TIMED))
-        all_layers = min(seconds(lower.learning()) for _ in range(TIMED))
-    finally:
-        model.gradient.zero_()
-    return few / all_layers
 
 
 def seconds_a_record(model: FlatModel, source: Source, sequence: int) -> float:

@@ -58,11 +58,14 @@ from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
 from shoal.node.telemetry.trackers import open_trackers
+from shoal.training.model_config import is_by_epochs
 from shoal.training.process import return_large_blocks
 from shoal.training.task_name import TaskName
 
 log = structlog.get_logger()
 
+# The default of `train.rehearsal` in meshes that do not train in shuffled epochs.
+EARLIER_REHEARSAL = 0.2
 ENDLESS = (
     "--until-done: this run has no end; found one with `shoal init --epochs N`, or stop this node "
     "with Ctrl-C"
@@ -121,6 +124,7 @@ async def open_node(settings: Settings) -> Opened:
             settled=settled,
             database=database,
             read_anchor=partial(read_anchor, directory, genesis.schema),
+            initial_tokens=_initial_tokens(genesis),
         )
         spent = json.loads(await database.get_meta(SPENT) or b"{}")
         facts = RoundFacts(
@@ -145,6 +149,20 @@ async def open_node(settings: Settings) -> Opened:
         await database.close()
         raise
     return Opened(node, genesis, model, database, spent)
+
+
+def _initial_tokens(genesis: Genesis) -> int:
+    """Return the argument of this name for `run_length.run_tokens`."""
+    if not is_by_epochs(genesis.model_config):
+        return 0
+    return sum(member.shard_tokens for member in genesis.initial_members)
+
+
+def _replay_share(train: TrainSettings, genesis: Genesis) -> float:
+    """Return `train.rehearsal`, whose default depends on when the mesh was created."""
+    if "rehearsal" in train.model_fields_set or is_by_epochs(genesis.model_config):
+        return train.rehearsal
+    return EARLIER_REHEARSAL
 
 
 def _first_ledger(genesis: Genesis) -> Ledger:
@@ -250,7 +268,7 @@ def worker_configuration(
         "fit_batch": mesh.ends and "batch" not in train.model_fields_set,
         "sequence": train.sequence,
         "micro_batch": train.micro_batch,
-        "rehearsal": train.rehearsal,
+        "rehearsal": _replay_share(train, genesis),
         "activation_checkpointing": train.activation_checkpointing,
         "attention": train.attention,
         "compile": train.compile,

@@ -72,6 +72,7 @@ class SharedModel:
         settled: SettledState,
         database: Database,
         read_anchor: Callable[[int], Anchor],
+        initial_tokens: int = 0,
     ) -> None:
         """Take ownership of `committed`, which becomes the live anchor and is changed in place.
 
@@ -81,6 +82,8 @@ class SharedModel:
         self.mesh_id = mesh_id
         self.mesh = mesh
         self.rule = rule
+        # For the length of the run; see settings/run_length.py.
+        self.initial_tokens = initial_tokens
         self.index = DeltaIndex(mesh_id, settled)
         self.tally = rule.tally(me, self.index, committed)
         self._database = database

@@ -21,8 +21,8 @@ QUIET_S = 4.0
 
 def run_tokens(model: Model, replica: Replica) -> int:
     """After how many tokens of the whole mesh the run ends; 0: never."""
-    text = sum(each.shard_tokens for each in replica.ledger.members.values())
-    return run_length.run_tokens(model.mesh(), text)
+    shards = [each.shard_tokens for each in replica.ledger.members.values()]
+    return run_length.run_tokens(model.mesh(), shards, model.initial_tokens)
 
 
 def watch_for_cuts(

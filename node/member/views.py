@@ -17,6 +17,7 @@ class Model(Protocol):
     mesh: Callable[[], MeshParameters]
     index: DeltaIndex
     tally: Tally
+    initial_tokens: int
 
     @property
     def schema(self) -> ModelSchema: ...

@@ -16,7 +16,6 @@ from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.memory import require_memory
 from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import Identity
-from shoal.node.membership.adapted_layers import with_worthwhile_layers
 from shoal.node.membership.plan_kind import TaskPlan, kind_settings
 from shoal.node.membership.plan_privacy import plan_privacy
 from shoal.node.membership.sequence_length import USUAL, fitting_sequence, sequence_setting
@@ -53,7 +52,7 @@ from shoal.training.model import (
     with_kept_tensors,
     with_mask_token,
 )
-from shoal.training.model_config import KIND, default_config, is_masked_lm
+from shoal.training.model_config import BY_EPOCHS, KIND, default_config, is_by_epochs, is_masked_lm
 from shoal.training.model_files import as_trained, model_files
 from shoal.training.privacy.privacy import SHARD_TOKENS, Privacy, require_private
 from shoal.training.shared_text import PRIVATE
@@ -151,6 +150,18 @@ class Start:
         task = plan.task
         return cls(task.config, None, plan.files, task.kind.files, task.lora, task)
 
+    def with_sampling_rule(self) -> Self:
+        """Mark the configuration of a pretrained causal model for training in shuffled epochs.
+
+        DP-SGD needs its own sampling. A checkpoint of another mesh may bring the mark along.
+        """
+        if self.task is not None:
+            return self
+        config = {name: value for name, value in self.config.items() if name != BY_EPOCHS}
+        if self.base is not None and not self.by_record and not is_masked_lm(config):
+            config[BY_EPOCHS] = True
+        return replace(self, config=config)
+
     def model(self, seed: int) -> FlatModel:
         """Return the model with its initial weights; raises TrainingError."""
         if isinstance(self.task, KindTask):
@@ -219,9 +230,7 @@ def create_mesh(
     tokenizer: Path | None = None,
     settings: Mapping[str, Any] | None = None,
     listen_everywhere: bool = False,
-    layers_are_open: bool = False,
     learned: Path | None = None,
-    rate_of_all: float | None = None,
     plan: TaskPlan | None = None,
     said: Preset | None = None,
 ) -> CreatedMesh:
@@ -247,6 +256,7 @@ def create_mesh(
         if privacy is not None and privacy.has_budget:
             require_private(start.config, settings or {})
             start = replace(start, by_record=True)
+        start = start.with_sampling_rule()
         check_tokenizer_names(start.tokenizer_files)
         size = 0 if start.task is not None else count_parameters(start.config)
         if start.task is None and lora is None:
@@ -262,11 +272,6 @@ def create_mesh(
             model.loss(
                 start.read(sources[0]).batch(seed=seed, round=0, step=0, batch=1, sequence=1)
             )
-        if layers_are_open:
-            start, model, layers = with_worthwhile_layers(start, model, seed)
-            lora = start.lora
-            if lora is not None and lora.layers is None and rate_of_all is not None:
-                parameters = replace(parameters, learning_rate=rate_of_all)
         anchor = first_anchor(model)
         tokens, summary = _read_sources(sources, start, model, sequence, privacy)
         spending: tuple[str, ...] = ()
@@ -281,7 +286,9 @@ def create_mesh(
                 has_adapters=lora is not None,
             )
         elif start.task is None:
-            sequence = fitting_sequence(settings or {}, model.context_length, summary)
+            sequence = fitting_sequence(
+                settings or {}, model.context_length, summary, whole=is_by_epochs(start.config)
+            )
     except TrainingError as error:
         raise UserError(str(error)) from None
     except PeerError as error:
@@ -289,7 +296,12 @@ def create_mesh(
     fit = Fit({}, 0)
     if start.task is None and not start.by_record:
         sequence, fit = fit_sequence(
-            settings or {}, start.config, lora, sequence=sequence, nodes=nodes
+            settings or {},
+            start.config,
+            lora,
+            sequence=sequence,
+            nodes=nodes,
+            corpus_tokens=summary.tokens if parameters.ends else 0,
         )
     shared = {
         **sequence_setting(sequence),

@@ -43,12 +43,12 @@ from shoal.node.settings.presets import (
 )
 from shoal.node.settings.run_length import usual_epochs
 from shoal.node.storage.checkpoints import ADAPTER_WEIGHTS
-from shoal.node.storage.genesis import load_genesis, parse_document
+from shoal.node.storage.genesis import Genesis, load_genesis, parse_document
 from shoal.training.errors import TrainingError
 from shoal.training.kinds.kinds import KINDS
 from shoal.training.lora import USUAL_ADAPTERS, Lora, base_files, last_layers, require_base
 from shoal.training.model import count_parameters, hidden_layers, layer_count
-from shoal.training.model_config import is_masked_lm
+from shoal.training.model_config import is_by_epochs, is_masked_lm
 from shoal.training.model_files import as_trained, has_tokenizer
 from shoal.training.privacy.plan import is_planned
 from shoal.training.privacy.privacy import Privacy
@@ -62,8 +62,7 @@ _MODEL_FILE_BYTES_MAX = 1 << 20
 TUNING = {"muon_scale": 0.0, "learning_rate": 1e-4, "warmup_tokens": 10_000}
 # Adapters are new, and so small that they can be sent whole.
 TUNING_ADAPTERS = {**TUNING, "learning_rate": 1e-3, "budget": 8.0}
-# Adapters of the last layers alone learn facts much sooner with a rate so many times as high
-# (examples/chat/facts.py).
+# If only some layers have adapters, they need a learning rate that is this many times as high.
 LAST_LAYERS_TIMES = 3
 # These learning rates suit models of up to this size. That of a larger one falls with the root of
 # its parameters, which gives adapters of 7 billion 1.4e-4; Dettmers et al. (2023) took 2e-4 there,
@@ -195,7 +194,7 @@ def make_mesh(
     config = read_model_config(config_file)
     said, privacy = chosen, chosen_privacy(chosen, where)
     is_private = privacy is not None and privacy.has_budget
-    plan, layers_are_open, rate_of_all = None, False, None
+    plan = None
     if kind := wanted_kind(config, base, node_sources(source, nodes)[0], task):
         if learned is not None:
             raise UserError(
@@ -219,14 +218,13 @@ def make_mesh(
         if adapters and not chosen.lora:
             usual = _usual_adapters(config, base, is_private=is_private)
             chosen = dataclasses.replace(chosen, lora=usual)
-            layers_are_open = "layers" in usual and not is_private
         elif chosen.lora and base is not None:
             usual = _usual_adapters(config, base, is_private=is_private)
             # A table that names no layers adapts all.
             usual.pop("layers", None)
             chosen = dataclasses.replace(chosen, lora={**usual, **chosen.lora})
         if base is not None:
-            chosen, rate_of_all = _for_tuning(chosen, config or {})
+            chosen = _for_tuning(chosen, config or {})
         lora = chosen_adapters(chosen, str(preset), base)
     planned = planned_settings(preset, flags)
     ends = privacy is None and _ends(chosen, planned, tunes=base is not None)
@@ -267,9 +265,7 @@ def make_mesh(
         tokenizer=tokenizer,
         settings=with_preset(chosen, {}, flags),
         listen_everywhere=listen_everywhere,
-        layers_are_open=layers_are_open,
         learned=learned,
-        rate_of_all=rate_of_all,
         plan=plan,
         said=said,
     )
@@ -301,10 +297,7 @@ def make_mesh(
         threads=settings[0].train.threads,
         privacy=promise,
         spending=created.spending,
-        end=end_of(
-            parameters,
-            sum(initial_member.shard_tokens for initial_member in genesis.initial_members),
-        ),
+        end=end_of(genesis),
         layers=created.layers,
     )
 
@@ -505,13 +498,15 @@ def with_masked_sums(preset: Preset, where: str) -> Preset:
     return dataclasses.replace(preset, mesh={**usual, **preset.mesh, **always})
 
 
-def end_of(parameters: MeshParameters, text_tokens: int) -> str:
-    """When a run ends, as a sentence; "" for never."""
-    if not parameters.ends:
+def end_of(genesis: Genesis) -> str:
+    """Describe when the run ends; return "" if it has no end."""
+    if not genesis.parameters.ends:
         return ""
-    epochs = parameters.epochs or usual_epochs(text_tokens)
-    times = f"{epochs:.0f} times" if epochs > 1 else f"{epochs:.0%} of it"
-    return f"once all members' text has been read, {times}; --epochs changes that, 0 is no end"
+    tokens = sum(member.shard_tokens for member in genesis.initial_members)
+    shuffled = is_by_epochs(genesis.model_config)
+    epochs = genesis.parameters.epochs or usual_epochs(tokens, shuffled=shuffled)
+    amount = "1 epoch" if epochs == 1 else f"{epochs:.3g} epochs"
+    return f"after {amount} over all members' data; --epochs changes that, and 0 means no end"
 
 
 def _shared_by_all(preset: Preset, flags: Mapping[str, object]) -> tuple[Preset, dict[str, object]]:
@@ -535,26 +530,18 @@ def _usual_adapters(
         raise UserError("--lora adapts a pretrained model; name its directory with --model")
     modules = _fact_of_base(hidden_layers, config)
     usual = {**USUAL_ADAPTERS, "target_modules": modules}
-    if is_masked_lm(config):
+    if is_masked_lm(config) or not is_private:
         return usual
-    count = _fact_of_base(layer_count, config)
-    if is_private:
-        return {
-            **usual,
-            **plan_privacy.ADAPTERS,
-            "layers": last_layers(count, plan_privacy.LAST_SHARE),
-        }
-    return {**usual, "layers": last_layers(count)}
+    layers = last_layers(_fact_of_base(layer_count, config), plan_privacy.LAST_SHARE)
+    return {**usual, **plan_privacy.ADAPTERS, "layers": layers}
 
 
-def _for_tuning(preset: Preset, config: Mapping[str, Any]) -> tuple[Preset, float | None]:
-    """The preset with the [mesh] of a pretrained language model, and the learning rate in case all
-    layers get adapters after all; None for the same."""
-    usual, rate_of_all = usual_tuning(config, adapters=bool(preset.lora)), None
-    if "layers" in preset.lora and "learning_rate" not in preset.mesh:
-        rate_of_all = usual["learning_rate"]
-        usual["learning_rate"] = rate_of_all * LAST_LAYERS_TIMES
-    return dataclasses.replace(preset, mesh={**usual, **preset.mesh}), rate_of_all
+def _for_tuning(preset: Preset, config: Mapping[str, Any]) -> Preset:
+    """Return the preset with the [mesh] defaults for a pretrained language model."""
+    usual = usual_tuning(config, adapters=bool(preset.lora))
+    if "layers" in preset.lora:
+        usual["learning_rate"] *= LAST_LAYERS_TIMES
+    return dataclasses.replace(preset, mesh={**usual, **preset.mesh})
 
 
 def usual_tuning(config: Mapping[str, Any], *, adapters: bool) -> dict[str, float]:

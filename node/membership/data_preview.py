@@ -24,7 +24,7 @@ from shoal.training.kinds.examples import Read, read_examples
 from shoal.training.kinds.kinds import KINDS
 from shoal.training.kinds.tables import Pair
 from shoal.training.model import room_of
-from shoal.training.model_config import is_masked_lm
+from shoal.training.model_config import is_by_epochs, is_masked_lm
 from shoal.training.report import Report
 from shoal.training.summary import Summary
 from shoal.training.tokenizer import Tokenizer
@@ -136,13 +136,14 @@ def preview(
             return KindPreview(kind.name, read, [*map(_pair, read.pairs[:examples])])
         if task is not None:
             raise UserError(f"--task needs a pretrained --model, and one of {', '.join(KINDS)}")
-        start = Start.of(config, base, None, tokenizer=tokenizer)
+        start = Start.of(config, base, None, tokenizer=tokenizer).with_sampling_rule()
         assert start.tokenizer is not None
         chosen = {} if sequence is None else {SETTING: sequence}
         documents = documents_of(local_data(absolute_source(source)), told)
         encoder = DocumentEncoder(start.tokenizer, one_stream=is_masked_lm(start.config))
         summary = describe(documents, encoder)
-        length = fitting_sequence(chosen, room_of(start.config), summary)
+        whole = is_by_epochs(start.config)
+        length = fitting_sequence(chosen, room_of(start.config), summary, whole=whole)
         first = itertools.islice(itertools.chain.from_iterable(batches(documents)), examples)
         shown = [_example(each, start.tokenizer) for each in encoder.encode([*first])]
         stamps = documents.stamps() if isinstance(documents, FileDocuments) else []

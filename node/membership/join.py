@@ -171,7 +171,10 @@ def _training_settings(
     size = count_parameters(genesis.model_config) if genesis.is_text else 0
     fit = Fit({}, 0)
     if genesis.is_text and genesis.budget is None and chosen.get("train.enabled", True):
-        sequence, fit = fit_sequence(chosen, genesis.model_config, genesis.lora, sequence=sequence)
+        tokens = data.tokens if data is not None and genesis.parameters.ends else 0
+        sequence, fit = fit_sequence(
+            chosen, genesis.model_config, genesis.lora, sequence=sequence, corpus_tokens=tokens
+        )
     if fit.settings:
         log.info("training.memory", step=gib(fit.step_bytes), **fit.settings)
     by_program = {"train.program": True} if is_by_programs(genesis.model_config) else {}

@@ -9,6 +9,7 @@ from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.storage.genesis import Genesis
 from shoal.training.errors import TrainingError
 from shoal.training.model import room_of
+from shoal.training.model_config import is_by_epochs
 from shoal.training.summary import Summary
 
 SETTING = "train.sequence"
@@ -19,10 +20,16 @@ USUAL = int(TrainSettings().sequence)
 LONGEST = 2048
 # Conversations that a sequence holds whole. Of others, parts are learned without what was asked.
 SHARE = 0.9
+# The same in shuffled epochs, where the size of a step does not grow with the sequence length.
+WHOLE_SHARE = 0.99
 
 
 def fitting_sequence(
-    settings: Mapping[str, Any], room: int | None, data: Summary | None = None
+    settings: Mapping[str, Any],
+    room: int | None,
+    data: Summary | None = None,
+    *,
+    whole: bool = False,
 ) -> int:
     """Return the length for a model that can look at `room` tokens; None for no limit.
 
@@ -31,7 +38,7 @@ def fitting_sequence(
     """
     usual = USUAL
     if data is not None and data.conversations:
-        while usual < min(LONGEST, data.length_at(SHARE)):
+        while usual < min(LONGEST, data.length_at(WHOLE_SHARE if whole else SHARE)):
             usual *= 2
     asked = int(settings.get(SETTING, usual if room is None else min(usual, room)))
     if room is not None and asked > room:
@@ -55,6 +62,7 @@ def sequence_of_joiner(
     if not genesis.is_text:
         return USUAL
     try:
-        return fitting_sequence(settings, room_of(genesis.model_config), data)
+        config = genesis.model_config
+        return fitting_sequence(settings, room_of(config), data, whole=is_by_epochs(config))
     except TrainingError as error:
         raise UserError(f"this mesh's model cannot be trained here: {error}") from None

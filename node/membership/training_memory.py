@@ -1,6 +1,7 @@
 """How a node trains in the memory that it has: the operator's choice, or what fits."""
 
 import importlib.util
+import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -10,10 +11,12 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.memory import PROCESSES_BYTES, gib, memory_facts
 from shoal.node.common.progress import report_progress
 from shoal.node.membership.sequence_length import SETTING, USUAL
-from shoal.node.settings.node_settings import load_settings
+from shoal.node.settings.node_settings import TrainSettings, load_settings
 from shoal.training.device import pick_device
 from shoal.training.errors import TrainingError
 from shoal.training.lora import Lora
+from shoal.training.model_config import is_by_epochs
+from shoal.training.shuffled_epochs import default_step_tokens
 from shoal.training.step_memory import step_bytes
 
 # From the cheapest in time to the dearest; each is tried together with those before it.
@@ -42,6 +45,7 @@ def fit_sequence(
     *,
     sequence: int,
     nodes: int = 1,
+    corpus_tokens: int = 0,
 ) -> tuple[int, Fit]:
     """Return the length of sequences, up to `sequence`, and settings with which a step fits.
 
@@ -53,11 +57,26 @@ def fit_sequence(
         if is_least and lora is None:
             return sequence, Fit({}, 0)
         try:
-            return sequence, fit_memory(settings, config, lora, sequence=sequence, nodes=nodes)
+            fitted = _with_default_batch(settings, config, sequence, corpus_tokens)
+            return sequence, fit_memory(fitted, config, lora, sequence=sequence, nodes=nodes)
         except UserError:
             if is_least:
                 raise
         sequence = max(USUAL, sequence // 2)
+
+
+def _with_default_batch(
+    settings: Mapping[str, Any], config: Mapping[str, Any], sequence: int, corpus_tokens: int
+) -> Mapping[str, Any]:
+    """Add the batch size that a run in shuffled epochs chooses for a corpus of this size.
+
+    corpus_tokens: 0 if the size is unknown or the run has no end, in which case batches are full.
+    """
+    overrides = {"train.batch", "train.processes", "train.rehearsal"} & settings.keys()
+    if overrides or not corpus_tokens or not is_by_epochs(config):
+        return settings
+    tokens = default_step_tokens(corpus_tokens, batch=TrainSettings().batch, sequence=sequence)
+    return {**settings, "train.batch": math.ceil(tokens / sequence)}
 
 
 def fit_memory(

@@ -164,8 +164,8 @@ class TrainSettings(_Section):
     """tokens per sequence"""
     micro_batch: Annotated[int, Field(ge=0)] = 0
     """sequences per forward pass, with gradient accumulation to save memory; 0: the whole batch"""
-    rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.2
-    """fraction of sequences that replay the original chat model's replies, to limit forgetting"""
+    rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.0
+    """fraction of sequences that replay the original chat model's replies against forgetting"""
     activation_checkpointing: bool = False
     """recompute activations in the backward pass, which saves memory but takes longer"""
     attention: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = "auto"

@@ -5,6 +5,7 @@ be seen a dozen times until it is known, and a long text repeats much by itself.
 """
 
 import math
+from collections.abc import Sequence
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 
@@ -13,6 +14,10 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 EPOCHS = 2.5
 TEXT_TOKENS = 500_000
 EPOCHS_MAX = 24.0
+# In shuffled epochs (training/shuffled_epochs.py), a run has this many epochs, or as many more as
+# it takes to reach RUN_TOKENS.
+SHUFFLED_EPOCHS = 3.0
+RUN_TOKENS = 120_000
 WARMUP_SHARE = 0.05
 # Of a member that comes later: the whole run may have no more than a hundred steps.
 LATE_WARMUP_STEPS = 8
@@ -24,14 +29,34 @@ CHECKPOINT_S = 150.0
 LAST_QUIET_S = 3.0
 
 
-def usual_epochs(text_tokens: int) -> float:
-    """How many times a text of this size is read, if nobody says it."""
-    return min(EPOCHS_MAX, EPOCHS * max(1.0, math.sqrt(TEXT_TOKENS / max(1, text_tokens))))
+def usual_epochs(text_tokens: int, *, shuffled: bool = False) -> float:
+    """Return the default number of epochs for this much training data."""
+    tokens = max(1, text_tokens)
+    if shuffled:
+        return min(EPOCHS_MAX, max(SHUFFLED_EPOCHS, RUN_TOKENS / tokens))
+    return min(EPOCHS_MAX, EPOCHS * max(1.0, math.sqrt(TEXT_TOKENS / tokens)))
 
 
-def run_tokens(mesh: MeshParameters, text_tokens: int) -> int:
-    """After how many tokens a run ends whose members have so much text; 0: never."""
-    return math.ceil((mesh.epochs or usual_epochs(text_tokens)) * text_tokens) if mesh.ends else 0
+def run_tokens(mesh: MeshParameters, shards: Sequence[int], initial_tokens: int = 0) -> int:
+    """Return the number of tokens after which the run ends, or 0 if it has no end.
+
+    shards: the size of each member's training data. initial_tokens: the initial members' total in a
+    mesh that trains in shuffled epochs, and 0 in any other mesh.
+    """
+    if not mesh.ends:
+        return 0
+
+    def epochs(tokens: int) -> float:
+        return mesh.epochs or usual_epochs(tokens, shuffled=initial_tokens > 0)
+
+    total = sum(shards)
+    length = epochs(total) * total
+    if 0 < initial_tokens < total:
+        # The initial members may have finished before the others joined. All members train at once,
+        # so a pass through the new data takes as many tokens from each of them.
+        added = min(total, len(shards) * (total - initial_tokens))
+        length = max(length, epochs(initial_tokens) * initial_tokens + epochs(total) * added)
+    return math.ceil(length)
 
 
 def why_due(length: int, *, committed: int, tokens: int, waited_s: float, quiet_s: float) -> str:

@@ -78,7 +78,7 @@ def test_the_parts_are_the_text(
     if not in_memory:
         monkeypatch.setattr("shoal.training.shared_text.MEMORY_BYTES", 10)
     # In pieces, and as it is found again in its files.
-    monkeypatch.setattr("shoal.training.shared_text.BLOCK_TOKENS", 100)
+    monkeypatch.setattr("shoal.training.packing.BLOCK_TOKENS", 100)
     cache = tmp_path / "cache"
     for bound in (1 << 20, 0, 0):
         text = load(source, ByteTokenizer(), cache=cache, bound=bound)

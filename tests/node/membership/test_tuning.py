@@ -1,11 +1,17 @@
 """A mesh that tunes a pretrained model: what `shoal init` chooses for it."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.node.daemon import daemon
 from shoal.node.membership.create_node import usual_tuning
+from shoal.node.settings.node_settings import load_settings
+from shoal.node.settings.run_length import run_tokens
 from shoal.node.storage.genesis import load_genesis
+from shoal.training.model_config import is_by_epochs
 from tests.node.membership.test_create_node import make
 from tests.training.base_models import write_base
 from tests.training.test_step_memory import EIGHT_BILLION
@@ -41,9 +47,7 @@ def test_the_hidden_layers_of_a_published_model_get_adapters(tmp_path, model, pu
     make(tmp_path / "mesh", nodes=1, model=base, adapters=True, flags={"train.sequence": 16})
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.lora is not None and len(genesis.lora.target_modules) >= 4
-    # Adapters of the last layers alone take larger steps.
-    has_all = genesis.lora.layers is None
-    assert genesis.parameters.learning_rate == pytest.approx(1e-3 if has_all else 3e-3)
+    assert genesis.lora.layers is None and genesis.parameters.learning_rate == pytest.approx(1e-3)
 
 
 @pytest.mark.parametrize(
@@ -76,23 +80,49 @@ def test_a_new_model_learns_until_somebody_stops_it_unless_it_is_told_when(tmp_p
     assert ends == [False, True]
 
 
-@pytest.mark.parametrize(("share", "layers"), [(0.4, [3]), (0.9, None), (None, None)])
-def test_the_last_layers_alone_learn_where_that_saves_time(tmp_path, monkeypatch, share, layers):
-    monkeypatch.setattr("shoal.node.membership.adapted_layers.share_of_step", lambda model: share)
+def test_all_layers_get_adapters_unless_the_preset_names_some(tmp_path):
     write_base(tmp_path / "base", {**TINY_MODEL, "num_hidden_layers": 4})
-    mesh = tmp_path / "mesh"
-    made = make(mesh, nodes=1, model=tmp_path / "base", adapters=True)
-    genesis, _, _ = load_genesis(mesh / "node0" / "genesis")
-    assert genesis.lora.layers == layers
-    adapted = {each.name.split(".layers.")[1][0] for each in genesis.schema.tensors}
-    assert adapted == (set("0123") if layers is None else {"3"})
-    assert ("all get adapters" in made.layers) == (layers is None)
-    # Somebody who names them is not asked.
-    named = make(
-        tmp_path / "named",
-        nodes=1,
-        model=tmp_path / "base",
-        preset=write_preset(tmp_path / "preset.toml"),
-    )
-    genesis, _, _ = load_genesis(tmp_path / "named" / "node0" / "genesis")
-    assert genesis.lora.layers == [1, 2] and not named.layers
+    presets = {"0123": None, "12": write_preset(tmp_path / "preset.toml")}
+    for layers, preset in presets.items():
+        make(tmp_path / layers, nodes=1, model=tmp_path / "base", adapters=True, preset=preset)
+        genesis, _, _ = load_genesis(tmp_path / layers / "node0" / "genesis")
+        assert {each.name.split(".layers.")[1][0] for each in genesis.schema.tensors} == set(layers)
+
+
+@pytest.mark.parametrize(
+    ("model", "by_epochs"), [(TINY_MODEL, True), (TINY_BERT, False), (None, False)]
+)
+def test_only_a_pretrained_causal_model_trains_in_shuffled_epochs(tmp_path, model, by_epochs):
+    base = None if model is None else tmp_path / "base"
+    if model is not None:
+        write_base(base, model)
+    make(tmp_path / "mesh", nodes=1, model=base, flags={"train.sequence": 16})
+    genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
+    assert is_by_epochs(genesis.model_config) == by_epochs
+
+
+def test_a_mesh_from_before_shuffled_epochs_keeps_replay_and_its_run_length(tmp_path):
+    write_base(tmp_path / "base", TINY_MODEL)
+    make(tmp_path / "mesh", nodes=1, model=tmp_path / "base", flags={"train.sequence": 16})
+    home = tmp_path / "mesh" / "node0"
+    new, _, _ = load_genesis(home / "genesis")
+    old = replace(new, model_config=TINY_MODEL)
+
+    def replay(genesis, flags):
+        return daemon.worker_configuration(load_settings(home, flags), genesis)["rehearsal"]
+
+    assert (replay(old, {}), replay(new, {})) == (0.2, 0.0)
+    assert replay(old, {"train.rehearsal": 0}) == 0 and replay(new, {"train.rehearsal": 0.3}) == 0.3
+    assert run_tokens(new.parameters, [125_000]) == 5 * 125_000
+    assert run_tokens(new.parameters, [125_000], 125_000) == 3 * 125_000
+
+
+def test_data_of_a_late_member_gets_its_epochs_after_the_first_run():
+    mesh = MeshParameters(ends=True, epochs=2)
+    first = run_tokens(mesh, [1000], 1000)
+    assert first == 2000
+    # All members train at the same speed, so each gets an equal part of what is added.
+    for late in ([1000], [1000] * 3, [10]):
+        added = run_tokens(mesh, [1000, *late], 1000) - first
+        assert added / (1 + len(late)) == 2 * late[0]
+    assert run_tokens(mesh, [1000] * 4, 4000) == 8000
