@@ -1,6 +1,6 @@
-"""One node's training, as used by the worker and by the solo baseline.
+"""The training session of one node, used by the worker and by the solo baseline.
 
-progress.py has what a round does to the weights; the optimiser's moments are kept throughout.
+progress.py describes how a round changes the weights. The optimiser's state persists across rounds.
 """
 
 import math
@@ -69,10 +69,11 @@ class SessionConfig:
     weight_decay: float = 0.1
     # Learning rate of Muon as a multiple of AdamW's (optimiser.py); 0: AdamW trains everything.
     muon_scale: float = 0.0
-    # Adapters to train instead of the model (adapters.py), and the directory of their base model.
+    # LoRA adapters to train instead of the full model (adapters.py), and their base model's
+    # directory.
     lora: dict[str, Any] | None = None
     base: str | None = None
-    # Bits of the base's linear layers (frozen.py).
+    # Bits per weight in the base model's linear layers (frozen.py).
     base_bits: int = 16
     # module:Class to import as the task (installed_tasks.py).
     task: str | None = None
@@ -87,30 +88,30 @@ class SessionConfig:
     # Sequences per step, and tokens per sequence.
     batch: int = 8
     sequence: int = 128
-    # Take fewer sequences where the text is short (fitting_batch).
+    # Use smaller steps for a small dataset; `batch` is then only the upper limit.
     fit_batch: bool = False
-    # Sequences computed at a time, whose gradients are added up; 0: the whole batch.
+    # Sequences per forward pass, for gradient accumulation; 0 for the whole batch.
     micro_batch: int = 0
-    # Share of sequences in which a chat model repeats what it said before the training
+    # Share of sequences that replay the chat model's own answers from before training
     # (rehearsal.py).
     rehearsal: float = 0.0
-    # Compute activations again in the backward pass instead of keeping them.
+    # Recompute activations in the backward pass instead of storing them.
     activation_checkpointing: bool = False
-    # As transformers names it; "auto" for its own choice.
+    # The name of an attention implementation in transformers; "auto" for the model's default.
     attention: str = "auto"
     # Compile the layers with torch.compile.
     compile: bool = False
-    # Batches of held-out text per evaluation.
+    # Batches of validation data per evaluation.
     eval_batches: int = 8
     # Number of processes that share each batch (group.py).
     processes: int = 1
-    # Hold a part of the base in each of them (sharded_base.py).
+    # Shard the base model across these processes (sharded_base.py).
     shard_base: bool = False
-    # Where the node's residual is: "node", "trainer" for this process, or "auto" for this one if it
-    # has a GPU with room for that (residual_loop.py).
+    # Which process keeps the residual: "node", "trainer" (this one), or "auto" (this one if its GPU
+    # has enough memory; residual_loop.py).
     residual: str = "node"
-    # What the mesh promises for each record (privacy/privacy.py), and the steps that this node has
-    # made under it, as in privacy/budget.py.
+    # The mesh's differential privacy settings (privacy/privacy.py), and the private steps that this
+    # node has already taken (privacy/budget.py).
     privacy: dict[str, Any] | None = None
     spent: list[Any] | None = None
 
@@ -119,7 +120,7 @@ class SessionConfig:
         """Parse untrusted JSON; raises TrainingError with the first invalid key."""
         known = {field.name: field for field in fields(cls)}
         if unknown := sorted(values.keys() - known.keys()):
-            raise TrainingError(f"there is no training setting {unknown[0]}")
+            raise TrainingError(f"unknown training setting {unknown[0]}")
         for name, field in known.items():
             if name not in values and field.default is MISSING:
                 raise TrainingError(f"the training setting {name} is missing")
@@ -163,8 +164,8 @@ class SessionConfig:
                 raise TrainingError(f"{name} must be true or false")
         if self.shard_base and (self.lora is None or self.processes < 2 or self.base_bits < 16):
             raise TrainingError(
-                "shard_base is for a mesh that trains adapters, with processes = 2 or more, and "
-                "base_bits = 16"
+                "shard_base requires a mesh that trains LoRA adapters, processes = 2 or more, and "
+                "base_bits = 16; change these settings or turn shard_base off"
             )
         if self.residual not in ("node", "trainer", "auto"):
             raise TrainingError(f"residual must be node, trainer or auto, not {self.residual!r}")
@@ -188,9 +189,10 @@ class SessionConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundOrder:
-    """Make `steps` steps; `tokens_done` and `tokens_per_step` are those of the whole mesh.
+    """An order to train for `steps` steps.
 
-    schedule: of the learning rate from this round on; None keeps the current one.
+    `tokens_done` and `tokens_per_step` count the tokens of the whole mesh. `schedule` replaces the
+    learning rate schedule from this round on; None keeps the current one.
     """
 
     round: int
@@ -210,14 +212,14 @@ class RoundReport:
     steps: int
     tokens: int
     seconds: float
-    # With privacy: what all rounds have cost so far.
+    # With differential privacy, the budget spent by all rounds so far.
     spent: Spent | None = None
-    # What a program measured besides its loss, by name.
+    # Further metrics that a user program reported, by name.
     metrics: Mapping[str, float] | None = None
 
 
 class Material(NamedTuple):
-    """The data of a session. tokenizer: None for a task."""
+    """The data of a session. `tokenizer` is None for a task."""
 
     tokenizer: Tokenizer | None
     source: Source
@@ -228,17 +230,18 @@ class Material(NamedTuple):
         return len(self.source.train)
 
     def about(self, sequence: int) -> tuple[str, ...]:
-        """Return what the text contains and what was left out, in two lines; () for a task."""
+        """Describe the data and what was skipped in two lines; return () for a user-defined
+        task."""
         if isinstance(self.source, Examples) and isinstance(self.source.task, KindTask):
             return described([*self.source.task.sources.values()])
         return self.source.summary.lines(sequence) if isinstance(self.source, Corpus) else ()
 
 
 def read_material(config: SessionConfig, tell: Tell | None = None) -> Material:
-    """Read the tokenizer and the data, without the model; raises TrainingError.
+    """Load the tokenizer and the data, but not the model. Raises TrainingError.
 
-    tell: progress callback for reading files (documents.py).
-    Also checks the base model and the task against the mesh, before the node contacts anyone.
+    This also checks that the base model and the task match the mesh, before the node contacts any
+    peer. `tell` is the progress callback for reading files (documents.py).
     """
     if TaskName.of(config.model) is not None:
         with transformers_lock:
@@ -271,17 +274,19 @@ def _kind_task(config: SessionConfig) -> KindTask:
 
 
 def fitting_batch(most: int, sequence: int, tokens: int) -> int:
-    """Return how many sequences a step takes, so that one pass through a text has some steps.
+    """Return a batch size of at most `most` that gives an epoch at least STEPS_A_PASS steps.
 
-    A short text would otherwise be read many times before the model has made enough of them."""
+    With larger batches, a small dataset would be repeated many times for only a few optimiser
+    steps.
+    """
     return max(1, min(most, tokens // (STEPS_A_PASS * sequence)))
 
 
 def fresh_model(config: SessionConfig, seed: int, device: torch.device | None = None) -> FlatModel:
-    """Return the model to train, initialised from `seed`: a task's module, a language model, or its
-    base with adapters.
+    """Return the model to train, initialised from `seed`.
 
-    Raises TrainingError. `read_material` has checked the base.
+    It is a task's module, a language model, or a base model with adapters. `read_material` has
+    already checked the base model. Raises TrainingError.
     """
     if TaskName.of(config.model) is not None:
         return TaskModel(installed_task(config.model, config.task), seed, device)
@@ -306,13 +311,13 @@ def fresh_model(config: SessionConfig, seed: int, device: torch.device | None = 
 
     shard_base(module, device or torch.device("cpu"))
     model = FlatModel(module, device)
-    # It takes all processes to find out, and now they are all here.
+    # This probe needs all processes, and at this point they run in step.
     bool(model.separates)
     return model
 
 
 class TrainingSession:
-    """Model, data and optimiser of one node, and the vectors x and base."""
+    """The model, data and optimiser of one node, and the vectors x and base (progress.py)."""
 
     def __init__(
         self,
@@ -322,8 +327,8 @@ class TrainingSession:
         *,
         rank: int = 0,
     ) -> None:
-        """material: the result of `read_material`; None to read it here. rank: of this process
-        among those that share each batch."""
+        """`material` is the result of `read_material`, or None to read it here. `rank` is the index
+        of this process among those that share each batch."""
         self.tokenizer, self._source = material or read_material(config)
         # Tokens per step, if the data is read in shuffled epochs.
         self._epoch_step_tokens = config.batch * config.sequence
@@ -349,18 +354,18 @@ class TrainingSession:
         if config.activation_checkpointing:
             self.model.checkpoint_activations()
         if config.compile:
-            # Found out by calls of the model, which would be compiled too.
+            # These probes call the model, so run them before their calls would be compiled.
             bool(self.separates)
             bool(isinstance(self._source, Corpus) and self.model.ends_with_output)
             compile_layers(self.model.module)
-        # Parts of a sharded base are gathered for a layer of the model, not for a call of its own.
+        # FSDP gathers the output layer's shards only when the whole model is called.
         self.model.in_parts = not config.shard_base
         self._require_fit()
-        # All of a text that members share.
+        # The whole dataset, of which this node may train on only a partition.
         self._text = self._source
-        # What the model says now, to learn it too.
+        # The untrained model's own answers, for replay.
         self.rehearsal = self._rehearse()
-        # What the layers below the first adapters do; "" if there are none.
+        # A sentence on how the frozen lower layers are run; "" if there are none.
         self.lower_layers = self._learn_part([])
         # Dropout uses torch's global random state.
         torch.manual_seed(config.seed + rank)
@@ -408,7 +413,7 @@ class TrainingSession:
         source = self._source
         if not is_by_epochs(self._config.model) or not isinstance(self._text, Corpus):
             return None
-        assert isinstance(source, Corpus), "it is a part of the text"
+        assert isinstance(source, Corpus), "a partition of a corpus is a corpus"
         # Replay is mixed in by chance, at a fixed rate.
         if source.marks is None or self.rehearsal or len(self._text.train) > CORPUS_TOKENS_MAX:
             return None
@@ -417,7 +422,7 @@ class TrainingSession:
         )
 
     def lead(self, leader: "Leader") -> None:
-        """Train together with the ranks of `leader` from now on; raises TrainingError."""
+        """Start data-parallel training with the ranks of `leader`. Raises TrainingError."""
         from shoal.training.group import shared_loss
 
         self._leader = leader
@@ -433,22 +438,22 @@ class TrainingSession:
         context = self.model.context_length
         if context is not None and self._config.sequence > context:
             raise TrainingError(
-                f"sequence is {self._config.sequence}, but the model can look at {context} tokens"
+                f"train.sequence is {self._config.sequence}, but the model's context length is "
+                f"{context} tokens; set it to {context} or less"
             )
         self._source.require(
             sequence=self._config.sequence, vocabulary_size=self.model.vocabulary_size
         )
 
     def share_text(self, members: Sequence[str]) -> None:
-        """Learn from now on what falls to this node, the first of the members that share its
-        text."""
+        """Switch to this node's partition of a shared dataset. This node is first in `members`."""
         if self._leader is not None:
             self._leader.share_text(members)
         self.lower_layers = self._learn_part(members)
         self._trainer.corpus = self._shuffled_epochs() or self._source
 
     def _learn_part(self, members: Sequence[str]) -> str:
-        """Take up what falls to the first of these members; returns as `_remember`."""
+        """Select the partition of the first of these members; return the result of `_remember`."""
         config = self._config
         if isinstance(self._text, Corpus):
             one_stream = is_masked_lm(config.model)
@@ -460,19 +465,20 @@ class TrainingSession:
                 directory=config.cache,
             )
             if self.rehearsal is not None:
-                assert self.tokenizer is not None, "it wrote the rehearsal"
+                assert self.tokenizer is not None, "replay needs a tokenizer"
                 more = with_rewordings(self._source, self.rehearsal, self.tokenizer, config.seed)
                 self._source = self.rehearsal.after(more, config.rehearsal)
         return self._remember()
 
     def _rehearse(self) -> Rehearsal | None:
         config, source = self._config, self._source
-        # Adapters change nothing yet, while a whole model has no weights yet. Each of several
-        # processes would say something else, and steps under a promise are too few for it.
+        # Only a model with new adapters gives its original answers here, since a full model has not
+        # received its weights yet. Several processes would each generate different answers, and
+        # DP-SGD has too few steps to spare.
         is_alone = config.processes == 1 and config.privacy is None
         if config.lora is None or not config.rehearsal or not is_alone:
             return None
-        # Text that does not fit in memory is read too few times to be learned by heart.
+        # A dataset that does not fit in memory is repeated too rarely to be overfitted.
         if not isinstance(source, Corpus) or source.train.nbytes > MEMORY_BYTES:
             return None
         if not source.summary.conversations or self.tokenizer is None:
@@ -480,18 +486,20 @@ class TrainingSession:
         return Rehearsal.of(self.model, self.tokenizer, source, seed=config.seed)
 
     def _remember(self) -> str:
-        """Remember what the layers below the first adapters give, where that is possible; returns
-        what they do, as a sentence."""
+        """Cache the activations of the layers below the first adapters, if possible.
+
+        Returns a sentence for the log that says whether they are cached.
+        """
         config, source = self._config, self._source
         layers = None if config.lora is None else Lora.from_json(config.lora).layers
         if layers is None or layers[0] == 0:
             return ""
         if config.compile or config.shard_base:
-            why = "compile and shard_base need them"
+            why = "the activation cache does not work with compile or shard_base"
         elif not isinstance(source, Corpus) or source.marks is None:
-            why = "the text is one stream"
+            why = "the data has no document boundaries"
         elif (lower := LowerLayers.of(self.model)) is None:
-            why = f"{type(self.model.module).__name__} needs them"
+            why = f"{type(self.model.module).__name__} does not support the activation cache"
         else:
             try:
                 self._source = remembering(
@@ -504,7 +512,7 @@ class TrainingSession:
                 lower.left_alone()
                 return "layers below the first adapters run once for each document"
             except OSError as error:
-                why = f"what they give cannot be kept: {error.strerror}"
+                why = f"the activation cache cannot be stored: {error.strerror}"
         return f"layers below the first adapters run in each step: {why}"
 
     @property
@@ -514,7 +522,7 @@ class TrainingSession:
 
     @property
     def separates(self) -> bool:
-        """Whether documents in one sequence do not see each other, as far as they should not."""
+        """Whether packed documents are kept from attending to each other; True without packing."""
         is_packed = isinstance(self._source, Corpus) and self._source.marks is not None
         return not is_packed or self.model.separates
 
@@ -525,7 +533,7 @@ class TrainingSession:
         return data.step_tokens if isinstance(data, ShuffledEpochs) else self._trainer.step_tokens
 
     def allows(self, steps: int) -> bool:
-        """Whether the privacy budget, if there is one, has room for these steps."""
+        """Whether the privacy budget, if there is one, covers these steps."""
         trainer = self._trainer
         return not isinstance(trainer, PrivateTrainer) or trainer.budget.steps_left >= steps
 
@@ -547,8 +555,8 @@ class TrainingSession:
     ) -> RoundReport:
         """Run one round and write base - x to `delta` (float32 [P], on any device).
 
-        before_step: called before each step; may call rebase. Raises TrainingError if the values
-        are no longer finite.
+        `before_step` is called before each step and may call `rebase`. Raises TrainingError if the
+        loss or the weights are no longer finite.
         """
         assert order.steps > 0, "a round needs steps"
         if order.schedule is not None:
@@ -584,7 +592,7 @@ class TrainingSession:
     def step(
         self, *, round: int, step: int, tokens: int, schedule: Mapping[str, Any]
     ) -> torch.Tensor:
-        """Make one step as an additional rank; returns its share of the loss, a scalar."""
+        """Take one step as a rank other than the leader; return this rank's share of the loss."""
         self._trainer.schedule = Schedule(**schedule)
         return self._trainer.step(round=round, step=step, tokens=tokens)
 
@@ -598,35 +606,42 @@ class TrainingSession:
             return self._trainer.step(**where)
 
     def evaluate(self, weights: torch.Tensor, source: Source | None = None) -> dict[str, float]:
-        """Return the "loss" of `weights` [P] on a source's held-out part, by default this node's
-        own, and a task's other metrics."""
+        """Return the validation "loss" of `weights` [P], and a task's other metrics.
+
+        `source` defaults to this node's own data.
+        """
         with self._together("evaluate", weights):
             return self._evaluate(weights, self._source if source is None else source)
 
     def evaluate_file(self, path: Path | None) -> dict[str, float]:
-        """Return the same for the weights of a checkpoint on this node's own text; None: for those
-        that the model has now. Raises FileNotFoundError."""
+        """Evaluate the checkpoint at `path`, or the current weights if it is None.
+
+        Raises FileNotFoundError.
+        """
         with self._weights_of(path) as weights:
             return self.evaluate(weights)
 
     @property
     def questions(self) -> list[Question]:
-        """Some of this node's text that nobody trains on, if the model could answer them."""
+        """Sample questions from the validation data; empty if the model cannot generate text."""
         is_alone = not self._config.shard_base and self.model.mask_token is None
         if not isinstance(self._source, Corpus) or self.tokenizer is None or not is_alone:
             return []
         return affordable(self.tokenizer, self._source.summary.questions)
 
     def answers(self, path: Path | None) -> list[str]:
-        """Return what a checkpoint answers to these questions; as `evaluate_file`."""
+        """Return a checkpoint's answers to `questions`. `path` is as in `evaluate_file`."""
         assert self.tokenizer is not None, "a task has no questions"
         with self._weights_of(path) as weights, self.model.holding(weights):
             return answers(self.model, self.tokenizer, self.questions)
 
     @contextmanager
     def _weights_of(self, path: Path | None) -> Iterator[torch.Tensor]:
-        """Yield the weights of a checkpoint, in the gradient, which is free between two steps: a
-        large model should not need room for another copy."""
+        """Yield the weights of a checkpoint.
+
+        They are loaded into the gradient buffer, which is unused between steps, so that a large
+        model needs no memory for another copy.
+        """
         gradient = self.model.gradient
         free = gradient.device.type == "cpu" and len(gradient) == self.model.size
         weights = gradient if free else torch.empty(self.model.size)
@@ -658,13 +673,15 @@ class TrainingSession:
             return self.model.measure(source, **size)
 
     def batch_losses(self, weights: torch.Tensor) -> list[float]:
-        """Return the loss of `weights` [P] on each held-out batch, to compare weights in pairs; not
-        finite if the weights are invalid."""
+        """Return the loss of `weights` [P] on each validation batch, for paired comparisons.
+
+        Invalid weights give losses that are not finite.
+        """
         with self._together("batch-losses", weights):
             return self._batch_losses(weights)
 
     def _together(self, what: str, weights: torch.Tensor) -> AbstractContextManager[None]:
-        """Measure with all ranks if each holds only a part of the base."""
+        """Evaluate with all ranks if the base model is sharded across them."""
         if self._leader is None or not self._config.shard_base:
             return nullcontext()
         return self._leader.measuring(what, weights, self.model.device)

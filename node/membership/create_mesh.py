@@ -1,4 +1,4 @@
-"""Create a mesh: the initial weights, the genesis, and a directory for each founder."""
+"""Create a mesh: the initial weights, the genesis, and a directory for each initial member."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -78,10 +78,10 @@ def node_addresses(host: str, ports: Sequence[int]) -> list[str]:
 
 
 def node_sources(data: str, nodes: int) -> list[str]:
-    """Return the training data of each founder.
+    """Return the data source of each initial member.
 
-    "builtin" gives every node a different subject; in other sources {index} is replaced by the
-    node's number, from 0.
+    "builtin" gives every node a different subject. In other sources, {index} is replaced by the
+    node's number, counted from 0.
     """
     pattern = f"builtin:{{index}}/{nodes}" if data == "builtin" else data
     return [pattern.replace("{index}", str(index)) for index in range(nodes)]
@@ -98,9 +98,9 @@ class Start:
     lora: Lora | None = None
     task: Task | None = None
     token_cache: Path | None = None
-    # Whether the data is read by record, for privacy.
+    # Whether the data is grouped by record, for differential privacy.
     by_record: bool = False
-    # A checkpoint whose adapters the mesh starts from, in place of new ones.
+    # A checkpoint whose adapters replace the newly initialised ones.
     learned: Path | None = None
 
     @classmethod
@@ -113,40 +113,40 @@ class Start:
         token_cache: Path | None = None,
         tokenizer: Path | None = None,
     ) -> Self:
-        """Raises TrainingError.
+        """Prepare a language model or a user-defined task. Raises TrainingError.
 
-        config: for transformers or the task; None for the default. base: directory of a pretrained
-        model; the mesh starts from its tokenizer and weights, or from new adapters of it, `lora`.
-        task: name of the task to train instead of a language model. token_cache: see
-        training/token_files.py. tokenizer: directory of the tokenizer for a new model; None for one
-        token per byte.
+        config: the configuration for transformers or the task; None for the default model. base:
+        the directory of a pretrained model, which provides the tokenizer and the weights. lora:
+        adapters to train on that model. task: the name of a task to train instead of a language
+        model. token_cache: see training/token_files.py. tokenizer: the tokenizer directory of a new
+        model; None for one token per byte.
         """
         if task is not None:
             document = task_config(task, config or {})
             return cls(document, None, {}, task=installed_task(document, task))
         chosen = as_trained(config if config is not None else default_config())
-        place = base or tokenizer
-        reads: Tokenizer = ByteTokenizer()
-        if place is None:
+        folder = base or tokenizer
+        text_tokenizer: Tokenizer = ByteTokenizer()
+        if folder is None:
             files = ByteTokenizer().files()
             if not is_masked_lm(chosen):
                 # Whatever the configuration says, documents are separated by this token.
                 chosen.update(bos_token_id=0, eos_token_id=0)
         else:
-            files = model_files(place)
-            reads = open_tokenizer(files[TOKENIZER_FILE], str(place / TOKENIZER_FILE))
-            if isinstance(reads, FileTokenizer):
-                around = DocumentTokens.of(reads, files, chosen)
-                reads.agree(around)
-                chosen[DOCUMENT_TOKENS] = around.to_json()
-        chosen = with_mask_token(chosen, reads)
+            files = model_files(folder)
+            text_tokenizer = open_tokenizer(files[TOKENIZER_FILE], str(folder / TOKENIZER_FILE))
+            if isinstance(text_tokenizer, FileTokenizer):
+                delimiters = DocumentTokens.of(text_tokenizer, files, chosen)
+                text_tokenizer.agree(delimiters)
+                chosen[DOCUMENT_TOKENS] = delimiters.to_json()
+        chosen = with_mask_token(chosen, text_tokenizer)
         if lora is None:
             chosen = with_kept_tensors(chosen)
-        return cls(chosen, reads, files, base, lora, token_cache=token_cache)
+        return cls(chosen, text_tokenizer, files, base, lora, token_cache=token_cache)
 
     @classmethod
     def planned(cls, plan: TaskPlan) -> Self:
-        """That of another task of transformers."""
+        """Prepare a built-in task, such as classification."""
         task = plan.task
         return cls(task.config, None, plan.files, task.kind.files, task.lora, task)
 
@@ -178,12 +178,12 @@ class Start:
         return model
 
     def read(self, source: str) -> Source:
-        """Return the data of one founder; raises TrainingError, and UserError from the hub."""
+        """Load one member's data. Raises TrainingError, or UserError if a download fails."""
         if self.task is not None:
             return Examples.read(self.task, local_data(source) if KIND in self.config else source)
         assert self.tokenizer is not None
 
-        def told(done: int, of: int) -> None:
+        def on_progress(done: int, of: int) -> None:
             report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
 
         found = local_data(source)
@@ -192,22 +192,22 @@ class Start:
             found,
             self.tokenizer,
             cache=self.token_cache,
-            tell=told,
+            tell=on_progress,
             one_stream=masked,
             by_record=self.by_record,
         )
 
 
 class CreatedMesh(NamedTuple):
-    """The mesh's id, and what its founders learn from, in two lines; () for a task."""
+    """The result of `create_mesh`. `data` summarises the training data; it is () for a task."""
 
     mesh_id: bytes
     data: tuple[str, ...]
-    # How a step fits into memory, where that was counted.
+    # The memory estimate of a step and the settings that it assumes.
     fit: Fit
-    # Which layers get adapters, and why; "" if that was said or there are none.
+    # A sentence on which layers of a built-in task are trained; "" for other models.
     layers: str
-    # How a budget of privacy is spent, and what that gains; () without one.
+    # How the privacy budget is spent, and the expected benefit; () without a budget.
     spending: tuple[str, ...]
 
 
@@ -234,15 +234,15 @@ def create_mesh(
     plan: TaskPlan | None = None,
     said: Preset | None = None,
 ) -> CreatedMesh:
-    """Create `directory/NAME` for each founder, with a key, a node.toml and the genesis.
+    """Create `directory/NAME` for each initial member, with a key, a node.toml and the genesis.
 
-    data: as in `node_sources`; model_config, base, lora, task, token_cache, tokenizer: as in
-    `Start.of`; settings: the operator's choices for the nodes, by dotted name; listen_everywhere:
-    on all addresses of the machine, not on the one in the genesis alone; layers_are_open: whether
-    all layers may get adapters instead of those of `lora` (adapted_layers.py); rate_of_all: the
-    learning rate in that case, None for the same; learned: as in `Start`; plan: in place of the
-    model; said: what the founder has chosen of `parameters` and `privacy`, None for all. Raises
-    UserError for an invalid model or data, before writing anything.
+    data: see `node_sources`. model_config, base, lora, task, token_cache, tokenizer: see
+    `Start.of`. settings: the user's node settings, by dotted name. listen_everywhere: listen on all
+    interfaces instead of only the advertised address. learned: see `Start`. plan: a built-in task
+    that replaces the model. said: the values of `parameters` and `privacy` that the user set
+    explicitly; None if all were.
+
+    Raises UserError for an invalid model or invalid data, before anything is written.
     """
     addresses = node_addresses(host, ports)
     sources = node_sources(data, nodes)
@@ -268,7 +268,7 @@ def create_mesh(
         if plan is not None:
             layers = plan.layers
             require_memory(model.size)
-            # A step that fails should do so before anything is founded.
+            # If a training step cannot work, fail before any file is written.
             model.loss(
                 start.read(sources[0]).batch(seed=seed, round=0, step=0, batch=1, sequence=1)
             )
@@ -292,7 +292,9 @@ def create_mesh(
     except TrainingError as error:
         raise UserError(str(error)) from None
     except PeerError as error:
-        raise UserError(f"the tokenizer cannot be part of a mesh: {error}") from None
+        raise UserError(
+            f"the model's tokenizer files cannot be stored in the genesis: {error}"
+        ) from None
     fit = Fit({}, 0)
     if start.task is None and not start.by_record:
         sequence, fit = fit_sequence(
@@ -346,10 +348,11 @@ def write_initial_members(
     tokenizer_files: Mapping[str, bytes],
     **document: Any,
 ) -> Genesis:
-    """Write `directory/NAME` for each founder; returns the genesis.
+    """Write `directory/NAME` for each initial member and return the genesis.
 
-    addresses, tokens, settings: of each, the last by dotted name. document: further arguments of
-    `make_document`."""
+    `addresses`, `tokens` and `settings` (by dotted name) have one entry per member. `document`
+    holds the remaining arguments of `make_document`.
+    """
     identities = []
     for name in names:
         (directory / name).mkdir(parents=True, exist_ok=True)
@@ -380,14 +383,16 @@ def write_initial_members(
 
 
 def _own_parts(lora: Lora | None, base: Path | None, task: str | None) -> dict[str, object]:
-    """Settings that the genesis does not contain: the paths of the base model and the task."""
+    """Return the settings that are not in the genesis: the base model's path and the task."""
     parts: dict[str, object] = {} if lora is None else {"train.base": str(base)}
     return {**parts, "train.task": task} if task is not None and ":" in task else parts
 
 
 def _tried_sequence(start: Start, model: FlatModel, settings: Mapping[str, Any]) -> int:
-    """Return the tokens per sequence after a trial training step; raises TrainingError, and
-    UserError if the model's context is shorter."""
+    """Run a trial training step and return the sequence length.
+
+    Raises TrainingError if the step fails, and UserError if the model's context is too short.
+    """
     if start.task is not None:
         return USUAL
     if start.base is not None:
@@ -410,12 +415,14 @@ def _read_sources(
     sequence: int,
     privacy: Privacy | None,
 ) -> tuple[dict[str, int], Summary]:
-    """Return the number of training tokens by source, as others are told it, and what all sources
-    contain; raises TrainingError if one has too few."""
+    """Return each source's size as announced to other members, and a summary of all sources.
+
+    Raises TrainingError if a source is too small.
+    """
     counts: dict[str, int] = {}
     summary = Summary()
     for source in sorted(set(sources)):
-        report_progress("counting tokens, shards", len(counts), len(set(sources)))
+        report_progress("reading the training data, sources", len(counts), len(set(sources)))
         found = start.read(source)
         if isinstance(found, Corpus):
             found.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
@@ -431,14 +438,17 @@ def _read_sources(
 
 
 def first_anchor(model: FlatModel) -> Anchor:
-    """Return the anchor of a model's weights; raises TrainingError if they do not fit into one."""
+    """Convert a model's weights to an anchor. Raises TrainingError if they are out of range."""
     return anchor_of(model.names_and_shapes(), model.flat.detach())
 
 
 def anchor_of(named: Sequence[tuple[str, tuple[int, ...]]], flat: torch.Tensor) -> Anchor:
-    """The same for tensors of these names and shapes, whose values are in one vector."""
+    """Like `first_anchor`, for a flat vector that holds tensors of these names and shapes."""
     if len(flat) > PARAMETERS_MAX:
-        raise TrainingError(f"{len(flat)} parameters to train, the maximum is {PARAMETERS_MAX}")
+        raise TrainingError(
+            f"the model has {len(flat):,} trainable parameters, but a mesh supports at most "
+            f"{PARAMETERS_MAX:,}; use --lora or a smaller model"
+        )
     pieces = torch.split(flat, [math.prod(shape) for _, shape in named])
     tensors = []
     for (name, shape), piece in zip(named, pieces, strict=True):

@@ -1,4 +1,4 @@
-"""Create node directories for `shoal run`: those of a new mesh, or one that joins."""
+"""Create node directories for `shoal run`, either for a new mesh or to join an existing one."""
 
 import asyncio
 import dataclasses
@@ -53,23 +53,23 @@ from shoal.training.model_files import as_trained, has_tokenizer
 from shoal.training.privacy.plan import is_planned
 from shoal.training.privacy.privacy import Privacy
 
-_NAMED_BASE = "as base under [train] in the node.toml of the node that has the checkpoint"
+_NAMED_BASE = "as train.base in the node.toml of the node that has the checkpoint"
 T = TypeVar("T")
 
 _MODEL_FILE_BYTES_MAX = 1 << 20
-# Parameters for a pretrained model, unless the preset sets them. What AdamW has trained is best
-# trained further with AdamW (Liu et al. 2025, 3.5), in smaller steps than a new model.
+# Defaults for a pretrained model. A model pretrained with AdamW is best fine-tuned with AdamW (Liu
+# et al. 2025, 3.5), at a lower learning rate than a new model.
 TUNING = {"muon_scale": 0.0, "learning_rate": 1e-4, "warmup_tokens": 10_000}
-# Adapters are new, and so small that they can be sent whole.
+# Adapters start untrained, and they are small enough to be sent without sparsification.
 TUNING_ADAPTERS = {**TUNING, "learning_rate": 1e-3, "budget": 8.0}
 # If only some layers have adapters, they need a learning rate that is this many times as high.
 LAST_LAYERS_TIMES = 3
-# These learning rates suit models of up to this size. That of a larger one falls with the root of
-# its parameters, which gives adapters of 7 billion 1.4e-4; Dettmers et al. (2023) took 2e-4 there,
-# and 1e-4 from 33 billion on.
+# These learning rates suit models up to this size. For larger models they fall with the square root
+# of the parameter count, which gives 1.4e-4 for adapters of a 7B model. Dettmers et al. (2023) used
+# 2e-4 at that size, and 1e-4 from 33B on.
 TUNED_PARAMETERS = 135_000_000
-# With masked sums each checkpoint opens one, and what judges single deltas is off. Rounds are
-# longer, since the members agree on each.
+# With secure aggregation, each checkpoint reveals one sum, and the features that inspect individual
+# deltas are off. Rounds are longer because each one needs consensus.
 MASKED_SUMS = {"trust": False, "normalise_steps": False}
 MASKED_STEPS, MASKED_STALENESS = 10, 2
 
@@ -81,29 +81,29 @@ class MadeMesh:
     mesh_id: str
     directories: list[Path]
     ids: list[str]
-    # The effect of its budget.
+    # A description of what the bandwidth budget means for this mesh.
     says: str
-    # What its members learn from, and what was left out.
+    # A summary of the training data and of what was skipped.
     data: tuple[str, ...]
-    # What each node needs; of whole models without the activations of a batch.
+    # The memory per node. For full fine-tuning it excludes the activations of a batch.
     memory_bytes: int
-    # Settings that keep it so small.
+    # The memory-saving settings that this estimate assumes.
     savings: tuple[str, ...]
-    # Where other members reach the nodes.
+    # The advertised address of each node.
     addresses: list[str]
     # CPU threads that train on each node.
     threads: int
-    # What is promised for each record; "" for nothing.
+    # The privacy guarantee; "" if there is none.
     privacy: str
-    # How its budget is spent, and what that gains; () without one.
+    # How the privacy budget is spent, and the expected benefit; () without a budget.
     spending: tuple[str, ...]
-    # When the run ends; "" for never.
+    # When the run ends; "" if it has no end.
     end: str
-    # Which layers get adapters, and why; "" if that was said or there are none.
+    # A sentence on which layers of a built-in task are trained; "" for other models.
     layers: str
 
     def lines(self) -> list[str]:
-        """Facts about the mesh, and the next commands."""
+        """Return the lines that `shoal init` prints: a summary and the next commands."""
         first = self.directories[0]
         return [
             f"mesh {self.mesh_id}",
@@ -118,15 +118,15 @@ class MadeMesh:
             *self._threads(),
             *(f"data:   {line}" for line in self.data),
             *(f"start:  shoal run {node}" for node in self.directories),
-            f"invite: shoal invite {first}, once it runs: prints an invitation for another node",
-            f"keep:   shoal identity export {first} FILE, on another disk; likewise for each node",
+            f"invite: shoal invite {first} (while it runs) prints an invitation for another node",
+            f"backup: shoal identity export {first} FILE saves its key; do this for each node",
         ]
 
     def _where(self) -> str:
         if all(map(is_loopback, self.addresses)):
-            return "on this machine alone; for members on others, name its address with --host"
+            return "on this machine only; to let other machines join, pass its address as --host"
         first = self.addresses[0]
-        return f"others reach {self.directories[0].name} at {first}; another address: --host"
+        return f"others reach {self.directories[0].name} at {first}; --host changes this address"
 
     def _savings(self) -> str:
         return f", with {', '.join(self.savings)} under [train]" if self.savings else ""
@@ -134,10 +134,12 @@ class MadeMesh:
     def _threads(self) -> list[str]:
         if self.threads == 1:
             return []
-        return [f"cores:  {self.threads} train a node without a GPU; [train] threads changes it"]
+        return [
+            f"cores:  each node trains with {self.threads} CPU threads; train.threads changes that"
+        ]
 
     def as_plain(self) -> dict[str, object]:
-        """The mesh as JSON."""
+        """Return the summary as a JSON object."""
         nodes = [
             {"name": node.name, "node_id": node_id, "directory": str(node), "address": address}
             for node, node_id, address in zip(
@@ -166,63 +168,65 @@ def make_mesh(
     adapters: bool = False,
     wishes: Wishes | None = None,
 ) -> MadeMesh:
-    """Create directory/node0 and so on.
+    """Create a mesh with the node directories directory/node0, directory/node1 and so on.
 
-    host: "{index}" in it is replaced by the node's number; then all nodes use the same port. None:
-    this machine's address for one node, which others will join, and loopback for several. flags:
-    further settings by dotted name, for each node.toml. budget: bytes per parameter and round, or
-    the speed of a link (link_budget.py); else the preset's. model: a file, a directory or hub:NAME
-    (settings/hub.py); for a task, its configuration file. adapters: train adapters instead of
-    the whole model, those of the preset or else the usual ones. wishes: for a classifier and its
-    like. Raises UserError if there is a mesh already, or an input cannot be read.
+    host: if it contains "{index}", that is replaced by the node's number and all nodes use the same
+    port. None selects this machine's address for a single node, and loopback for several. flags:
+    further settings for each node.toml, by dotted name. budget: bytes per parameter and round, or a
+    link speed (link_budget.py); None for the preset's. model: a file, a directory or hub:NAME
+    (settings/hub.py), or a task's configuration file. adapters: train LoRA adapters, as configured
+    in the preset or with the defaults. wishes: the options of a built-in task.
+
+    Raises UserError if the directory already holds a mesh or an input cannot be read.
     """
-    made = [directory / f"node{index}" for index in range(nodes)]
+    directories = [directory / f"node{index}" for index in range(nodes)]
     host, listen_everywhere = host_of_new(host, nodes)
-    require_new(directory, made, host, port)
+    require_new(directory, directories, host, port)
     chosen = load_preset(preset)
     chosen, flags = _shared_by_all(chosen, flags)
     where = str(preset or "--set")
     check_names("--set ", flags, setting_names())
     model = local_model(model)
-    learned = model if model is not None and (model / ADAPTER_WEIGHTS).is_file() else None
-    if learned is not None:
-        chosen, model = _as_before(chosen, learned)
+    checkpoint = model if model is not None and (model / ADAPTER_WEIGHTS).is_file() else None
+    if checkpoint is not None:
+        chosen, model = _as_before(chosen, checkpoint)
     config_file, base, tokenizer = model_parts(model)
     source = absolute_source(data)
     if task not in KINDS:
         _require_own_module(task, model, chosen)
     config = read_model_config(config_file)
-    said, privacy = chosen, chosen_privacy(chosen, where)
+    explicit, privacy = chosen, chosen_privacy(chosen, where)
     is_private = privacy is not None and privacy.has_budget
     plan = None
     if kind := wanted_kind(config, base, node_sources(source, nodes)[0], task):
-        if learned is not None:
+        if checkpoint is not None:
             raise UserError(
-                f"to go on from {learned}, make it a model: shoal export --transformers"
+                f"{checkpoint} holds adapters, from which this task cannot start; merge them "
+                "into a full model with `shoal export --transformers` and pass that as --model"
             )
-        asked = chosen.lora if adapters or chosen.lora else None
+        requested = chosen.lora if adapters or chosen.lora else None
         try:
             sources = node_sources(source, nodes)
-            plan = plan_kind(kind, sources, wishes or Wishes(), asked, is_private=is_private)
+            plan = plan_kind(kind, sources, wishes or Wishes(), requested, is_private=is_private)
         except TrainingError as error:
             raise UserError(str(error)) from None
         chosen, lora = dataclasses.replace(chosen, mesh=plan.mesh | {**chosen.mesh}), plan.task.lora
     elif wishes not in (None, Wishes()):
         raise UserError(
-            "--labels, --layers and --language are not for language models; with a pretrained "
-            f"--model, say what it is to learn with --task: {', '.join(KINDS)}"
+            "--labels, --layers and --language do not apply to language models; remove them, or "
+            f"pass a pretrained --model and choose a --task: {', '.join(KINDS)}"
         )
     else:
-        # A whole model drowns in the noise, unless its founder has a plan for that.
+        # DP noise overwhelms a full model, so use adapters unless the user planned the run.
         adapters |= is_private and base is not None and not is_planned(chosen.privacy)
         if adapters and not chosen.lora:
-            usual = _usual_adapters(config, base, is_private=is_private)
-            chosen = dataclasses.replace(chosen, lora=usual)
+            defaults = _usual_adapters(config, base, is_private=is_private)
+            chosen = dataclasses.replace(chosen, lora=defaults)
         elif chosen.lora and base is not None:
-            usual = _usual_adapters(config, base, is_private=is_private)
-            # A table that names no layers adapts all.
-            usual.pop("layers", None)
-            chosen = dataclasses.replace(chosen, lora={**usual, **chosen.lora})
+            defaults = _usual_adapters(config, base, is_private=is_private)
+            # A [lora] table without `layers` adapts all layers.
+            defaults.pop("layers", None)
+            chosen = dataclasses.replace(chosen, lora={**defaults, **chosen.lora})
         if base is not None:
             chosen = _for_tuning(chosen, config or {})
         lora = chosen_adapters(chosen, str(preset), base)
@@ -235,7 +239,7 @@ def make_mesh(
     parameters = mesh_parameters(chosen, where)
     optimiser_is_open = "muon_scale" not in chosen.mesh
     if task is not None and optimiser_is_open:
-        # It is unknown which matrices of its module are hidden layers.
+        # Muon needs to know the hidden matrices, which a user's module does not declare.
         parameters = dataclasses.replace(parameters, muon_scale=0.0)
     cache = token_cache(planned.train, directory)
     if budget is not None:
@@ -256,7 +260,7 @@ def make_mesh(
         model_config=config,
         parameters=parameters,
         seed=seed,
-        names=[node.name for node in made],
+        names=[node.name for node in directories],
         base=base,
         lora=lora,
         privacy=privacy,
@@ -265,14 +269,14 @@ def make_mesh(
         tokenizer=tokenizer,
         settings=with_preset(chosen, {}, flags),
         listen_everywhere=listen_everywhere,
-        learned=learned,
+        learned=checkpoint,
         plan=plan,
-        said=said,
+        said=explicit,
     )
-    for node in made:
+    for node in directories:
         apply_preset(chosen, node, flags)
-    ids = [Identity.load(node / "identity.key").node_id.hex() for node in made]
-    genesis = parse_document((made[0] / "genesis" / "genesis.json").read_bytes())
+    ids = [Identity.load(node / "identity.key").node_id.hex() for node in directories]
+    genesis = parse_document((directories[0] / "genesis" / "genesis.json").read_bytes())
     parameters, privacy = genesis.parameters, genesis.privacy
     memory = needed_bytes(genesis.schema.layout.total) + created.fit.step_bytes
     says = (
@@ -280,11 +284,11 @@ def make_mesh(
         if masked_sums
         else meaning(parameters, nodes, genesis.schema.layout.total)
     )
-    promise = "" if privacy is None else privacy.promise
-    settings = [load_settings(node) for node in made]
+    guarantee = "" if privacy is None else privacy.promise
+    settings = [load_settings(node) for node in directories]
     return MadeMesh(
         mesh_id=created.mesh_id.hex(),
-        directories=made,
+        directories=directories,
         ids=ids,
         says=says,
         data=created.data,
@@ -295,7 +299,7 @@ def make_mesh(
         ),
         addresses=[each.node.advertised for each in settings],
         threads=settings[0].train.threads,
-        privacy=promise,
+        privacy=guarantee,
         spending=created.spending,
         end=end_of(genesis),
         layers=created.layers,
@@ -303,10 +307,10 @@ def make_mesh(
 
 
 def model_parts(model: Path | None) -> tuple[Path | None, Path | None, Path | None]:
-    """Return what `--model` names: the configuration file, the directory of initial weights, and
-    that of a tokenizer for a new model; None for each that is missing.
+    """Split `--model` into a configuration file, a weights directory and a tokenizer directory.
 
-    A new model uses the tokenizer next to its configuration. Raises UserError.
+    Each is None if it is missing. Only a new model has a separate tokenizer directory, which is
+    that of its configuration. Raises UserError.
     """
     if model is None:
         return None, None, None
@@ -318,31 +322,37 @@ def model_parts(model: Path | None) -> tuple[Path | None, Path | None, Path | No
             f"{model}: its weights are not in safetensors, the only supported format; save the "
             "model again with transformers' save_pretrained"
         )
-    config, place = (model / "config.json", model) if model.is_dir() else (model, model.parent)
-    return config, None, place if has_tokenizer(place) else None
+    config, folder = (model / "config.json", model) if model.is_dir() else (model, model.parent)
+    return config, None, folder if has_tokenizer(folder) else None
 
 
 def host_of_new(host: str | None, nodes: int) -> tuple[str, bool]:
-    """Return the host of new nodes, and whether they listen on all addresses of this machine.
+    """Return the host of new nodes, and whether they listen on all interfaces.
 
-    host: None for this machine's address if others will join one node, and loopback for several."""
+    If `host` is None, a single node gets this machine's address so that others can join it, and
+    several nodes get loopback.
+    """
     found = own_address() if host is None and nodes == 1 else ""
     return host or found or "127.0.0.1", bool(found)
 
 
-def require_new(directory: Path, made: Sequence[Path], host: str, port: int) -> None:
-    """Raise UserError unless a mesh can be made there, with ports from `port` on."""
+def require_new(directory: Path, directories: Sequence[Path], host: str, port: int) -> None:
+    """Raise UserError if the directories are in use or the ports would exceed 65535."""
     # Empty directories are accepted, since containers have mount points.
-    if any(node.exists() and any(node.iterdir()) for node in made):
+    if any(node.exists() and any(node.iterdir()) for node in directories):
         raise UserError(
-            f"{directory} already contains a mesh, whose keys would be lost; name a new directory"
+            f"{directory} already contains a mesh, whose keys would be lost; use a new directory"
         )
-    if "{index}" not in host and port + len(made) - 1 > 65535:
-        raise UserError(f"--port {port}: {len(made)} nodes need ports up to {port + len(made) - 1}")
+    last_port = port + len(directories) - 1
+    if "{index}" not in host and last_port > 65535:
+        raise UserError(
+            f"--port {port}: {len(directories)} nodes need ports up to {last_port}, but the "
+            "highest port is 65535; choose a lower one"
+        )
 
 
 def join_and_configure(
-    asked: JoinTarget,
+    target: JoinTarget,
     directory: Path,
     *,
     data: str | None,
@@ -351,14 +361,14 @@ def join_and_configure(
     preset: Path | None,
     flags: Mapping[str, object],
 ) -> Settings:
-    """Fetch a mesh into a directory, and write its node.toml at the end.
+    """Download a mesh's genesis into a directory, then write its node.toml.
 
-    To resume an interrupted join, call it again. An existing node gets the new invitation and the
-    settings that are given. data: None for the built-in text. flags: further settings by dotted
-    name, also written to node.toml.
+    Calling this again resumes an interrupted join. An existing node receives the new invitation and
+    the given settings. `data` is None for the built-in text. `flags` are further settings by dotted
+    name, which are also written to node.toml.
 
-    Raises UserError for invalid input, before any request; Unsaid as `join_mesh`; NotAdmittedError
-    for an invitation from another history; UnreachableError if nobody answers.
+    Raises UserError for invalid input, before any request, NotAdmittedError for an invitation from
+    another history, UnreachableError if no member answers, and the errors of `join_mesh`.
     """
     from shoal.node.membership.join import join_mesh
 
@@ -367,20 +377,20 @@ def join_and_configure(
         data = absolute_source(data)
     chosen = load_preset(preset)
     if (directory / CONFIG_NAME).exists():
-        given = {"train.data": data, "node.listen": listen, "node.advertise": advertise or None}
-        return _invited_again(directory, asked.invitation, chosen, {**given, **flags})
-    listen, advertise = addresses_to_join(listen, advertise, split_address(asked.address)[0])
-    wanted = {"node.listen": listen, "node.advertise": advertise}
-    load_settings(None, {**chosen.settings, **wanted, **flags})
+        overrides = {"train.data": data, "node.listen": listen, "node.advertise": advertise or None}
+        return _invited_again(directory, target.invitation, chosen, {**overrides, **flags})
+    listen, advertise = addresses_to_join(listen, advertise, split_address(target.address)[0])
+    addresses = {"node.listen": listen, "node.advertise": advertise}
+    load_settings(None, {**chosen.settings, **addresses, **flags})
     asyncio.run(
         join_mesh(
-            asked.address,
+            target.address,
             directory,
             listen=listen,
             advertise=advertise,
             data=data,
-            invitation=asked.invitation,
-            contact=asked.contact,
+            invitation=target.invitation,
+            contact=target.contact,
             preset=chosen,
             flags=flags,
         )
@@ -389,10 +399,10 @@ def join_and_configure(
 
 
 def addresses_to_join(listen: str | None, advertise: str, contact: str) -> tuple[str, str]:
-    """Return where a new node listens, and the address that others dial, "" for the same.
+    """Return a new node's listen address and its advertised address ("" if they are equal).
 
-    contact: the host of the member that it knows; where that is another machine, others must reach
-    this one too.
+    `contact` is the host of the member through which it joins. If that is another machine, the new
+    node must be reachable from outside too.
     """
     if advertise or (listen is not None and not is_wildcard(listen)):
         return listen or free_address(), advertise
@@ -413,7 +423,7 @@ def _invited_again(
     if genesis.mesh_id != invitation.mesh_id:
         raise UserError(
             f"{directory} is a node of mesh {genesis.mesh_id.hex()}, but the invitation is for "
-            f"{invitation.mesh_id.hex()}; name a new directory"
+            f"{invitation.mesh_id.hex()}; use a new directory"
         )
     keep_invitation(directory, invitation)
     apply_preset(preset, directory, flags)
@@ -423,7 +433,7 @@ def _invited_again(
 
 
 def mesh_parameters(preset: Preset, where: str) -> MeshParameters:
-    """The defaults updated with the preset's [mesh]; raises UserError for an invalid one."""
+    """Return the defaults, overridden by the preset's [mesh]. Raises UserError if invalid."""
     known = [field.name for field in dataclasses.fields(MeshParameters)]
     check_names(f"{where}: [mesh] ", preset.mesh, known)
     parameters = MeshParameters(**preset.mesh)
@@ -433,11 +443,11 @@ def mesh_parameters(preset: Preset, where: str) -> MeshParameters:
 
 
 def chosen_adapters(preset: Preset, where: str, base: Path | None) -> Lora | None:
-    """The preset's [lora] with its base model, None without one; raises UserError."""
+    """Return the preset's [lora] for this base model, or None. Raises UserError."""
     if not preset.lora:
         return None
     if base is None:
-        raise UserError(f"{where}: [lora] adapts a model; name its directory with --model")
+        raise UserError(f"{where}: [lora] needs a pretrained model; pass one with --model")
     known = ["rank", "alpha", "target_modules", "base", "layers"]
     check_names(f"{where}: [lora] ", preset.lora, known)
     try:
@@ -448,15 +458,17 @@ def chosen_adapters(preset: Preset, where: str, base: Path | None) -> Lora | Non
 
 
 def _as_before(preset: Preset, checkpoint: Path) -> tuple[Preset, Path]:
-    """The preset with the adapters of a checkpoint, and their base model; raises UserError."""
+    """Return the preset with a checkpoint's LoRA settings, and its base model. Raises UserError."""
     try:
         lora = parse_document((checkpoint / "genesis.json").read_bytes()).lora
         if lora is None:
-            raise UserError(f"{checkpoint} holds adapters that no mesh has trained")
+            raise UserError(
+                f"{checkpoint} holds adapters, but its genesis.json is not that of a LoRA mesh"
+            )
         base = own_base(checkpoint, None)
         found = require_base(lora, None if base is None else str(base), named=_NAMED_BASE)
     except (OSError, PeerError) as error:
-        raise UserError(f"{checkpoint} holds no checkpoint of a mesh: {error}") from None
+        raise UserError(f"{checkpoint} is not a valid Shoal checkpoint: {error}") from None
     except TrainingError as error:
         raise UserError(str(error)) from None
     adapters = {name: value for name, value in lora.to_json().items() if name != "base_files"}
@@ -464,15 +476,15 @@ def _as_before(preset: Preset, checkpoint: Path) -> tuple[Preset, Path]:
 
 
 def chosen_privacy(preset: Preset, where: str) -> Privacy | None:
-    """The preset's [privacy], None without one; raises UserError."""
+    """Return the preset's [privacy], or None. Raises UserError."""
     if not preset.privacy:
         return None
     known = [SECURE_AGGREGATION, *(f.name for f in dataclasses.fields(Privacy))]
     check_names(f"{where}: [privacy] ", preset.privacy, known)
     if preset.mesh.get("evict_harmful"):
         raise UserError(
-            f"{where}: [mesh] evict_harmful lets members vote by their private text, which "
-            "[privacy] forbids; leave out one of them"
+            f"{where}: [mesh] evict_harmful cannot be combined with [privacy], because the votes "
+            "would depend on private data; remove one of the two"
         )
     try:
         return Privacy.from_json(preset.privacy)
@@ -481,21 +493,21 @@ def chosen_privacy(preset: Preset, where: str) -> Privacy | None:
 
 
 def with_masked_sums(preset: Preset, where: str) -> Preset:
-    """The preset with the [mesh] that masked sums need; raises UserError for another choice."""
+    """Add the [mesh] values that secure aggregation needs. Raises UserError on a conflict."""
     for name, value in MASKED_SUMS.items():
         if preset.mesh.get(name, value) != value:
             raise UserError(
-                f"{where}: [mesh] {name} must be {json.dumps(value)} with masked sums, which show "
-                "nothing of single deltas"
+                f"{where}: [mesh] {name} must be {json.dumps(value)} with secure aggregation, "
+                "which hides individual deltas"
             )
     if preset.mesh.get("staleness", MASKED_STALENESS) < MASKED_STALENESS:
         raise UserError(
-            f"{where}: [mesh] staleness must be {MASKED_STALENESS} or more with masked sums, each "
-            "of which follows from three checkpoints"
+            f"{where}: [mesh] staleness must be {MASKED_STALENESS} or more with secure "
+            "aggregation, because each sum spans three checkpoints"
         )
-    usual = {"local_steps": MASKED_STEPS}
+    defaults = {"local_steps": MASKED_STEPS}
     always = {"rounds_per_checkpoint": 1, **MASKED_SUMS}
-    return dataclasses.replace(preset, mesh={**usual, **preset.mesh, **always})
+    return dataclasses.replace(preset, mesh={**defaults, **preset.mesh, **always})
 
 
 def end_of(genesis: Genesis) -> str:
@@ -510,7 +522,7 @@ def end_of(genesis: Genesis) -> str:
 
 
 def _shared_by_all(preset: Preset, flags: Mapping[str, object]) -> tuple[Preset, dict[str, object]]:
-    """Move flags for [mesh] and [privacy] to the preset; returns both."""
+    """Move the flags for [mesh] and [privacy] into the preset; return it and the other flags."""
     rest = dict(flags)
     tables: dict[str, dict[str, Any]] = {"mesh": {}, "privacy": {}}
     for name in flags:
@@ -525,45 +537,52 @@ def _shared_by_all(preset: Preset, flags: Mapping[str, object]) -> tuple[Preset,
 def _usual_adapters(
     config: Mapping[str, Any] | None, base: Path | None, *, is_private: bool
 ) -> dict[str, Any]:
-    """The [lora] of a preset for the last hidden layers; raises UserError."""
+    """Return the default [lora] table. Raises UserError.
+
+    All layers get adapters, except under differential privacy, where noise grows with their size.
+    """
     if base is None or config is None:
-        raise UserError("--lora adapts a pretrained model; name its directory with --model")
+        raise UserError(
+            "--lora needs a pretrained model; pass its directory or hub:NAME as --model"
+        )
     modules = _fact_of_base(hidden_layers, config)
-    usual = {**USUAL_ADAPTERS, "target_modules": modules}
+    defaults = {**USUAL_ADAPTERS, "target_modules": modules}
     if is_masked_lm(config) or not is_private:
-        return usual
+        return defaults
     layers = last_layers(_fact_of_base(layer_count, config), plan_privacy.LAST_SHARE)
-    return {**usual, **plan_privacy.ADAPTERS, "layers": layers}
+    return {**defaults, **plan_privacy.ADAPTERS, "layers": layers}
 
 
 def _for_tuning(preset: Preset, config: Mapping[str, Any]) -> Preset:
     """Return the preset with the [mesh] defaults for a pretrained language model."""
-    usual = usual_tuning(config, adapters=bool(preset.lora))
+    defaults = usual_tuning(config, adapters=bool(preset.lora))
     if "layers" in preset.lora:
-        usual["learning_rate"] *= LAST_LAYERS_TIMES
-    return dataclasses.replace(preset, mesh={**usual, **preset.mesh})
+        defaults["learning_rate"] *= LAST_LAYERS_TIMES
+    return dataclasses.replace(preset, mesh={**defaults, **preset.mesh})
 
 
 def usual_tuning(config: Mapping[str, Any], *, adapters: bool) -> dict[str, float]:
-    """TUNING or TUNING_ADAPTERS, with the learning rate for the model's size; raises UserError."""
-    usual = TUNING_ADAPTERS if adapters else TUNING
+    """Return TUNING or TUNING_ADAPTERS, scaled for the model's size. Raises UserError."""
+    defaults = TUNING_ADAPTERS if adapters else TUNING
     size = _fact_of_base(count_parameters, config)
     share = min(1.0, (TUNED_PARAMETERS / size) ** 0.5)
-    return {**usual, "learning_rate": float(f"{usual['learning_rate'] * share:.2g}")}
+    return {**defaults, "learning_rate": float(f"{defaults['learning_rate'] * share:.2g}")}
 
 
 def _ends(preset: Preset, planned: Settings, *, tunes: bool) -> bool:
-    """Whether a run ends by itself, unless the preset says so: one that tunes a pretrained model
-    does, where nobody has set another end or another schedule."""
+    """Whether a run ends by default.
+
+    Fine-tuning a pretrained model does, unless the user set a round limit or a schedule.
+    """
     if preset.mesh.get("epochs"):
         return True
     return tunes and "schedule_tokens" not in preset.mesh and not planned.train.max_rounds
 
 
 def _fact_of_base(fact: Callable[[Mapping[str, Any]], T], config: Mapping[str, Any]) -> T:
-    """What a pretrained model's own configuration says about its layers; raises UserError."""
+    """Compute a property of a pretrained model from its configuration. Raises UserError."""
     try:
-        # Which token is the mask changes no layer; it may be known to the tokenizer alone.
+        # The mask token does not affect the layers, and only the tokenizer may know it.
         return fact({"mask_token_id": 0, **as_trained(config)})
     except TrainingError as error:
         raise UserError(str(error)) from None
@@ -572,13 +591,13 @@ def _fact_of_base(fact: Callable[[Mapping[str, Any]], T], config: Mapping[str, A
 def _require_own_module(task: str | None, model: Path | None, preset: Preset) -> None:
     if task is not None and (preset.lora or (model is not None and model.is_dir())):
         raise UserError(
-            f"--task {task}: a task has a module of its own; leave [lora] out, and give --model "
-            "the JSON file of the task's configuration, if it has one"
+            f"--task {task}: a user-defined task builds its own model, so it takes neither [lora] "
+            "nor a model directory; --model may only be the task's JSON configuration file"
         )
 
 
 def read_model_config(path: Path | None) -> dict[str, Any] | None:
-    """Read a transformers config.json, None for the default model; raises UserError."""
+    """Read a transformers config.json; return None if there is no path. Raises UserError."""
     if path is None:
         return None
     try:
@@ -586,9 +605,12 @@ def read_model_config(path: Path | None) -> dict[str, Any] | None:
             raise UserError(f"{path}: larger than 1 MiB, so it is not a model's config.json")
         config = json.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
-        raise UserError(f"{path}: {error.strerror}; name a transformers config.json") from None
+        raise UserError(
+            f"{path}: {error.strerror}; --model must be a model directory, hub:NAME or a "
+            "transformers config.json"
+        ) from None
     except (ValueError, RecursionError) as error:
         raise UserError(f"{path}: not valid JSON: {error}") from None
     if not isinstance(config, dict):
-        raise UserError(f"{path}: not a JSON object; name a transformers config.json")
+        raise UserError(f"{path}: not a JSON object; --model needs a transformers config.json")
     return config

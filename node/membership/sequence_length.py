@@ -1,5 +1,5 @@
-"""The length of a node's training sequences: the operator's choice, or what the data needs, limited
-by the model."""
+"""Choose a node's sequence length: the user's setting, or what the data needs and the model
+allows."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -16,9 +16,10 @@ SETTING = "train.sequence"
 
 
 USUAL = int(TrainSettings().sequence)
-# Longer ones are the operator's choice: a step takes as much longer.
+# The longest default. Longer sequences make steps much slower, so the user has to ask for them.
 LONGEST = 2048
-# Conversations that a sequence holds whole. Of others, parts are learned without what was asked.
+# The share of conversations that must fit into one sequence. The others are split, so parts of
+# their answers are trained without the prompt.
 SHARE = 0.9
 # The same in shuffled epochs, where the size of a step does not grow with the sequence length.
 WHOLE_SHARE = 0.99
@@ -26,27 +27,28 @@ WHOLE_SHARE = 0.99
 
 def fitting_sequence(
     settings: Mapping[str, Any],
-    room: int | None,
+    context: int | None,
     data: Summary | None = None,
     *,
     whole: bool = False,
 ) -> int:
-    """Return the length for a model that can look at `room` tokens; None for no limit.
+    """Return the sequence length for a model with this context length (None if unlimited).
 
-    settings: those set by the operator, by dotted name. data: what is learned; None if unknown.
-    Raises UserError if the operator's length exceeds what the model can look at.
+    settings: the user's settings, by dotted name. data: the training data, or None if unknown.
+    whole: whether the mesh trains in shuffled epochs. Raises UserError if the user's length exceeds
+    the model's context.
     """
-    usual = USUAL
+    length = USUAL
     if data is not None and data.conversations:
-        while usual < min(LONGEST, data.length_at(WHOLE_SHARE if whole else SHARE)):
-            usual *= 2
-    asked = int(settings.get(SETTING, usual if room is None else min(usual, room)))
-    if room is not None and asked > room:
+        while length < min(LONGEST, data.length_at(WHOLE_SHARE if whole else SHARE)):
+            length *= 2
+    requested = int(settings.get(SETTING, length if context is None else min(length, context)))
+    if context is not None and requested > context:
         raise UserError(
-            f"sequence under [train] is {asked}, but the model can look at {room} tokens; make it "
-            f"{room} or less"
+            f"train.sequence is {requested}, but the model's context length is {context} tokens; "
+            f"set it to {context} or less"
         )
-    return asked
+    return requested
 
 
 def sequence_setting(sequence: int) -> dict[str, object]:
@@ -57,8 +59,11 @@ def sequence_setting(sequence: int) -> dict[str, object]:
 def sequence_of_joiner(
     genesis: Genesis, settings: Mapping[str, Any], data: Summary | None = None
 ) -> int:
-    """Return the length for a mesh's model; raises as `fitting_sequence`, and if the installed
-    transformers cannot create the model."""
+    """Return the sequence length of a node that joins a mesh.
+
+    Raises UserError like `fitting_sequence`, and if the installed transformers cannot build the
+    model.
+    """
     if not genesis.is_text:
         return USUAL
     try:

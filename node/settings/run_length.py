@@ -1,7 +1,7 @@
-"""How long a run is that ends, and its learning rate: in tokens of the whole mesh. Pure.
+"""The length and learning rate schedule of a finite run, in tokens of the whole mesh. No I/O.
 
-A small text needs more passes than a large one: what is said once in a hundred conversations has to
-be seen a dozen times until it is known, and a long text repeats much by itself.
+A small dataset gets more epochs than a large one. A fact that occurs once in a hundred
+conversations must be seen about a dozen times, whereas a large dataset contains much repetition.
 """
 
 import math
@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 
-# Passes through a text of so many tokens or more. For a smaller one they grow with the root of what
-# it lacks.
+# Without shuffled epochs, a dataset of at least TEXT_TOKENS gets this many epochs. A smaller one
+# gets more, by the square root of the ratio.
 EPOCHS = 2.5
 TEXT_TOKENS = 500_000
 EPOCHS_MAX = 24.0
@@ -19,13 +19,14 @@ EPOCHS_MAX = 24.0
 SHUFFLED_EPOCHS = 3.0
 RUN_TOKENS = 120_000
 WARMUP_SHARE = 0.05
-# Of a member that comes later: the whole run may have no more than a hundred steps.
+# The warm-up of a member that joins late is short, since the whole run may have only a hundred
+# steps.
 LATE_WARMUP_STEPS = 8
-# Checkpoints in a run, and the seconds after which one is due at the latest: the best of them is
-# kept, and people want to see that something is learned.
+# The number of checkpoints in a run, and the longest time between two. The best one is kept, and
+# they show the user that training makes progress.
 CHECKPOINTS = 8
 CHECKPOINT_S = 150.0
-# At the end others may still be in their last round.
+# The last checkpoint waits this long for members that are still in their last round.
 LAST_QUIET_S = 3.0
 
 
@@ -60,29 +61,30 @@ def run_tokens(mesh: MeshParameters, shards: Sequence[int], initial_tokens: int 
 
 
 def why_due(length: int, *, committed: int, tokens: int, waited_s: float, quiet_s: float) -> str:
-    """Why a run of this length needs a checkpoint now, or "".
+    """Return the reason why a checkpoint is due now, or "" if none is.
 
-    committed, tokens: what the last one and the model here have learned; waited_s, quiet_s: how
-    long ago the last one was, and the last delta."""
+    committed, tokens: the tokens trained on by the last checkpoint and by the live model. waited_s,
+    quiet_s: the seconds since the last checkpoint and since the last delta.
+    """
     if not length or tokens == committed:
         return ""
     if tokens >= length:
-        return "all text had been learned" if quiet_s >= LAST_QUIET_S else ""
+        return "the run had ended" if quiet_s >= LAST_QUIET_S else ""
     if CHECKPOINTS * (tokens - committed) >= length:
-        return f"one part in {CHECKPOINTS} of the run had been learned"
-    return f"the last one was {waited_s:.0f} s old" if waited_s >= CHECKPOINT_S else ""
+        return f"another 1/{CHECKPOINTS} of the run was complete"
+    return f"the last checkpoint was {waited_s:.0f} s old" if waited_s >= CHECKPOINT_S else ""
 
 
-def seconds_to_checkpoint(length: int, a_token_s: float, *, learned: int, waited_s: float) -> float:
-    """About when `why_due` will ask for the next one.
+def seconds_to_checkpoint(length: int, token_s: float, *, learned: int, waited_s: float) -> float:
+    """Estimate the seconds until the next checkpoint is due.
 
-    a_token_s: seconds that the mesh needs for a token; learned: tokens since the last one."""
-    return max(0.0, min(a_token_s * (length / CHECKPOINTS - learned), CHECKPOINT_S - waited_s))
+    token_s: the mesh's seconds per token. learned: the tokens since the last checkpoint.
+    """
+    return max(0.0, min(token_s * (length / CHECKPOINTS - learned), CHECKPOINT_S - waited_s))
 
 
 def schedule(mesh: MeshParameters, length: int) -> dict[str, float]:
-    """The learning rate of a run of this length (training/local_steps.py), 0 for one without an
-    end."""
+    """Return the schedule (training/local_steps.py) of a run of this length; 0 means no end."""
     if not length:
         return {
             "learning_rate": mesh.learning_rate,

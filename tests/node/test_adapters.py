@@ -121,7 +121,7 @@ def test_what_a_lora_table_leaves_out_is_as_usual(tmp_path: Path) -> None:
 
 
 def test_adapters_need_a_directory_with_a_model(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"\[lora\] adapts a model; name its directory"):
+    with pytest.raises(UserError, match=r"\[lora\] needs a pretrained model"):
         found(tmp_path / "made", model=None, preset=PRESET)
     (tmp_path / "empty").mkdir()
     with pytest.raises(UserError, match=r"config\.json: No such file"):

@@ -144,7 +144,7 @@ print(whole, sum(each.to_local().numel() for each in module.parameters()))
 
 @pytest.mark.parametrize("changes", [{}, {"processes": 2}, {"lora": {}, "base_bits": 8}])
 def test_only_a_base_that_several_processes_hold_is_shared_among_them(changes) -> None:
-    with pytest.raises(TrainingError, match="shard_base is for a mesh that trains adapters"):
+    with pytest.raises(TrainingError, match="shard_base requires a mesh that trains LoRA"):
         SessionConfig.from_json(tiny_settings(**changes, shard_base=True))
 
 

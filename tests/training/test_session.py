@@ -144,7 +144,7 @@ def test_evaluation_leaves_training_as_it_was() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"learing_rate": 1}, "there is no training setting learing_rate"),
+        ({"learing_rate": 1}, "unknown training setting learing_rate"),
         ({"batch": 0}, "batch must be from 1 to 65536, not 0"),
         ({"batch": True}, "batch must be a number, not True"),
         ({"learning_rate": "fast"}, "learning_rate must be a number, not 'fast'"),
@@ -166,7 +166,7 @@ def test_a_missing_setting_is_named() -> None:
 
 
 def test_sequences_longer_than_the_model_can_see_are_refused() -> None:
-    with pytest.raises(TrainingError, match="sequence is 65, but the model can look at 64"):
+    with pytest.raises(TrainingError, match="sequence is 65, but the model's context length is 64"):
         make_session(sequence=65)
 
 

@@ -84,7 +84,7 @@ def test_what_is_not_runs_by_name_is_one_line(
         ({"steps": -1}, "steps must be 0 or more"),
         ({"evaluate": "builtin:0/4"}, "evaluate must be a list"),
         ({"data": "/nowhere"}, "/nowhere: does not exist"),
-        ({"speed": 3}, "there is no training setting speed"),
+        ({"speed": 3}, "unknown training setting speed"),
     ],
 )
 def test_a_mistake_is_one_line_and_exit_code_2(

@@ -266,7 +266,7 @@ def test_a_models_configuration_is_a_json_object(tmp_path: Path) -> None:
 def test_a_length_that_the_model_cannot_see_is_refused_and_a_fitting_one_chosen(tmp_path):
     short = tmp_path / "config.json"
     short.write_text(json.dumps({**default_config(), "max_position_embeddings": 64}))
-    with pytest.raises(UserError, match=r"is 65, but the model can look at 64 tokens"):
+    with pytest.raises(UserError, match=r"is 65, but the model's context length is 64 tokens"):
         make(tmp_path / "mesh", model=short, flags={"train.sequence": 65})
     assert not (tmp_path / "mesh").exists()
     make(tmp_path / "mesh", model=short)
@@ -306,7 +306,7 @@ PRIVATE = {"privacy.lot": 8, "privacy.delta": 1e-3}
         ({"privacy.epsilom": 1}, "epsilom: there is no such setting; did you mean epsilon"),
         ({"train.processes": 2}, "train.processes cannot be combined with differential privacy"),
         ({"train.activation_checkpointing": True}, "activation_checkpointing cannot"),
-        ({"mesh.evict_harmful": True}, "evict_harmful lets members vote by their private text"),
+        ({"mesh.evict_harmful": True}, "evict_harmful cannot be combined with"),
         ({"privacy.lot": 5000}, "records, fewer than the mesh's DP batch size of 5000"),
         ({"privacy.delta": 0.01}, "delta of 0.01 is too large to protect"),
     ],
@@ -371,8 +371,8 @@ def test_secure_aggregation_is_stored_as_masked_and_a_flag_overrides_a_preset(
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
-        ({"mesh.trust": True}, "trust must be false with masked sums"),
-        ({"mesh.staleness": 1}, "staleness must be 2 or more with masked sums"),
+        ({"mesh.trust": True}, "trust must be false with secure aggregation"),
+        ({"mesh.staleness": 1}, "staleness must be 2 or more with secure aggregation"),
         ({"privacy.aggregation": "clear"}, 'mode "none" without secure aggregation protects'),
         ({"privacy.aggregation": "hidden"}, 'aggregation must be "clear" or "masked"'),
         ({"privacy.secure_aggregation": False}, "contradicts privacy.aggregation"),
