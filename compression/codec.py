@@ -1,8 +1,8 @@
-"""A sparse two-bit delta <-> the bytes of a frame.
+"""Encode a sparse two-bit delta as a frame, and decode it.
 
 A frame encodes which positions of the flat parameter vector change, and which of its tensor's four
-centroids each of them takes. `encode` and `decode` only arrange; the fixed fields are in frame.py,
-the compressed streams in streams.py, the choice of values in select.py.
+centroids each of them takes. `encode` and `decode` only assemble the parts; the fixed fields are in
+frame.py, the compressed streams in streams.py, the choice of values in select.py.
 """
 
 from collections.abc import Iterator
@@ -53,17 +53,17 @@ class SparseDelta:
     counts: NDArray[np.int64]
 
     def look_up(self, table: NDArray[Any]) -> NDArray[Any]:
-        """What a table [T, 4] says of each kept value's tensor and code: [K]."""
+        """Look up each kept value's tensor and code in a table [T, 4]; returns [K]."""
         found = np.empty(self.codes.size, dtype=table.dtype)
         for piece, values in self._pieces(table):
             found[piece] = values
         return found
 
     def add_to(self, vector: "NDArray[Any] | torch.Tensor", table: NDArray[Any]) -> None:
-        """Add at each position what a table [T, 4] says of the value's tensor and code.
+        """At each position, add the entry of a table [T, 4] for the value's tensor and code.
 
         vector: [P], an array, or a tensor on any device. Positions are distinct, so no two
-        additions meet, and the result is the same everywhere.
+        additions collide, and the result is the same on every device.
         """
         if not isinstance(vector, np.ndarray):
             if vector.device.type != "cpu":
@@ -74,7 +74,7 @@ class SparseDelta:
                 vector.index_add_(0, indices, values)
                 return
             vector = vector.numpy()
-        # No other thread runs during `add.at`, so each is short.
+        # `add.at` blocks all other threads, so each call handles only a small piece.
         for piece, part in self._pieces(table):
             np.add.at(vector, self.indices[piece], part)
 
@@ -93,7 +93,7 @@ class SparseDelta:
 
 
 def encode(selection: SparseDelta) -> bytes:
-    """The frame of a delta (README.md); `decode` gives the same delta back."""
+    """Encode a delta as a frame (README.md); the inverse of `decode`."""
     magnitude_plane, sign_plane = codes_to_planes(selection.codes)
     gaps = compress(gaps_to_bytes(selection.indices))
     magnitudes = compress(magnitude_plane)
@@ -109,7 +109,7 @@ def encode(selection: SparseDelta) -> bytes:
 
 
 def decode(data: bytes, layout: Layout, *, kept_per_chunk: int | None = None) -> SparseDelta:
-    """The delta in a peer's frame, every rule of README.md checked.
+    """Decode a peer's frame, checking every rule in README.md.
 
     Memory is bounded by the kept values that `layout` and the declared density call for;
     `kept_per_chunk`, where given, is the only density accepted. Raises FrameError.
@@ -137,7 +137,7 @@ def decode(data: bytes, layout: Layout, *, kept_per_chunk: int | None = None) ->
     )
     _check_chunks(delta)
     if not np.array_equal(count_codes(codes, kept_per_tensor), delta.counts):
-        raise FrameError("bad-counts", "the codes are not those the header counts")
+        raise FrameError("bad-counts", "the codes do not match the counts in the frame header")
     return delta
 
 
@@ -149,13 +149,13 @@ def count_codes(codes: NDArray[np.uint8], per_tensor: NDArray[np.int64]) -> NDAr
     counts = np.zeros((per_tensor.size, 4), dtype=np.int64)
     for row, span in zip(counts, spans(per_tensor), strict=True):
         for piece in pieces(*span):
-            # Of bools, as numpy counts those many times faster than it sorts numbers into bins.
+            # Count booleans, which numpy does many times faster than it bins integers.
             row += [np.count_nonzero(codes[piece] == code) for code in range(4)]
     return counts
 
 
 def _check_chunks(delta: SparseDelta) -> None:
-    """Every chunk holds exactly the values it must.
+    """Check that every chunk contains exactly the required number of values.
 
     The positions ascend, so it is enough that the first and the last of each chunk's share lie
     inside the chunk.
@@ -165,4 +165,6 @@ def _check_chunks(delta: SparseDelta) -> None:
     starts = np.concatenate(([0], ends[:-1]))
     inside = (delta.indices[starts] >= offsets[:-1]) & (delta.indices[ends - 1] < offsets[1:])
     if not inside.all():
-        raise FrameError("bad-chunk", "a chunk does not hold the number of values it must")
+        raise FrameError(
+            "bad-chunk", "a chunk has the wrong number of values for the frame's density"
+        )

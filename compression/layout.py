@@ -17,16 +17,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 CHUNK = 4096
-# Kept values to handle at a time, so that whatever is made of them fits the processor's cache.
+# Number of kept values processed at a time, so that intermediate results fit the CPU cache.
 PIECE = 1 << 15
 
 
-# Positions in a flat vector, of the type that `position_type` says.
+# Positions in a flat vector, with the dtype that `position_type` returns.
 Positions = NDArray[np.int32 | np.int64]
 
 
 def position_type(total: int) -> type[np.int32 | np.int64]:
-    """The smallest type for positions in a vector of this length: they are most of a delta."""
+    """The smallest dtype for positions in a vector of this length; positions dominate a delta's
+    size.
+    """
     return np.int32 if total <= np.iinfo(np.int32).max else np.int64
 
 

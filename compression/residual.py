@@ -23,7 +23,7 @@ class Residual:
     def __init__(self, error: torch.Tensor, beta: float) -> None:
         assert error.dtype == torch.float32, "the error vector is float32"
         assert error.ndim == 1, "the error vector is flat"
-        assert 0.0 < beta <= 1.0, "beta is a fraction of what survives a round"
+        assert 0.0 < beta <= 1.0, "beta must be in (0, 1]"
         self.error = error
         self.beta = beta
 
@@ -47,5 +47,5 @@ class Residual:
         self.error.zero_()
 
     def _add(self, sent: SparseDelta, table: NDArray[np.float32]) -> None:
-        assert self.error.numel() == sent.layout.total, "the delta is of another model"
+        assert self.error.numel() == sent.layout.total, "the delta belongs to another model"
         sent.add_to(self.error, table)

@@ -1,18 +1,18 @@
-"""Which values of a delta are worth sending: chunked top-k, rounded to a sign and a magnitude.
+"""Chunked top-k sparsification, with values quantized to a sign and a magnitude.
 
 Every chunk of 4096 keeps its k largest magnitudes, so no tensor starves and the density is exact.
 Without their sign bit, float32 bit patterns compare as integers in the order of their magnitudes,
 with NaN and infinities above all numbers, so neither can slip past. The last 12 bits of such an
-integer make way for the position in the chunk: the k largest then say by themselves where they
-lie, and no two are equal, so that the choice is the same on every device. Magnitudes that differ
-by less than one in 2048 may count as equal, and among equals the lower positions win.
+integer are replaced by the position in the chunk: the k largest keys then contain their own
+positions, and no two are equal, so that the choice is the same on every device. Magnitudes that
+differ by less than one in 2048 may count as equal, and among equals the lower positions win.
 
-Where few values are kept, all are nearly as large as the threshold, and one magnitude per tensor
-is enough: a second bit would add a tenth to the frame for a hundredth of the energy. Where more
-than ONE_MAGNITUDE_MAX are kept there are two, split at the mean magnitude (docs/adr/0028).
+Where few values are kept, all are nearly as large as the threshold, and one magnitude per tensor is
+enough: a second bit would add a tenth to the frame for a hundredth of the energy. Where more than
+ONE_MAGNITUDE_MAX are kept there are two, split at the mean magnitude (docs/adr/0028).
 
-Source: chunked top-k with error feedback as in SparseLoCo (Sarfi et al., 2025); signs with one
-mean magnitude as in EF-signSGD (Karimireddy et al., 2019, arXiv:1901.09847).
+Source: chunked top-k with error feedback as in SparseLoCo (Sarfi et al., 2025); signs with one mean
+magnitude as in EF-signSGD (Karimireddy et al., 2019, arXiv:1901.09847).
 """
 
 import math
@@ -70,7 +70,7 @@ def select(error: torch.Tensor, layout: Layout, kept_per_chunk: int) -> SparseDe
             end = filled + rows * row_kept
             pick(block, indices[filled:end].reshape(rows, row_kept), values[filled:end])
             filled = end
-    assert filled == kept, "every chunk keeps what the layout says"
+    assert filled == kept, "the number of kept values must match the layout"
     split = kept_per_chunk > ONE_MAGNITUDE_MAX
     codes, centroids, counts = _quantise(values, kept_per_tensor, split=split)
     return SparseDelta(layout, kept_per_chunk, indices, codes, centroids, counts)
@@ -101,7 +101,7 @@ class _OnCpu:
         chosen.sort(axis=1)
         starts = np.arange(rows.start, end, rows.size, dtype=indices.dtype)
         np.add(chosen, starts[:, None], out=indices)
-        # No position is outside. To refuse others, numpy would write to a buffer first.
+        # All positions are in range. With bounds checking, numpy would write to a buffer first.
         self._flat.take(indices.reshape(-1), out=values, mode="clip")
 
 
@@ -153,13 +153,13 @@ def _quantise(
 def _code(values: NDArray[np.float32], codes: NDArray[np.uint8], *, split: bool) -> list[float]:
     """Write the codes of a tensor's kept values; returns the sums of lo and hi magnitudes.
 
-    Piece by piece: fresh memory for arrays as long as all values takes longer than the arithmetic.
+    Works in pieces, because allocating full-length arrays takes longer than the arithmetic.
     """
     parts = pieces(0, values.size)
     total = sum(float(np.abs(values[part]).sum(dtype=np.float64)) for part in parts)
     # NaN and infinity have the largest magnitudes, so if there are any, they were selected.
     if not math.isfinite(total):
-        raise NonFiniteError("the error vector holds NaN or infinity")
+        raise NonFiniteError("the error-feedback residual contains NaN or infinity")
     if not split:
         # 1 is -lo, 2 is +lo.
         np.subtract(2, np.signbit(values).view(np.uint8), out=codes)

@@ -55,17 +55,19 @@ def bytes_to_gaps(stream: bytes, kept: int, total: int) -> Positions:
     # A byte below 255 ends a gap, and the kept position itself adds one more step.
     finishes = raw != ESCAPE
     if int(np.count_nonzero(finishes)) != kept or not finishes[-1]:
-        raise FrameError("bad-gaps", f"the gap stream does not hold {kept} values")
+        raise FrameError("bad-gaps", f"the gap stream does not contain the expected {kept} values")
     positions, filled, last = np.empty(kept, dtype=position_type(total)), 0, -1
     for span in pieces(0, raw.size):
         ends = finishes[span]
-        way = raw[span].astype(np.int32)
-        way += ends
-        np.cumsum(way, out=way)
+        distances = raw[span].astype(np.int32)
+        distances += ends
+        np.cumsum(distances, out=distances)
         # Where many values are kept, most pieces have no escape.
-        here, end = way if ends.all() else way[ends], last + int(way[-1])
+        here, end = distances if ends.all() else distances[ends], last + int(distances[-1])
         if end >= total:
-            raise FrameError("index-out-of-range", f"position {end} of {total}")
+            raise FrameError(
+                "index-out-of-range", f"position {end} is outside the model's {total} parameters"
+            )
         part = positions[filled : filled + here.size]
         np.add(here, last, out=part, dtype=part.dtype)
         filled += here.size
@@ -89,7 +91,7 @@ def codes_to_planes(codes: NDArray[np.uint8]) -> tuple[bytes, bytes]:
 def planes_to_codes(magnitude_plane: bytes, sign_plane: bytes, kept: int) -> NDArray[np.uint8]:
     """Inverse of `codes_to_planes`: uint8 [kept]; raises FrameError("bad-padding")."""
     if kept % 8 and (magnitude_plane[-1] | sign_plane[-1]) >> kept % 8:
-        raise FrameError("bad-padding", "a bit behind the last value is set")
+        raise FrameError("bad-padding", "a padding bit after the last value is set")
     codes = np.empty(kept, dtype=np.uint8)
     for piece in pieces(0, kept):
         large, signs = (_unpack(plane, piece) for plane in (magnitude_plane, sign_plane))
@@ -112,20 +114,30 @@ def decompress(data: bytes, *, at_least: int, at_most: int) -> bytes:
     try:
         parameters = zstandard.get_frame_parameters(data)
     except zstandard.ZstdError as error:
-        raise FrameError("bad-stream", "a stream is not a zstd frame") from error
+        raise FrameError("bad-stream", "a stream of the delta is not valid zstd data") from error
     # An undeclared size reads as 2^64 - 1, so it is refused here as well.
     if not at_least <= parameters.content_size <= at_most:
-        raise FrameError("bad-stream-size", f"a stream declares {parameters.content_size} bytes")
+        raise FrameError(
+            "bad-stream-size",
+            f"a compressed stream declares {parameters.content_size} bytes; expected {at_least} "
+            f"to {at_most}",
+        )
     if parameters.window_size > WINDOW_BYTES_MAX:
-        raise FrameError("bad-window", f"a stream wants a window of {parameters.window_size} bytes")
+        raise FrameError(
+            "bad-window",
+            f"a compressed stream needs a zstd window of {parameters.window_size} bytes; the "
+            f"limit is {WINDOW_BYTES_MAX}",
+        )
     try:
         stream = zstandard.ZstdDecompressor().decompress(
             data, read_across_frames=False, allow_extra_data=False
         )
     except zstandard.ZstdError as error:
-        raise FrameError("bad-stream", "a stream does not decompress") from error
+        raise FrameError("bad-stream", "a stream of the delta cannot be decompressed") from error
     if len(stream) != parameters.content_size:
-        raise FrameError("bad-stream-size", "a stream is shorter than it declares")
+        raise FrameError(
+            "bad-stream-size", "a decompressed stream is shorter than its declared size"
+        )
     return stream
 
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 # The largest magnitude in an attested anchor, half of what int32 can hold.
 MAGNITUDE_MAX = 1 << 30
-# Values to work on at a time, so that one step finds what the last one wrote in the cache.
+# Number of values processed at a time, so that each step finds its input in the CPU cache.
 PIECE = 1 << 18
 
 
@@ -55,7 +55,7 @@ def increments(
     exact = np.ldexp(factors[:, None] * delta.centroids.astype(np.float64), bits[:, None])
     rounded = np.rint(exact)
     if not (np.abs(rounded) <= np.ldexp(1.0, bits)[:, None]).all():
-        raise DeltaError("increment-too-large", "one delta moves a parameter by more than 1.0")
+        raise DeltaError("increment-too-large", "the delta would move a parameter by more than 1.0")
     steps: NDArray[np.int32] = rounded.astype(np.int32)
     return steps
 
@@ -72,9 +72,9 @@ class Anchor:
         self.schema = schema
         self._values = values
         if isinstance(values, np.ndarray):
-            assert values.flags.c_contiguous, "an anchor lies in one piece"
+            assert values.flags.c_contiguous, "an anchor must be contiguous"
         else:
-            assert values.is_contiguous(), "an anchor lies in one piece"
+            assert values.is_contiguous(), "an anchor must be contiguous"
             values = values[:0].cpu().numpy()
         assert values.dtype == np.int32, "an anchor is int32"
 
@@ -111,7 +111,9 @@ class Anchor:
         scaled.round_()
         # Written so that NaN fails as well.
         if not bool((scaled.abs() <= MAGNITUDE_MAX).all()):
-            raise ValueError("a weight is not finite or does not fit its tensor's scale")
+            raise ValueError(
+                "a weight is NaN, infinite or too large for its tensor's fixed-point scale"
+            )
         return cls(schema, scaled.int())
 
     def to_weights(self, out: "torch.Tensor | None" = None) -> "torch.Tensor":
@@ -181,7 +183,9 @@ class Anchor:
         return bind_root(self.schema.digest, self.schema.layout.total, self.merkle_leaves())
 
     def _add(self, delta: SparseDelta, table: NDArray[np.int32]) -> None:
-        assert delta.layout.sizes == self.schema.layout.sizes, "the delta is of another model"
-        assert table.dtype == np.int32, "increments are int32, so that sums wrap as everywhere"
+        assert delta.layout.sizes == self.schema.layout.sizes, "the delta belongs to another model"
+        assert table.dtype == np.int32, (
+            "increments must be int32, so that sums wrap identically on every node"
+        )
         assert table.shape == delta.centroids.shape, "one increment per centroid"
         delta.add_to(self._values, table)

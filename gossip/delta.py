@@ -52,9 +52,12 @@ class DeltaReference(NamedTuple):
 
 @dataclass(frozen=True)
 class DeltaHeader:
-    """The signed part of a delta. `sequence` counts its deltas from 1; `height` is the checkpoint
-    whose terms were in force; `steps` and `tokens` are what the round trained on; `spent` is
-    what the sender's privacy has cost so far, in thousandths of epsilon, 0 without a budget."""
+    """The signed part of a delta.
+
+    `sequence` numbers the sender's deltas from 1; `height` is the checkpoint whose terms were in
+    force; `steps` and `tokens` measure the round's training; `spent` is the privacy budget that the
+    sender has used so far, in thousandths of epsilon, or 0 without differential privacy.
+    """
 
     mesh_id: bytes
     sender: bytes
@@ -68,15 +71,17 @@ class DeltaHeader:
 
     def __post_init__(self) -> None:
         if not {len(self.mesh_id), len(self.sender), len(self.frame_sha256)} == {32}:
-            raise DeltaError("bad-header", "an id or a hash is not 32 bytes")
+            raise DeltaError("bad-header", "an id or hash in the delta header is not 32 bytes long")
         if not 1 <= self.sequence <= COUNTER_MAX or not 0 <= self.height <= COUNTER_MAX:
-            raise DeltaError("bad-header", "sequence or height out of range")
+            raise DeltaError("bad-header", "the delta's sequence number or height is out of range")
         if not 1 <= self.steps < 1 << 32 or not 1 <= self.tokens <= TOKENS_MAX:
-            raise DeltaError("bad-header", "steps or tokens out of range")
+            raise DeltaError("bad-header", "the delta's step or token count is out of range")
         if not 0 <= self.spent <= SPENT_MAX:
-            raise DeltaError("bad-header", "privacy out of range")
+            raise DeltaError(
+                "bad-header", "the privacy budget reported in the delta is out of range"
+            )
         if not 1 <= self.frame_bytes < 1 << 32:
-            raise DeltaError("bad-header", "bytes of the frame out of range")
+            raise DeltaError("bad-header", "the delta's frame size is out of range")
 
     def to_bytes(self) -> bytes:
         """The 128 bytes that are hashed and signed."""
@@ -95,7 +100,9 @@ class DeltaHeader:
     def from_bytes(cls, data: bytes) -> "DeltaHeader":
         """Raises DeltaError("truncated" or "bad-header")."""
         if len(data) != HEADER_BYTES:
-            raise DeltaError("truncated", f"a header of {len(data)} bytes")
+            raise DeltaError(
+                "truncated", f"the delta header has {len(data)} bytes; expected {HEADER_BYTES}"
+            )
         mesh_id, sender, sequence, height, steps, both, size, digest = HEADER.unpack(data)
         spent, tokens = divmod(both, 1 << TOKENS_BITS)
         return cls(mesh_id, sender, sequence, height, steps, tokens, size, digest, spent)
@@ -132,7 +139,7 @@ class Delta:
     def to_bytes(self) -> bytes:
         """One blob, as stored and as sent: header, signature, frame."""
         assert len(self.signature) == SIGNATURE_BYTES, "an Ed25519 signature has 64 bytes"
-        assert len(self.frame) == self.header.frame_bytes, "the header is of another frame"
+        assert len(self.frame) == self.header.frame_bytes, "the header belongs to another frame"
         return b"".join((self.header.to_bytes(), self.signature, self.frame))
 
     @classmethod
@@ -143,12 +150,19 @@ class Delta:
         "bad-frame-hash").
         """
         if len(data) < BLOB_OVERHEAD_BYTES:
-            raise DeltaError("truncated", f"a delta of {len(data)} bytes")
+            raise DeltaError("truncated", f"the delta has only {len(data)} bytes")
         header = DeltaHeader.from_bytes(data[:HEADER_BYTES])
         if header.frame_bytes > frame_bytes_max:
-            raise DeltaError("too-large", f"{header.frame_bytes} of {frame_bytes_max} bytes")
+            raise DeltaError(
+                "too-large",
+                f"the frame has {header.frame_bytes} bytes; the limit is {frame_bytes_max}",
+            )
         if len(data) != BLOB_OVERHEAD_BYTES + header.frame_bytes:
-            raise DeltaError("wrong-size", f"{len(data)} bytes for {header.frame_bytes}")
+            raise DeltaError(
+                "wrong-size",
+                f"a delta of {len(data)} bytes does not match its declared frame size of "
+                f"{header.frame_bytes}",
+            )
         frame = data[BLOB_OVERHEAD_BYTES:]
         if hashlib.sha256(frame).digest() != header.frame_sha256:
             raise DeltaError("bad-frame-hash")
@@ -194,6 +208,10 @@ class EquivocationError(DeltaError):
     """
 
     def __init__(self, first: DeltaHeader, second: DeltaHeader) -> None:
-        super().__init__("equivocation", f"sequence {first.sequence} of {first.sender.hex()[:16]}")
+        super().__init__(
+            "equivocation",
+            f"member {first.sender.hex()[:16]} signed two deltas with sequence number "
+            f"{first.sequence}",
+        )
         self.first = first
         self.second = second

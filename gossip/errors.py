@@ -14,4 +14,4 @@ class GossipError(ValueError):
 
 
 class DeltaError(GossipError):
-    """A delta that cannot be used, for now or for good."""
+    """A delta that cannot be used, either temporarily or permanently."""

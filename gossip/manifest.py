@@ -62,19 +62,29 @@ class Manifest:
         It proves nothing until that root is compared with a certified one: see `require`.
         """
         if len(data) < HEADER.size or data[: len(MAGIC)] != MAGIC:
-            raise GossipError("bad-manifest", f"{len(data)} bytes that are none")
+            raise GossipError("bad-manifest", f"the {len(data)} bytes are not a manifest")
         _, version, schema_digest, total, root, count = HEADER.unpack_from(data)
         if version != VERSION:
-            raise GossipError("bad-manifest", f"version {version}, this Shoal reads {VERSION}")
+            raise GossipError(
+                "bad-manifest",
+                f"the manifest has version {version}, but this version of Shoal reads {VERSION}",
+            )
         if not 1 <= total <= PARAMETERS_MAX or count != chunk_count(4 * total):
-            raise GossipError("bad-manifest", f"{count} chunks of {total} parameters")
+            raise GossipError(
+                "bad-manifest", f"the manifest's {count} chunks do not match its {total} parameters"
+            )
         if len(data) != manifest_bytes(total):
-            raise GossipError("bad-manifest", f"{len(data)} bytes for {count} chunks")
+            raise GossipError(
+                "bad-manifest",
+                f"the manifest's size of {len(data)} bytes does not match its {count} chunks",
+            )
         addresses = tuple(
             data[at : at + ADDRESS_BYTES] for at in range(HEADER.size, len(data), ADDRESS_BYTES)
         )
         if bind_root(schema_digest, total, addresses) != root:
-            raise GossipError("bad-manifest", "its addresses do not give its root")
+            raise GossipError(
+                "bad-manifest", "the manifest's chunk hashes do not match its Merkle root"
+            )
         return cls(schema_digest, total, root, addresses)
 
     def require(self, schema: ModelSchema, root: bytes) -> None:
@@ -83,6 +93,8 @@ class Manifest:
         After that, every chunk whose hash equals its address is part of the certified anchor.
         """
         if (self.schema_digest, self.total) != (schema.digest, schema.layout.total):
-            raise GossipError("bad-manifest", "it is of another model")
+            raise GossipError("bad-manifest", "the manifest belongs to another model")
         if self.root != root:
-            raise GossipError("bad-manifest", "its root is not the certified one")
+            raise GossipError(
+                "bad-manifest", "the manifest's Merkle root differs from the certified root"
+            )

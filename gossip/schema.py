@@ -28,7 +28,7 @@ DOMAIN = b"SHOAL-SCHEMA\x01"
 
 # An anchor's values stay within +-2^30 (anchor.py), so 24 fraction bits reach 64 and 22 reach 256.
 # Weights grow during training, and a tensor that outgrows its scale ends the mesh, so the scale
-# leaves room for growth by a factor of 16, or 4 where weights are large (docs/adr/0003).
+# allows growth by a factor of 16, or 4 where weights are large (docs/adr/0003).
 FRACTION_BITS_BELOW = {4.0: 24, 64.0: 22, 256.0: 20, 1024.0: 18}
 
 
@@ -41,8 +41,8 @@ def choose_fraction_bits(max_abs: float) -> int:
         if max_abs < below:
             return bits
     raise ValueError(
-        f"a weight of magnitude {max_abs:.4g} does not fit the integer anchor, which takes those "
-        f"below {below:.0f}"
+        f"a weight of magnitude {max_abs:.4g} is too large for the fixed-point shared model; "
+        f"weights must be below {below:.0f}"
     )
 
 
@@ -64,11 +64,13 @@ class TensorSchema:
 
     def __post_init__(self) -> None:
         if not NAME.fullmatch(self.name):
-            raise GossipError("bad-schema", f"tensor name {self.name[:80]!r}")
+            raise GossipError("bad-schema", f"{self.name[:80]!r} is not a valid tensor name")
         if len(self.shape) > RANK_MAX or not all(1 <= d <= PARAMETERS_MAX for d in self.shape):
-            raise GossipError("bad-schema", f"shape of {self.name}")
+            raise GossipError("bad-schema", f"tensor {self.name} has an unsupported shape")
         if not 0 <= self.fraction_bits <= FRACTION_BITS_MAX:
-            raise GossipError("bad-schema", f"fraction bits of {self.name}")
+            raise GossipError(
+                "bad-schema", f"the number of fraction bits of tensor {self.name} is out of range"
+            )
 
     @property
     def size(self) -> int:
@@ -84,15 +86,20 @@ class ModelSchema:
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.tensors) <= TENSORS_MAX:
-            raise GossipError("bad-schema", f"{len(self.tensors)} tensors")
+            raise GossipError(
+                "bad-schema",
+                f"the model has {len(self.tensors)} tensors; 1 to {TENSORS_MAX} are supported",
+            )
         if len({tensor.name for tensor in self.tensors}) != len(self.tensors):
-            raise GossipError("bad-schema", "two tensors share a name")
+            raise GossipError("bad-schema", "two tensors of the model have the same name")
         if sum(tensor.size for tensor in self.tensors) > PARAMETERS_MAX:
-            raise GossipError("bad-schema", "too many parameters")
+            raise GossipError(
+                "bad-schema", f"the model has more than {PARAMETERS_MAX:,} parameters"
+            )
 
     @cached_property
     def layout(self) -> Layout:
-        """Where each tensor lies in the flat vector, in compression's terms."""
+        """The position of each tensor in the flat vector, as the codec needs it."""
         return Layout(tuple(tensor.size for tensor in self.tensors))
 
     @cached_property
@@ -129,17 +136,23 @@ class ModelSchema:
     def from_json(cls, content: object) -> "ModelSchema":
         """Build a schema from an untrusted parsed JSON list; raises GossipError("bad-schema")."""
         if not isinstance(content, Sequence) or not 1 <= len(content) <= TENSORS_MAX:
-            raise GossipError("bad-schema", "not a list of tensors")
+            raise GossipError(
+                "bad-schema", f"the schema must be a list of 1 to {TENSORS_MAX} tensors"
+            )
         return cls(tuple(_parse_tensor(entry) for entry in content))
 
 
 def _parse_tensor(entry: object) -> TensorSchema:
     if not isinstance(entry, dict) or set(entry) != {"name", "shape", "fraction_bits"}:
-        raise GossipError("bad-schema", "a tensor has a name, a shape and fraction bits")
+        raise GossipError(
+            "bad-schema", "each tensor must have exactly the keys name, shape and fraction_bits"
+        )
     name, shape, fraction_bits = entry["name"], entry["shape"], entry["fraction_bits"]
     if not isinstance(name, str) or not isinstance(shape, list) or len(shape) > RANK_MAX:
-        raise GossipError("bad-schema", "a name or a shape of the wrong kind")
+        raise GossipError("bad-schema", "a tensor's name or shape has the wrong type")
     # bool is a subclass of int, but JSON's `true` is not a dimension.
     if not all(type(number) is int for number in (*shape, fraction_bits)):
-        raise GossipError("bad-schema", f"a number of {name[:80]!r} is not whole")
+        raise GossipError(
+            "bad-schema", f"the shape and fraction bits of tensor {name[:80]!r} must be integers"
+        )
     return TensorSchema(name, tuple(shape), fraction_bits)

@@ -22,7 +22,7 @@ def chunk_count(total_bytes: int) -> int:
 
 def chunk_size(total_bytes: int, index: int) -> int:
     """The size of chunk `index` in bytes: 1 MiB, or the remainder for the last one."""
-    assert 0 <= index < chunk_count(total_bytes), "there is such a chunk"
+    assert 0 <= index < chunk_count(total_bytes), "the chunk index is out of range"
     return min(CHUNK_BYTES, total_bytes - index * CHUNK_BYTES)
 
 

@@ -31,11 +31,13 @@ def ranking(key: bytes, members: Collection[bytes]) -> list[bytes]:
 
 def holders(key: bytes, members: Collection[bytes], r: int) -> tuple[bytes, ...]:
     """The r members that keep `key`, highest score first; all of a smaller mesh."""
-    assert r >= 1, "somebody keeps it"
+    assert r >= 1, "at least one holder is required"
     return tuple(ranking(key, members)[:r])
 
 
 def _score(member: bytes, key: bytes) -> bytes:
-    assert len(member) == MEMBER_BYTES, "fixed length, so that no two (member, key) look alike"
-    # The member itself behind its hash settles a tie, should there ever be one.
+    assert len(member) == MEMBER_BYTES, (
+        "member ids need a fixed length, so that (member, key) is unambiguous"
+    )
+    # The member id after the hash breaks ties.
     return hashlib.sha256(DOMAIN + member + key).digest() + member

@@ -20,7 +20,7 @@ from shoal.gossip.liveness.messages import (
 from shoal.gossip.liveness.suspicion import MemberState
 
 # The minimum time between two refutations, and between two probes of one suspect. These bound the
-# work that liars can cause.
+# work that Byzantine nodes can cause.
 REFUTE_S = 0.5
 CHECK_S = 0.5
 
@@ -44,7 +44,7 @@ class Dissemination:
     # --- sending --------------------------------------------------------------------------------
 
     def send(self, peer: bytes, message: Message) -> None:
-        """Send a message with as many records attached as it has room for."""
+        """Send a message with as many piggybacked records as fit."""
         state = self._state
         if peer not in state.linked:
             return
@@ -56,8 +56,8 @@ class Dissemination:
             state.cases.get(message.member) if message.kind in (Kind.ASK, Kind.ANSWER) else None
         )
         if subject is not None and subject.own is not None:
-            # The peer may have been cut off while this went round. A verdict takes suspicions
-            # of one incarnation, so both need to know the other's.
+            # The peer may have been partitioned while this record spread. A verdict needs
+            # suspicions of the same incarnation, so each side has to learn the other's.
             about.append(self.suspicion(subject))
         further = self._rumours.take(peer, RUMOURS_MAX - len(about))
         rumours = (*about, *(rumour for rumour in further if rumour not in about))

@@ -33,7 +33,7 @@ class Probes:
         self._relayed: dict[tuple[bytes, bytes, int], float] = {}
         self._order: list[bytes] = []
         self._next_at = 0.0
-        # Those who have probed this node since its last turn, and whether it took that turn.
+        # The members that have probed this node since its last turn, and whether it took that turn.
         self._probed_by: set[bytes] = set()
         self._has_probed = False
         self._handlers: dict[Kind, Callable[[bytes, Message], None]] = {
@@ -68,8 +68,8 @@ class Probes:
             # Jitter, so that nodes that start together do not keep probing in step.
             pause_s = state.settings.interval_s / state.settings.probes
             self._next_at = state.awake + pause_s * state.rng.uniform(0.8, 1.2)
-            # Two members take turns: each message wakes a core that is training. Both must ask,
-            # to learn their deadlines.
+            # Two members take turns, because each message interrupts a core that is training. Both
+            # have to probe, to measure their own round-trip times.
             self._has_probed = not (self._has_probed and self._probed_by.issuperset(state.cases))
             if self._has_probed:
                 self._probe_next()
@@ -169,7 +169,7 @@ class Probes:
         flight = case.flight
         if flight is not None and flight.direct and flight.nonce == message.nonce:
             if flight.late_s == state.clock.late_s:
-                # Otherwise this node was stalled meanwhile, and the measurement says nothing.
+                # Otherwise this node was stalled meanwhile, and the measurement is meaningless.
                 case.round_trips.add(state.now - flight.sent_at)
             if flight.asked_awake is None:
                 state.health.better()

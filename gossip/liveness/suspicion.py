@@ -1,8 +1,9 @@
 """One node's view of one member: its own evidence, other members' suspicions, the verdict.
 
 A member counts as dead only if this node's own probes failed *and* two other members suspect the
-same incarnation (fewer if fewer are left). So neither one liar nor a broken line of this node is
-enough (docs/adr/0014). Suspicions alone only make this node probe the member itself.
+same incarnation (fewer if fewer are left). So neither one Byzantine node nor a fault in this node's
+own connection is enough (docs/adr/0014). Suspicions alone only make this node probe the member
+itself.
 
 All times are seconds awake (timeouts.AwakeClock).
 """
@@ -100,7 +101,7 @@ class MemberState:
         if incarnation <= self.incarnation and (self.word or incarnation < self.incarnation):
             return False
         if boot_of(incarnation) != boot_of(self.incarnation):
-            # A new process: how long the previous one was stalled says nothing about this one.
+            # A new process: stalls of the previous one do not predict its behaviour.
             self.false_silences.clear()
         self.incarnation, self.word = incarnation, word
         self.accusers.clear()
@@ -113,7 +114,7 @@ class MemberState:
         return suspicion.accuser not in self.accusers and len(self.accusers) < ACCUSERS_MAX
 
     def link_ended(self, awake: float) -> None:
-        """Its link closed. Lines break too, so this proves nothing, but shortens the wait."""
+        """Record that its link closed. Connections fail too, so this only shortens the wait."""
         self.flight, self.reset_at = None, awake
         if self.own is not None:
             self.own.kind = Evidence.RESET
@@ -171,9 +172,9 @@ class MemberState:
         if own is None and self.heard_at is None:
             note = "not heard from since this node started"
         elif own is not None and self.state is State.SUSPECT and not reached:
-            note = "this node reaches less than half of the mesh, so it may be cut off itself"
+            note = "this node reaches less than half of the mesh, so its own connection may be down"
         elif own is not None and self.state is State.SUSPECT and len(self.accusers) < needed:
-            note = "too few others confirm it"
+            note = "too few other members confirm the failure"
         return Opinion(
             member=self.member,
             state=self.state,

@@ -1,7 +1,7 @@
-"""Timeouts, learned from measurements.
+"""Adaptive timeouts, based on measured round trips.
 
 A deadline is the median of the last round trips plus K times their median absolute deviation, so
-that a slow or jittery line gets the time it needs and a fast one no more than it needs. The
+that a slow or jittery connection gets the time it needs and a fast one no more than it needs. The
 constants below bound the learned values, and one setting (`patience`) scales everything.
 
 A node must not blame others for its own slowness. Time during which this process was stalled does
@@ -18,14 +18,13 @@ DEVIATIONS = 6.0
 SAMPLES = 32
 # Fewer samples do not show the spread.
 SAMPLES_MIN = 4
-# Below the minimum one measures the operating system's scheduler; above the maximum a line is
+# Below the minimum one measures the operating system's scheduler; above the maximum a connection is
 # useless. The one in between applies until there are samples.
 DEADLINE_MIN_S = 0.2
 DEADLINE_FIRST_S = 1.0
 DEADLINE_MAX_S = 3.0
 # A live process may stall for 2 s (garbage collection, a swapped-out page, a suspended disk), and
-# its refutation takes time to arrive. The maximum holds however long the earlier silences were
-# that it came back from.
+# its refutation takes time to arrive. The maximum applies however long its earlier silences lasted.
 SILENCE_MIN_S = 3.5
 SILENCE_MAX_S = 30.0
 # A closed link is restored within two attempts of the dialler and five round trips: TCP, TLS
@@ -125,7 +124,7 @@ def suspicion_timeout_s(minimum_s: float, confirmations: int, expected: int) -> 
 
 
 def silence_allowed_s(deadline_s: float, longest_false_s: float) -> float:
-    """How long a member may be silent, learned from earlier silences that it came back from."""
+    """How long a member may be silent, based on earlier silences from which it recovered."""
     learned = max(4 * deadline_s, 1.5 * longest_false_s)
     return min(SILENCE_MAX_S, max(SILENCE_MIN_S, learned))
 

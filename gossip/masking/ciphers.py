@@ -1,4 +1,5 @@
-"""The ciphers of masked sums: X25519 to agree on keys, HKDF to derive them, ChaCha20 for masks.
+"""The ciphers of secure aggregation: X25519 for key agreement, HKDF for key derivation, ChaCha20
+for masks.
 
 Every key is used for one purpose, which the label of its derivation names, and for one message.
 """
@@ -28,7 +29,8 @@ def public_key(private: bytes) -> bytes:
 
 
 def is_sound(public: bytes) -> bool:
-    """Whether keys can be agreed on with this public key; a few make every shared secret 0."""
+    """Whether this public key is safe for key agreement; low-order keys make every shared secret
+    0."""
     try:
         _ANY_PRIVATE.exchange(X25519PublicKey.from_public_bytes(public))
     except ValueError:
@@ -48,7 +50,7 @@ def derived_key(secret: bytes, label: bytes) -> bytes:
 
 
 def key_stream(key: bytes, count: int) -> NDArray[np.uint8]:
-    """`count` bytes that nobody without the key can tell from random ones."""
+    """`count` pseudo-random bytes derived from the key."""
     encryptor = Cipher(ChaCha20(key, _START), mode=None).encryptor()
     return np.frombuffer(encryptor.update(bytes(count)), dtype=np.uint8)
 
@@ -59,7 +61,7 @@ def seal(key: bytes, content: bytes) -> bytes:
 
 
 def unseal(key: bytes, sealed: bytes) -> bytes | None:
-    """Decrypt, or return None for what was not sealed with this key."""
+    """Decrypt a message; returns None if it was not sealed with this key."""
     try:
         return ChaCha20Poly1305(key).decrypt(bytes(12), sealed, None)
     except InvalidTag:
@@ -67,5 +69,5 @@ def unseal(key: bytes, sealed: bytes) -> bytes | None:
 
 
 def fingerprint(secret: bytes) -> bytes:
-    """What a secret can be recognised by once it is told."""
+    """A hash by which a secret can be verified once it is revealed."""
     return hashlib.sha256(b"SHOAL-MASK-SECRET\x01" + secret).digest()

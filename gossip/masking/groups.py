@@ -1,24 +1,24 @@
-"""Who adds up with whom, and how many must take part."""
+"""The groups for secure aggregation, and how many of a group's members must take part."""
 
 import hashlib
 from collections.abc import Iterable
 
 from shoal.gossip.masking.messages import GROUP_MAX
 
-# With two, each would know the other's update.
+# With two members, each could infer the other's update from the sum.
 MEMBERS_MIN = 3
 Group = tuple[bytes, ...]
 
 
 def needed(members: int) -> int:
-    """How many of a group must take part, in each step: all but the f that may be away or lie."""
+    """How many of a group must take part in each step: all but f absent or Byzantine members."""
     return members - (members - 1) // 3
 
 
 def groups_of(members: Iterable[bytes], height: int) -> list[Group]:
     """Divide the members into groups of at most GROUP_MAX, of equal size or one less.
 
-    Larger meshes are shuffled at each height, so that nobody stays among the same others.
+    Larger meshes are shuffled at each height, so that groups do not stay the same.
     """
     known = sorted(members)
     count = -(-len(known) // GROUP_MAX)

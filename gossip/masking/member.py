@@ -1,7 +1,8 @@
-"""One member's part in masked sums, and the only place that knows its secrets.
+"""One member's part in secure aggregation, and the only code that knows its secrets.
 
-They stay in memory: a member that restarts cannot take part in the round in progress, and so can
-never say two things under one mask. What it needs to open sums follows from its identity's key.
+The secrets are kept in memory only. A member that restarts cannot take part in the round in
+progress, so it can never send two updates under one mask. The keys that it needs for unmasking are
+derived from its identity key.
 """
 
 from collections.abc import Callable, Iterable
@@ -28,7 +29,7 @@ from shoal.gossip.masking.round import (
 )
 from shoal.gossip.masking.shares import SHARE_BYTES, split
 
-# Rounds whose secrets are kept: the one that is trained for, and the one after it.
+# Rounds whose secrets are kept: the current one and the next.
 ROUNDS_KEPT = 2
 
 
@@ -38,7 +39,7 @@ class _Secrets(NamedTuple):
 
 
 class Masker:
-    """Makes the messages of one member."""
+    """Creates one member's keys and masked updates."""
 
     def __init__(
         self,
@@ -61,8 +62,9 @@ class Masker:
         opened: Round | None,
         plan: RoundIntent = RoundIntent.WAIT,
     ) -> Keys:
-        """What to send once the checkpoint `height` is committed: keys for the next round, and
-        shares that open the last one."""
+        """The message to send once checkpoint `height` is committed: keys for the next round, and
+        the shares that unmask the previous one.
+        """
         group = group_of(self.me, members, height)
         secrets = _Secrets(self._draw(KEY_BYTES), self._draw(KEY_BYTES))
         self._secrets[height + 1] = secrets
@@ -94,12 +96,14 @@ class Masker:
         secrets = self._secrets.get(begun.height)
         if secrets is None or place not in begun.able or not begun.begins:
             return False
-        # After a restart the keys in the checkpoint may be those of the process before.
+        # After a restart, the keys in the checkpoint may belong to the previous process.
         return public_key(secrets.mask_key) == begun.keys_at(place).mask_key
 
     def update(self, begun: Round, quantized: QuantizedUpdate) -> Update:
         """Mask an update of a round that this member is able to take part in."""
-        assert self.is_able(begun), "a mask is used once, and only if others can take it off"
+        assert self.is_able(begun), (
+            "a mask may be used only once, and only if the others can remove it"
+        )
         place = begun.group.index(self.me)
         secrets = self._secrets.pop(begun.height)
         masked = quantized.plus(own_mask(secrets.seed, begun.label, quantized), sign=1)
@@ -111,7 +115,7 @@ class Masker:
         return Update(width, masked.reduced(width))
 
     def _revealed_shares(self, opened: Round) -> dict[int, bytes]:
-        """The shares that may be told, now that a checkpoint says who took part."""
+        """The shares that may be revealed, now that a checkpoint records who took part."""
         if self.me not in opened.group or not opened.counts:
             return {}
         mine = opened.group.index(self.me)
@@ -126,5 +130,5 @@ class Masker:
         return revealed
 
     def _sealing_key(self, other: bytes, mask_key: bytes) -> bytes:
-        """The key for one deal; its mask key is used in no other."""
+        """The key that encrypts one recipient's shares; each mask key is used only once."""
         return derived_key(self._shared_with(other), b"SHOAL-MASK-DEAL\x01" + mask_key)

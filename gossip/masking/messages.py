@@ -1,12 +1,12 @@
-"""The two messages of masked sums, which travel as the frames of signed deltas.
+"""The two messages of secure aggregation, which travel as the frames of signed deltas.
 
-    keys    "K" | plan u8 | mask key[32] | print of the seed[32]
+    keys    "K" | plan u8 | mask key[32] | seed fingerprint[32]
             | n u8 | n * (sealed shares[82] | fingerprints of both[2 * 16])
             | m u8 | m * (place u8 | share[33])
     update  "U" | width u8 | T * magnitude u32le | P values of `width` bits
 
-A member sends its keys right after each checkpoint, and its update once it has trained. The shares
-in clear open the sum of the round before.
+A member sends its keys right after each checkpoint, and its update once it has trained. The
+unencrypted shares unmask the sum of the previous round.
 """
 
 from dataclasses import dataclass
@@ -33,16 +33,19 @@ KEYS_BYTES_MAX = _HEAD.size + 1 + GROUP_MAX * (_DEALT.size + _REVEALED.size)
 
 
 class RoundIntent(IntEnum):
-    """What a member will do about the round in progress."""
+    """What a member intends to do in the current round."""
 
-    FOLLOW = 0  # nothing, nor later: it does not train
-    WAIT = 1  # nothing, since it has no mask for it, but it trains for a later one
-    SEND = 2  # say its update
+    FOLLOW = 0  # does not train, so sends no update
+    WAIT = 1  # has no mask for this round, but trains for a later one
+    SEND = 2  # sends its update
 
 
 class Dealt(NamedTuple):
-    """What a member deals to one other: the shares of its mask key and of its own mask's seed,
-    sealed for that one, and the beginnings of their fingerprints."""
+    """The shares that a member gives to one other member.
+
+    sealed: the shares of its mask key and of its self-mask seed, encrypted for the recipient;
+    of_key, of_seed: their truncated fingerprints.
+    """
 
     sealed: bytes
     of_key: bytes
@@ -51,9 +54,12 @@ class Dealt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """mask_key: public, for the next round; seed_print: fingerprint of the seed; dealt: to each
-    member of the group, in its order; told: shares that open the round before, by the place of
-    whose secret it is."""
+    """The message that a member sends after each checkpoint.
+
+    mask_key: its public key for the next round; seed_print: the fingerprint of its self-mask seed;
+    dealt: shares for each member of the group, in group order; revealed: shares that unmask the
+    previous round, by the position of the secret's owner.
+    """
 
     plan: RoundIntent
     mask_key: bytes
@@ -62,7 +68,7 @@ class Keys:
     revealed: dict[int, bytes]
 
     def to_bytes(self) -> bytes:
-        """The frame."""
+        """Encode the message as a frame."""
         return b"".join(
             (
                 _HEAD.pack(_KEYS, self.plan, self.mask_key, self.seed_print, len(self.dealt)),
@@ -81,7 +87,7 @@ class Update:
     quantized: QuantizedUpdate
 
     def to_bytes(self) -> bytes:
-        """The frame."""
+        """Encode the update as a frame."""
         magnitudes = self.quantized.magnitudes.astype("<u4").tobytes()
         return _UPDATE + bytes([self.width]) + magnitudes + pack(self.quantized.levels, self.width)
 
@@ -90,52 +96,58 @@ Message: TypeAlias = Keys | Update
 
 
 def frame_bytes_max(schema: ModelSchema) -> int:
-    """The longest frame in a mesh with masked sums."""
+    """The size of the largest frame in a mesh with secure aggregation."""
     values = packed_bytes(schema.layout.total, width_for(GROUP_MAX))
     return max(KEYS_BYTES_MAX, 2 + 4 * len(schema.tensors) + values)
 
 
 def is_update(frame: bytes) -> bool:
-    """Whether a frame says that it is an update."""
+    """Whether a frame is tagged as an update."""
     return frame[:1] == _UPDATE
 
 
 def parse_message(frame: bytes, schema: ModelSchema) -> Message:
-    """Decode a frame of any origin; raises DeltaError("bad-frame")."""
+    """Decode an untrusted frame; raises DeltaError("bad-frame")."""
     if is_update(frame):
         return _parse_update(frame, schema)
     if frame[:1] == _KEYS:
         return _parse_keys(frame)
-    raise DeltaError("bad-frame", "neither keys nor an update")
+    raise DeltaError("bad-frame", "the frame is neither a key message nor a masked update")
 
 
 def _parse_update(frame: bytes, schema: ModelSchema) -> Update:
     width, parameters = frame[1] if len(frame) > 1 else 0, schema.layout.total
     start = 2 + 4 * len(schema.tensors)
     if not 1 <= width <= width_for(GROUP_MAX):
-        raise DeltaError("bad-frame", f"values of {width} bits")
+        raise DeltaError("bad-frame", f"the masked update has an unsupported width of {width} bits")
     if len(frame) != start + packed_bytes(parameters, width):
-        raise DeltaError("bad-frame", f"{len(frame)} bytes for {parameters} parameters")
+        raise DeltaError(
+            "bad-frame",
+            f"the masked update's {len(frame)} bytes do not match the model's {parameters} "
+            "parameters",
+        )
     magnitudes = np.frombuffer(frame[2:start], dtype="<u4").astype(np.uint32)
     return Update(width, QuantizedUpdate(unpack(frame[start:], parameters, width), magnitudes))
 
 
 def _parse_keys(frame: bytes) -> Keys:
     if len(frame) <= _HEAD.size:
-        raise DeltaError("bad-frame", "truncated keys")
+        raise DeltaError("bad-frame", "the key message is truncated")
     _, plan, mask_key, seed_print, dealt = _HEAD.unpack_from(frame)
     end = _HEAD.size + dealt * _DEALT.size
     revealed = frame[end] if dealt <= GROUP_MAX and end < len(frame) else GROUP_MAX + 1
     if revealed > GROUP_MAX or len(frame) != end + 1 + revealed * _REVEALED.size:
-        raise DeltaError("bad-frame", f"{len(frame)} bytes of keys")
+        raise DeltaError(
+            "bad-frame", f"the key message has an invalid length of {len(frame)} bytes"
+        )
     if plan > max(RoundIntent):
-        raise DeltaError("bad-frame", f"plan {plan}")
+        raise DeltaError("bad-frame", f"the key message has the unknown intent {plan}")
     if not is_sound(mask_key):
-        raise DeltaError("bad-frame", "no keys can be agreed on with its mask key")
+        raise DeltaError("bad-frame", "the mask key is not usable for key agreement")
     shares = list(_REVEALED.iter_unpack(frame[end + 1 :]))
     places = [place for place, _ in shares]
     if places != sorted(set(places)) or any(place >= GROUP_MAX for place in places):
-        raise DeltaError("bad-frame", "shares out of order")
+        raise DeltaError("bad-frame", "the revealed shares are unsorted or out of range")
     return Keys(
         plan=RoundIntent(plan),
         mask_key=mask_key,

@@ -1,7 +1,8 @@
-"""Numbers that are added modulo a power of two, so that uniform masks hide them completely.
+"""Arithmetic modulo a power of two, so that uniform masks hide values completely.
 
-Each member of a group of n says one of four levels per parameter, 0 to 3. Their sum is at most 3 n,
-so it takes ceil(log2(3 n + 1)) bits on the wire. Magnitudes, one per tensor, are added modulo 2^32.
+Each member of a group of n sends one of four levels per parameter, 0 to 3. Their sum is at most 3
+n, so it takes ceil(log2(3 n + 1)) bits on the wire. Magnitudes, one per tensor, are added modulo
+2^32.
 """
 
 from collections.abc import Iterable
@@ -16,21 +17,22 @@ Magnitudes = NDArray[np.uint32]
 
 
 class QuantizedUpdate(NamedTuple):
-    """What a member says in a round, or the sum of what some said, masked or not.
+    """One member's update for a round, or the sum of several, masked or not.
 
-    levels: uint8 [P], 3 for a parameter that is to become much smaller; magnitudes: uint32 [T]."""
+    levels: uint8 [P], where 3 means the largest decrease of a parameter; magnitudes: uint32 [T].
+    """
 
     levels: Levels
     magnitudes: Magnitudes
 
     def plus(self, mask: "QuantizedUpdate", *, sign: int) -> "QuantizedUpdate":
-        """Add a mask, or take it off with the sign -1. The result is reduced by `reduced`."""
+        """Add a mask, or remove it with sign -1. Call `reduced` on the result."""
         if sign > 0:
             return QuantizedUpdate(self.levels + mask.levels, self.magnitudes + mask.magnitudes)
         return QuantizedUpdate(self.levels - mask.levels, self.magnitudes - mask.magnitudes)
 
     def reduced(self, width: int) -> "QuantizedUpdate":
-        """The same modulo 2^width. Bytes wrap at 2^8, which every smaller power divides."""
+        """Reduce modulo 2^width. Bytes wrap at 2^8, which every smaller power of two divides."""
         return QuantizedUpdate(self.levels & np.uint8((1 << width) - 1), self.magnitudes)
 
 

@@ -1,13 +1,14 @@
-"""One group's round of masked sums: what was said, what may be told, and the sum.
+"""One group's round of secure aggregation: masked updates, revealed shares and the sum.
 
     checkpoint r        holds the keys of those who may take part
     checkpoint r + 1    holds their masked updates, and so decides who took part
-    checkpoint r + 2    holds the shares that open the sum
+    checkpoint r + 2    holds the shares that unmask the sum
 
-An update is hidden by a mask of its member's own and by one for each pair, which cancel out in the
-sum if both take part. Of each member the group then tells either the seed of its own mask, if its
-update is in the sum, or the key of its masks with others, if it is not. Never both: that would show
-its update. A committed checkpoint says which, and there is only one for each height.
+An update is hidden by a self-mask and by one pairwise mask for each other member; a pairwise mask
+cancels in the sum if both members take part. For each member, the group then reveals either the
+seed of its self-mask (if its update is in the sum) or the key of its pairwise masks (if it is not).
+Revealing both would expose its update. The committed checkpoint decides which, and there is only
+one for each height.
 
 Source: Bonawitz et al., "Practical secure aggregation" (2017), with a server; here the ordered log
 of checkpoints takes its place.
@@ -36,20 +37,22 @@ from shoal.gossip.masking.shares import combine
 
 
 class NotOpened(GossipError):
-    """A round has no sum; what its members said stays in their residuals."""
+    """A round's sum cannot be unmasked; the members' updates stay in their residuals."""
 
 
 @dataclass(frozen=True, slots=True)
 class RoundMessages:
-    """What a checkpoint's deltas say, by member."""
+    """The keys and masked updates in a checkpoint's deltas, by member."""
 
     keys: Mapping[bytes, Keys]
     updates: Mapping[bytes, Update]
 
     @classmethod
     def of(cls, height: int, messages: Iterable[tuple[DeltaHeader, Message]]) -> "RoundMessages":
-        """messages: of the cut with this height. Only those made right before it count, and only
-        the first of each kind from a member."""
+        """Collect the messages of the cut with this height.
+
+        Only messages made under the previous height count, and only a member's first of each type.
+        """
         keys: dict[bytes, Keys] = {}
         updates: dict[bytes, Update] = {}
         for header, message in sorted(messages, key=lambda each: each[0].key):
@@ -64,7 +67,7 @@ class RoundMessages:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Sum:
-    """What `members` said together; said.levels: the sum of their levels, for each parameter."""
+    """The unmasked sum of the updates of `members`."""
 
     members: tuple[bytes, ...]
     quantized: QuantizedUpdate
@@ -72,8 +75,10 @@ class Sum:
 
 @dataclass(frozen=True, eq=False)
 class Round:
-    """One group in round `height`. keys: of the checkpoint with this height; updates: of the next
-    one, {} before it exists."""
+    """One group in round `height`.
+
+    keys: from the checkpoint with this height; updates: from the next one, or {} before it exists.
+    """
 
     mesh_id: bytes
     height: int
@@ -88,25 +93,26 @@ class Round:
 
     @cached_property
     def able(self) -> tuple[int, ...]:
-        """Places of those who may take part: their secrets are shared with the whole group."""
+        """Positions of the members that may take part, having shared their secrets with the
+        group."""
         found = ((place, self.keys.get(member)) for place, member in enumerate(self.group))
         return tuple(p for p, keys in found if keys and len(keys.dealt) == len(self.group))
 
     @property
     def begins(self) -> bool:
-        """Whether enough are able to take part."""
+        """Whether enough members are able to take part."""
         return len(self.able) >= max(MEMBERS_MIN, needed(len(self.group)))
 
     @cached_property
     def senders(self) -> tuple[int, ...]:
-        """Places of those whose updates are in the sum."""
+        """Positions of the members whose updates are in the sum."""
         width = width_for(len(self.group))
         found = ((place, self.updates.get(self.group[place])) for place in self.able)
         return tuple(place for place, update in found if update and update.width == width)
 
     @property
     def counts(self) -> bool:
-        """Whether enough took part for the sum to be opened."""
+        """Whether enough members took part for the sum to be unmasked."""
         return self.begins and len(self.senders) >= max(MEMBERS_MIN, needed(len(self.group)))
 
     def keys_at(self, place: int) -> Keys:
@@ -114,21 +120,23 @@ class Round:
         return self.keys[self.group[place]]
 
     def is_valid_share(self, place: int, revealer: int, share: bytes) -> bool:
-        """Whether this is the share that `revealer` was dealt of what may be told about `place`."""
+        """Whether this is the share that `revealer` holds of the revealable secret of `place`."""
         dealt = self.keys_at(place).dealt[revealer]
         return print_of(share) == (dealt.of_seed if place in self.senders else dealt.of_key)
 
     def open(self, revealed: Mapping[int, Mapping[int, bytes]]) -> Sum:
-        """The sum. told: by the place of who tells, the shares of others; raises NotOpened."""
+        """Unmask the sum; raises NotOpened. revealed: the shares, by the revealer's position."""
         if not self.counts:
-            raise NotOpened("too-few", f"{len(self.senders)} of {len(self.group)} took part")
+            raise NotOpened(
+                "too-few", f"only {len(self.senders)} of {len(self.group)} members sent an update"
+            )
         secrets = {place: self._secret(place, revealed) for place in self.able}
         absent = [place for place in self.able if place not in self.senders]
         masked = total(self.updates[self.group[place]].quantized for place in self.senders)
         for place in self.senders:
             masked = masked.plus(own_mask(secrets[place], self.label, masked), sign=-1)
             for other in absent:
-                # Both of the pair have this key, and only one of them spoke.
+                # Both members of the pair have this key, and only one of them sent an update.
                 key = pair_key(secrets[other], self.keys_at(place).mask_key, self.label)
                 masked = masked.plus(mask_for(key, masked), sign=-sign_of(place, other))
         quantized = masked.reduced(width_for(len(self.group)))
@@ -141,7 +149,7 @@ class Round:
         )
 
     def _secret(self, place: int, revealed: Mapping[int, Mapping[int, bytes]]) -> bytes:
-        """The seed of a member that spoke, or the mask key of another one."""
+        """Recover the seed of a member that sent an update, or the mask key of one that did not."""
         shares: dict[int, bytes] = {}
         for revealer in sorted(revealed):
             share = revealed[revealer].get(place)
@@ -149,15 +157,17 @@ class Round:
                 shares[revealer] = share
         name = self.group[place].hex()[:8]
         if len(shares) < needed(len(self.group)):
-            raise NotOpened("too-few-shares", f"{len(shares)} of the secret of {name}")
+            raise NotOpened(
+                "too-few-shares", f"only {len(shares)} shares of the secret of {name} were revealed"
+            )
         secret = combine(dict(list(shares.items())[: needed(len(self.group))]))
         keys = self.keys_at(place)
         if place in self.senders:
-            right = fingerprint(secret) == keys.seed_print
+            is_valid = fingerprint(secret) == keys.seed_print
         else:
-            right = public_key(secret) == keys.mask_key
-        if not right:
-            raise NotOpened("wrong-shares", f"{name} dealt shares that do not give its secret")
+            is_valid = public_key(secret) == keys.mask_key
+        if not is_valid:
+            raise NotOpened("wrong-shares", f"the shares from {name} do not reconstruct its secret")
         return secret
 
 
@@ -168,7 +178,7 @@ def rounds_of(
     keys: Mapping[bytes, Keys],
     updates: Mapping[bytes, Update],
 ) -> list[Round]:
-    """The groups of a round. members: of the checkpoint before it, when the keys were dealt."""
+    """The groups of a round. members: as of the previous checkpoint, when keys were shared."""
     return [
         Round(mesh_id, height, group, keys, updates) for group in groups_of(members, height - 1)
     ]
@@ -177,9 +187,10 @@ def rounds_of(
 def open_all(
     rounds: Iterable[Round], keys: Mapping[bytes, Keys]
 ) -> tuple[list[Sum], list[NotOpened]]:
-    """The sums of a round's groups, and why others have none. keys: of the deltas that open it.
+    """Unmask a round's groups; returns their sums and the errors of the groups that have none.
 
-    Groups in which nobody spoke are left out."""
+    keys: from the deltas that reveal the shares. Groups in which nobody sent an update are skipped.
+    """
     sums, problems = [], []
     for each in rounds:
         if not each.senders:
@@ -197,12 +208,12 @@ def open_all(
 
 
 def print_of(share: bytes) -> bytes:
-    """What a share can be recognised by."""
+    """The fingerprint by which a share is verified."""
     return hashlib.sha256(b"SHOAL-MASK-SHARE\x01" + share).digest()[:PRINT_BYTES]
 
 
 def sign_of(place: int, other: int) -> int:
-    """Of each pair one adds their mask, and the other takes it off."""
+    """The sign of a pairwise mask: one member adds it and the other subtracts it."""
     return 1 if place < other else -1
 
 
@@ -212,11 +223,11 @@ def pair_key(private: bytes, public: bytes, label: bytes) -> bytes:
 
 
 def own_mask(seed: bytes, label: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
-    """A member's own mask in one round."""
+    """A member's self-mask in one round."""
     return mask_for(derived_key(seed, b"SHOAL-MASK-OWN\x01" + label), like)
 
 
 def mask_for(key: bytes, like: QuantizedUpdate) -> QuantizedUpdate:
-    """A mask for something of this size."""
+    """A mask with the same shape as `like`."""
     tensors = len(like.magnitudes)
     return mask_of(key_stream(key, 4 * tensors + len(like.levels)), tensors)

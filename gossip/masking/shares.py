@@ -1,7 +1,7 @@
-"""Shamir's secret sharing: a secret of 32 bytes in shares, of which `threshold` give it back.
+"""Shamir's secret sharing: any `threshold` shares reconstruct a secret of 32 bytes.
 
-Fewer shares say nothing about it. The secret is the value at 0 of a random polynomial over the
-integers modulo a prime, and the share of place p its value at p + 1.
+Fewer shares reveal nothing about it. The secret is the value at 0 of a random polynomial over the
+integers modulo a prime, and the share at position p is its value at p + 1.
 
 Source: Shamir, "How to share a secret" (1979).
 """
@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 PRIME = (1 << 256) + 297
 SECRET_BYTES = 32
 SHARE_BYTES = 33
-# So many random bytes that no coefficient is measurably likelier than another.
+# Enough random bytes that the modulo bias of a coefficient is negligible.
 COEFFICIENT_BYTES = 48
 
 
@@ -21,7 +21,7 @@ def split(
 ) -> list[bytes]:
     """Return `count` shares; draw(n) returns n secret random bytes."""
     assert len(secret) == SECRET_BYTES, "a secret has 32 bytes"
-    assert 1 <= threshold <= count, "more shares than there are would be needed"
+    assert 1 <= threshold <= count, "the threshold must be between 1 and the number of shares"
     coefficients = [
         int.from_bytes(secret, "big"),
         *(int.from_bytes(draw(COEFFICIENT_BYTES), "big") % PRIME for _ in range(threshold - 1)),
@@ -36,7 +36,7 @@ def split(
 
 
 def combine(shares: Mapping[int, bytes]) -> bytes:
-    """Return the secret that these shares give, by place; of wrong ones some other 32 bytes."""
+    """Reconstruct a secret from shares by position. Wrong shares give 32 other bytes."""
     points = [place + 1 for place in shares]
     total = 0
     for point, share in zip(points, shares.values(), strict=True):

@@ -1,13 +1,13 @@
-"""From residuals to levels, and from the sum of a round back to a step of the anchor.
+"""Quantize residuals to levels, and turn the sum of a round into a step of the anchor.
 
     m_t     = mean over members of the mean magnitude of tensor t in their residuals
     level   = 0, 1, 2 or 3, which stand for -3, -1, 1 and 3 times h m_t       h = 0.625
     anchor -= 1.6 h m_t (2 S - 3 n) / n      S: the sum of n members' levels
 
-Each member takes what its own levels stand for out of its residual, whatever the others said. With
-this h four levels lose least of a normally distributed value (Max, 1960). The gain of 1.6 is that
-of deltas in clear that all change the same positions (delta_terms.py). Everything here is computed
-in integers or element by element in fp64, so all members get the same anchor.
+Each member subtracts the value of its own levels from its residual, whatever the others sent. This
+h minimises the error of four levels for a normally distributed value (Max, 1960). The gain of 1.6
+equals that of unmasked deltas that all change the same positions (delta_terms.py). Everything here
+is computed in integers or element by element in fp64, so all members get the same anchor.
 """
 
 import math
@@ -29,19 +29,20 @@ from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms
 if TYPE_CHECKING:
     import torch
 
-# Magnitudes are said in units of the anchor's integers, with this many more bits.
+# Magnitudes are sent in units of the anchor's integers, with this many extra bits.
 MORE_BITS = 4
 # Half of the distance between two levels, in mean magnitudes.
 HALF_LEVEL = 0.625
-# So that those of a group add up to less than 2^32.
+# Keeps the sum of a group's magnitudes below 2^32.
 MAGNITUDE_MAX = (1 << 26) - 1
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Step:
-    """What a round does to the anchor.
+    """The change that a round makes to the anchor.
 
-    members: the n that are in it; votes: int32 [P], 2 S - 3 n; magnitudes: h m_t."""
+    members: the n members in the sum; votes: int32 [P], 2 S - 3 n; magnitudes: h m_t.
+    """
 
     members: frozenset[bytes]
     votes: NDArray[np.int32]
@@ -49,7 +50,7 @@ class Step:
 
 
 def quantize(error: "torch.Tensor", schema: ModelSchema) -> QuantizedUpdate:
-    """What a member says of its residual, float32 [P], before it is masked."""
+    """Quantize a member's residual, float32 [P], before it is masked."""
     values = error.numpy()
     magnitudes = []
     levels = np.empty(len(values), dtype=np.uint8)
@@ -57,7 +58,7 @@ def quantize(error: "torch.Tensor", schema: ModelSchema) -> QuantizedUpdate:
         part = values[start : start + tensor.size]
         mean = float(np.abs(part).mean(dtype=np.float64))
         border = 2 * HALF_LEVEL * mean
-        # There is no level for 0, so a tensor without a residual says the two next to it in turn.
+        # There is no level for 0, so an all-zero tensor alternates between the two nearest levels.
         levels[start : start + tensor.size] = (
             np.digitize(part, (-border, 0.0, border)) if mean else 1 + np.arange(tensor.size) % 2
         )
@@ -67,8 +68,11 @@ def quantize(error: "torch.Tensor", schema: ModelSchema) -> QuantizedUpdate:
 
 
 def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -> Step:
-    """What the groups said together. limits: the largest magnitude of each tensor, since a sum
-    does not show who said too much."""
+    """Combine the sums of all groups into one step.
+
+    limits: the largest allowed magnitude of each tensor. They apply to the sum, because it does not
+    show which member sent too large a value.
+    """
     members = frozenset(member for each in sums for member in each.members)
     count = len(members)
     votes = (
@@ -85,7 +89,9 @@ def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -
 
 def apply(anchor: Anchor, step: Step) -> None:
     """Change an anchor on the CPU, in place, by at most 1.0 for each parameter."""
-    assert np.shares_memory(anchor.array, anchor.array), "that of a GPU would be a copy"
+    assert np.shares_memory(anchor.array, anchor.array), (
+        "the anchor must be on the CPU, or `array` is a copy"
+    )
     schema = anchor.schema
     count = len(step.members)
     most = LEVEL_MAX * count
@@ -104,7 +110,7 @@ def apply(anchor: Anchor, step: Step) -> None:
 def take_out(
     error: "torch.Tensor", levels: Levels, step: Step, schema: ModelSchema, sign: int
 ) -> None:
-    """Take what a member said out of its residual, in place; with the sign -1, put it back."""
+    """Subtract a member's update from its residual, in place; with sign -1, add it back."""
     for start, tensor, magnitude in zip(
         schema.layout.offsets.tolist(), schema.tensors, step.magnitudes, strict=False
     ):
@@ -116,10 +122,11 @@ def take_out(
 def terms_after(
     previous: DeltaTerms, members: Sequence[bytes], *, tokens: int, kept_per_chunk: int
 ) -> DeltaTerms:
-    """The next height's terms: the same weight for everybody. Nothing about single members enters,
-    and the limits on magnitudes stay.
+    """The next height's terms, with equal weights and unchanged limits on magnitudes.
 
-    kept_per_chunk: what the budget allows; masked updates are dense all the same."""
+    They use no information about individual members. kept_per_chunk: the density that the bandwidth
+    budget allows, although masked updates are dense.
+    """
     known = sorted(members)
     return DeltaTerms(
         height=previous.height + 1,

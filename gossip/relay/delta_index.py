@@ -1,12 +1,12 @@
-"""Which deltas exist: per member, a set of sequence numbers.
+"""The index of known deltas: per member, a set of sequence numbers.
 
     pending  =  seen, admissible, in no committed cut yet
-    settled  =  in a cut, or out of time for good (settled.py)
+    settled  =  in a cut, or permanently expired (settled.py)
 
-The index holds headers only. Whether a header is admissible depends on the header and the
-committed cuts alone, never on when it arrived or from whom, so all members at one height judge
-alike. Members may differ only in which headers they have seen; `summary` and `missing` find these
-differences, and gossip removes them.
+The index holds headers only. Whether a header is admissible depends on the header and the committed
+cuts alone, never on when it arrived or from whom, so all members at one height judge alike. Members
+may differ only in which headers they have seen; `summary` and `missing` find these differences, and
+gossip removes them.
 
 An honest sender numbers its deltas 1, 2, 3 ... and signs one header per number. Of two different
 ones the first to arrive stays pending, and the second raises EquivocationError. If a committed cut
@@ -96,7 +96,10 @@ class DeltaIndex:
         if header.sender not in terms.members:
             raise DeltaError("not-a-member", header.sender.hex()[:16])
         if self.settled.is_settled(header.key):
-            raise DeltaError("replayed", f"sequence {header.sequence} is settled")
+            raise DeltaError(
+                "replayed",
+                f"the delta with sequence number {header.sequence} is already committed or expired",
+            )
         return terms
 
     def admit(self, header: DeltaHeader) -> bool:
@@ -140,7 +143,7 @@ class DeltaIndex:
     def due(
         self, validators: Collection[bytes], *, quorum: int, rounds_per_checkpoint: int
     ) -> bool:
-        """Whether there are enough for a checkpoint, as in `is_due`."""
+        """Whether enough deltas are pending for a checkpoint, as in `is_due`."""
         of_validators = [self._pending_of[v] for v in validators]
         return is_due(
             of_validators, self._pending_of.values(), quorum=quorum, rounds=rounds_per_checkpoint
@@ -179,7 +182,7 @@ class DeltaIndex:
 
     def jump(self, settled: SettledState) -> tuple[DeltaHeader, ...]:
         """Adopt a certified later state; returns the headers that are no longer pending."""
-        assert settled.height >= self.height, "committed cuts are never taken back"
+        assert settled.height >= self.height, "committed cuts are never rolled back"
         self.settled = settled
         gone = [
             header.key

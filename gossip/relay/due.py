@@ -1,4 +1,4 @@
-"""When enough deltas wait for a checkpoint. Needs no numpy: `shoal status` judges by it too."""
+"""Whether enough deltas are pending for a checkpoint. Avoids numpy, as `shoal status` uses it."""
 
 from collections.abc import Iterable
 

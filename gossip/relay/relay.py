@@ -2,13 +2,13 @@
 
 A node that receives a delta announces its name to all neighbours, and those that lack it pull it
 from one of its holders: a frame crosses each link at most once, however many neighbours announce
-it. Announcements may be lost, so neighbours also send each other summaries of the deltas they
-hold, when a link comes up and at intervals after that, and pull whatever they lack. Repeated over
-a connected graph, this makes all sets equal, which is the only delivery guarantee needed.
+it. Announcements may be lost, so neighbours also send each other summaries of the deltas they hold,
+when a link comes up and at intervals after that, and pull whatever they lack. Repeated over a
+connected graph, this makes all sets equal, which is the only delivery guarantee needed.
 
-The relay does no I/O: `step(now, event)` returns effects, to be carried out in order. It never
-asks two peers for the same delta at a time. Its memory is bounded per peer, so that a peer that
-announces rubbish displaces only its own entries.
+The relay does no I/O: `step(now, event)` returns effects, to be carried out in order. It never asks
+two peers for the same delta at a time. Its memory is bounded per peer, so that a peer that
+announces garbage displaces only its own entries.
 """
 
 import random

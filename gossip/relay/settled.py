@@ -2,17 +2,17 @@
 
 A delta made under height p may enter the cuts p+1 .. p+1+staleness. A sender's heights never
 decrease along its sequence numbers, so once one of its deltas was in cut h, everything it numbered
-before that was made under a height below h and is out of time when cut h + staleness is committed.
-So two things are enough to refuse every replay forever:
+before that was made under a height below h and has expired when cut h + staleness is committed. So
+two things are enough to refuse every replay forever:
 
     floor(m)  the largest sequence of m in any cut up to height - staleness:
-              all of m's sequences up to it are settled, in or out;
+              all of m's sequences up to it are settled, included or not;
     recent    the cuts of the last `staleness` heights, as (member, sequence).
 
-Nothing local enters it: no clock, no arrival order, not even which deltas a node has seen. So
-every member has the same bytes at the same height, and their digest can be certified for later
-joiners. The state includes the terms of the heights that deltas may still name, because without
-them the next deltas cannot be applied.
+Nothing local enters it: no clock, no arrival order, not even which deltas a node has seen. So every
+member has the same bytes at the same height, and their digest can be certified for later joiners.
+The state includes the terms of the heights that deltas may still name, because without them the
+next deltas cannot be applied.
 """
 
 import hashlib
@@ -61,20 +61,25 @@ class SettledState:
 
     def __post_init__(self) -> None:
         if not 0 <= self.staleness <= STALENESS_MAX or not 0 <= self.height <= COUNTER_MAX:
-            raise GossipError("bad-settled", "height or staleness out of range")
+            raise GossipError("bad-settled", "the height or staleness is out of range")
         heights = [terms.height for terms in self.recent_terms]
         if heights != list(range(max(0, self.height - self.staleness), self.height + 1)):
-            raise GossipError("bad-settled", "not the heights that deltas may name")
+            raise GossipError(
+                "bad-settled",
+                "the stored terms do not cover exactly the heights that deltas may refer to",
+            )
         if len(self.recent) != min(self.staleness, self.height):
-            raise GossipError("bad-settled", "not the cuts that deltas may still repeat")
+            raise GossipError(
+                "bad-settled", "the number of recent cuts does not match the staleness"
+            )
         members = [member for member, _ in self.floors]
         if not _ascending(members) or not all(1 <= n <= COUNTER_MAX for _, n in self.floors):
-            raise GossipError("bad-settled", "floors out of order or out of range")
+            raise GossipError("bad-settled", "the sequence floors are unsorted or out of range")
         for cut in self.recent:
             if len(cut) > CUT_MAX or not _ascending(cut):
-                raise GossipError("bad-settled", "a cut too large or out of order")
+                raise GossipError("bad-settled", "a recent cut is too large or unsorted")
             if not all(1 <= sequence <= COUNTER_MAX for _, sequence in cut):
-                raise GossipError("bad-settled", "a sequence out of range")
+                raise GossipError("bad-settled", "a sequence number is out of range")
 
     @classmethod
     def genesis(cls, terms: DeltaTerms, *, staleness: int) -> "SettledState":
@@ -113,9 +118,17 @@ class SettledState:
     def terms(self, height: int) -> DeltaTerms:
         """The terms of deltas made under `height`; raises DeltaError("stale" or "future")."""
         if height > self.height:
-            raise DeltaError("future", f"made under height {height}, here {self.height}")
+            raise DeltaError(
+                "future",
+                f"the delta was made under height {height}, but this node is only at height "
+                f"{self.height}",
+            )
         if height < self.oldest_height:
-            raise DeltaError("stale", f"made under height {height}, here {self.height}")
+            raise DeltaError(
+                "stale",
+                f"the delta was made under height {height}, which has expired at height "
+                f"{self.height}",
+            )
         return self.recent_terms[height - self.oldest_height]
 
     def floor(self, member: bytes) -> int:
@@ -167,13 +180,13 @@ class SettledState:
     def from_bytes(cls, data: bytes) -> "SettledState":
         """Decode a state; raises GossipError("bad-settled" or "bad-parameters")."""
         if len(data) > SETTLED_BYTES_MAX:
-            raise GossipError("bad-settled", f"{len(data)} bytes")
+            raise GossipError("bad-settled", f"the settled state is too large ({len(data)} bytes)")
         try:
             state = _read(data)
         except error as problem:
             raise GossipError("bad-settled", str(problem)) from None
         if state.to_bytes() != data:
-            raise GossipError("bad-settled", "not the one encoding")
+            raise GossipError("bad-settled", "the settled state is not canonically encoded")
         return state
 
 

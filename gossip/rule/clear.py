@@ -1,10 +1,10 @@
-"""The rule for deltas in clear: each adds to the anchor by itself, by the terms of its height.
+"""The rule for unmasked deltas: each is added to the anchor under the terms of its height.
 
     committed(h) = genesis + everything in the cuts 1..h         certified, equal everywhere
     live         = committed(h) + every valid delta held         what the next round starts from
 
 Sums of integers can be undone exactly, so the result of a cut is a copy of the live anchor without
-the deltas that the cut leaves out; usually there are none. rule.py says what each method is for.
+the deltas that the cut leaves out; usually there are none. rule.py documents the methods.
 """
 
 from collections.abc import Collection
@@ -63,7 +63,7 @@ class Opened(NamedTuple):
 def weigh(
     delta: Delta, base: Heights, schema: ModelSchema, sparse: SparseDelta | None = None
 ) -> Opened:
-    """What a delta adds, whoever signed it. sparse: its frame, if that is decoded already."""
+    """Compute a delta's increments without checking its signature. sparse: its decoded frame."""
     header, terms = delta.header, base.terms(delta.header.height)
     if sparse is None:
         sparse = decode(delta.frame, schema.layout, kept_per_chunk=terms.kept_per_chunk)
@@ -73,7 +73,7 @@ def weigh(
 
 @dataclass
 class ClearRule:
-    """sampled: gain and trust of a large model are measured on a part of it."""
+    """sampled: measure the gain and trust of a large model on a sample of its parameters."""
 
     schema: ModelSchema
     verify: Verify
@@ -198,7 +198,7 @@ class ClearTally:
         rounds = self.deltas_per_cut(mesh)
         if self.index.due(validators, quorum=quorum, rounds_per_checkpoint=rounds):
             ready = sum(self.index.pending_of(each) >= rounds for each in validators)
-            return f"{ready} of {len(validators)} validators had {rounds} deltas or more here"
+            return f"{ready} of {len(validators)} validators had at least {rounds} deltas pending"
         if quiet_s is not None and self.index.pending():
             return f"no delta had arrived for {quiet_s:.0f} s"
         return ""
@@ -208,7 +208,7 @@ class ClearTally:
 
     def shortcut(self, cut: Cut) -> Shortcut | None:
         held = {header.reference for header in self.index.pending()}
-        # When cuts are slow there is ever more surplus, which must not make them slower.
+        # Slow cuts leave ever more surplus deltas, and undoing those must not slow cuts further.
         if len(held - set(cut)) > len(held & set(cut)):
             return None
         anchor = self.live.copy()
@@ -226,11 +226,11 @@ class ClearTally:
 
 
 class _Held:
-    """Decoded deltas: each is needed several times, and not all may fit into memory."""
+    """A bounded cache of decoded deltas, each of which is needed several times."""
 
     def __init__(self, sample: Sample | None) -> None:
         self._sample = sample
-        self._room = HELD_BYTES_MAX
+        self._bytes_left = HELD_BYTES_MAX
         self._deltas: dict[bytes, SparseDelta] = {}
 
     def load(self, delta: Delta, schema: ModelSchema) -> SparseDelta:
@@ -242,7 +242,7 @@ class _Held:
         if self._sample is not None:
             sparse = self._sample.of(sparse)
         size = sparse.indices.nbytes + sparse.codes.nbytes
-        if size <= self._room:
-            self._room -= size
+        if size <= self._bytes_left:
+            self._bytes_left -= size
             self._deltas[delta.header.id] = sparse
         return sparse

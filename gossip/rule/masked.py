@@ -1,10 +1,10 @@
-"""The rule for masked sums (masking/): a delta changes nothing by itself, only a round's sum does.
+"""The rule for secure aggregation (masking/): only the sum of a round changes the anchor.
 
-    committed(h) = genesis + the sums that checkpoints 1..h opened
-    live         = committed(h) + the sum that the keys held here open already
+    committed(h) = genesis + the sums that checkpoints 1..h unmasked
+    live         = committed(h) + the sum that the pending keys already unmask
 
-What a checkpoint opens was said in the one before it, under the keys of the one before that.
-rule.py says what each method is for.
+A checkpoint unmasks the updates in the previous checkpoint, which were masked with the keys in the
+one before that. rule.py documents the methods.
 """
 
 from collections.abc import Collection, Iterable
@@ -39,7 +39,7 @@ Opened = tuple[DeltaHeader, Message]
 
 
 class MaskedRule:
-    """Remembers what the last cuts said, as each is needed for two more."""
+    """Caches the messages of recent cuts, because each is needed for two more heights."""
 
     is_sparse = False
 
@@ -79,15 +79,15 @@ class MaskedRule:
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
         opening, _ = self.rounds(base, earlier)
-        told = [self.open(delta, base) for delta in cut]
-        step, problems = self.step(opening, told, base.terms(base.height))
+        opened_deltas = [self.open(delta, base) for delta in cut]
+        step, problems = self.step(opening, opened_deltas, base.terms(base.height))
         if step is not None:
             apply(anchor, step)
         outcome = Outcome.of(base, anchor, cut, terms)
         return replace(outcome, step=step, problems=tuple(map(str, problems)))
 
     def rounds(self, base: DeltaIndex, earlier: Earlier) -> tuple[list[Round], list[Round]]:
-        """The groups of the round that the next cut opens, and of the one that has begun."""
+        """The groups of the round that the next cut unmasks, and of the round that has begun."""
         known = self._read
         self._read = read = {
             delta.header.id: known.get(delta.header.id) or parse_message(delta.frame, self.schema)
@@ -95,27 +95,28 @@ class MaskedRule:
             for delta in cut
         }
 
-        def heard(height: int) -> RoundMessages:
+        def messages_at(height: int) -> RoundMessages:
             headers = (delta.header for delta in earlier.get(height, ()))
             return RoundMessages.of(height, ((header, read[header.id]) for header in headers))
 
         def groups(height: int) -> list[Round]:
             if height < 1:
                 return []
-            keys, updates = heard(height).keys, heard(height + 1).updates
+            keys, updates = messages_at(height).keys, messages_at(height + 1).updates
             return rounds_of(base.mesh_id, height, base.terms(height - 1).members, keys, updates)
 
         return groups(base.height - 1), groups(base.height)
 
     def step(
-        self, opening: Iterable[Round], told: Iterable[Opened], terms: DeltaTerms
+        self, opening: Iterable[Round], opened_deltas: Iterable[Opened], terms: DeltaTerms
     ) -> tuple[Step | None, list[NotOpened]]:
-        """What a round does to the anchor, None if nothing; and why some groups have no sum."""
-        sums, problems = open_all(opening, RoundMessages.of(terms.height + 1, told).keys)
+        """A round's change to the anchor (None if there is none), and why some groups have no
+        sum."""
+        sums, problems = open_all(opening, RoundMessages.of(terms.height + 1, opened_deltas).keys)
         return (step_of(sums, terms.clip, self.schema) if sums else None), problems
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
-        """Equal ones: nobody knows the single shares of a sum."""
+        """Equal parts, because individual contributions to a sum are unknown."""
         if outcome.step is None:
             return {}
         moved, members = Anchor.zeros(self.schema), sorted(outcome.step.members)
@@ -129,7 +130,7 @@ class MaskedRule:
 
 
 class MaskedTally:
-    """The live anchor, with a round's sum in it as soon as the pending keys open that."""
+    """The live anchor, which includes a round's sum as soon as the pending keys unmask it."""
 
     def __init__(self, rule: MaskedRule, index: DeltaIndex, committed: Anchor) -> None:
         self.rule, self.index = rule, index
@@ -140,9 +141,9 @@ class MaskedTally:
         rounds = ([], []) if earlier is None else self.rule.rounds(self.index, earlier)
         self.opening, self.begun = rounds
         self.live = committed
-        # What the live anchor has of the round that is being opened.
+        # The step that the live anchor already contains of the round being unmasked.
         self._step: Step | None = None
-        # Of the height for which all this holds; it lags behind while a cut is being committed.
+        # The terms of this tally's height, which lags behind the index while a cut is committed.
         self.terms = self.index.terms(self.index.height)
 
     def add(self, opened: Opened) -> list[Change]:
@@ -150,7 +151,7 @@ class MaskedTally:
         if self._step is not None or not any(each.counts for each in self.opening):
             return []
         step, problems = self.rule.step(self.opening, self._messages.values(), self.terms)
-        # Groups with too few members stay closed whatever arrives.
+        # Groups with too few members stay masked whatever arrives.
         if step is None or any(problem.reason == "too-few-shares" for problem in problems):
             return []
         apply(self.live, step)
@@ -165,9 +166,9 @@ class MaskedTally:
         expired: Deltas,
         earlier: Earlier | None,
     ) -> list[Change]:
-        """Nothing goes back: what no sum took has never left its member's residual."""
+        """Nothing is restored: an update that is in no sum has never left its sender's residual."""
         before = self._step
-        # What is still pending was made under an older height, too late for its round.
+        # Deltas that are still pending were made under an older height, too late for their round.
         self.begin(outcome.anchor.copy(), (), earlier)
         if before is None and outcome.step is not None:
             return [Summed(base.height - 1, outcome.step, 1)]
@@ -176,7 +177,7 @@ class MaskedTally:
         return []
 
     def deltas_per_cut(self, mesh: MeshParameters) -> int:
-        """Keys and an update."""
+        """Two: the keys and an update."""
         return 2
 
     def why_due(
@@ -187,12 +188,13 @@ class MaskedTally:
         away: Collection[bytes],
         quiet_s: float | None,
     ) -> str:
-        """A checkpoint is due once all who respond have said what they announced.
+        """A checkpoint is due once all responsive members have sent what they announced.
 
-        One with keys alone is of use only if they open a sum, or let a new round begin."""
+        A checkpoint with only keys is useful only if they unmask a sum or let a new round begin.
+        """
         plans: dict[bytes, RoundIntent] = {}
         sent: set[bytes] = set()
-        # A node that restarts sends new keys, and has another plan then.
+        # A node that restarts sends new keys, with a different intent.
         for header, message in sorted(self._messages.values(), key=lambda each: each[0].key):
             if header.height == self.index.height and isinstance(message, Keys):
                 plans[header.sender] = message.plan
@@ -206,23 +208,24 @@ class MaskedTally:
         if expected:
             if sent and not expected - sent:
                 return f"{len(sent)} of {len(plans)} members had an update"
-            # Nobody speaks while a sum is closed. One that cannot be opened is given up.
+            # Nobody sends an update while a sum is masked, so one that cannot be unmasked is
+            # dropped.
             stuck = self._step is None and any(each.counts for each in self.opening)
             if quiet_s is not None and (sent or stuck):
                 return f"no delta had arrived for {quiet_s:.0f} s"
             return ""
         begins = sum(plan is RoundIntent.WAIT for plan in plans.values()) >= enough
-        return "keys were enough" if begins or self._step is not None else ""
+        return "enough members had sent their keys" if begins or self._step is not None else ""
 
     def awaits(self, member: bytes) -> bool:
-        """Whether a sum that holds this member's last update is to be opened still."""
+        """Whether the sum that contains this member's last update has yet to be unmasked."""
         return self._step is None and any(
             each.counts and member in (each.group[place] for place in each.senders)
             for each in self.opening
         )
 
     def cut(self, limit: int) -> Cut:
-        """What was made under the newest checkpoint; the rest came too late for its round."""
+        """The deltas made under the newest checkpoint; the others came too late for their round."""
         pending = [each for each in self.index.pending() if each.height == self.index.height]
         return tuple(header.reference for header in pending[:CUT_MAX])
 
@@ -230,6 +233,6 @@ class MaskedTally:
         return None
 
     def is_fair(self, outcome: Outcome) -> bool:
-        """Whether it opens the sum, if that can be opened."""
+        """Whether the candidate unmasks the sum whenever that is possible."""
         step, here = outcome.step, self._step
         return here is None or (step is not None and step.members >= here.members)

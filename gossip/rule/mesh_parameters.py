@@ -15,16 +15,17 @@ USUAL_STEPS = 5
 # With a small budget more stays in the residual, so members start from more of it: SHARE_STEP more
 # per doubling of the round, up to SHARE_MAX (docs/adr/0030).
 SHARE_STEP, SHARE_MAX = 0.1, 0.5
-# Of the oldest encoding.
+# The version of the oldest encoding.
 FIRST_VERSION = 3
 
 
 class Declared(NamedTuple):
-    """What holds for a parameter besides its default and its meaning.
+    """The range and encoding of a mesh parameter.
 
-    low, high: its range, both included; it is a whole number or a switch where both are. code: its
-    bytes in an epoch's record, for `struct`; since: the first version of these that has it. fixed:
-    why it cannot change, in place of a code."""
+    low, high: its inclusive range; the parameter is an integer or a boolean if both are. code: its
+    `struct` format in an epoch's record; since: the first encoding version that contains it; fixed:
+    why it cannot be changed, given instead of a code.
+    """
 
     low: float
     high: float
@@ -39,16 +40,16 @@ def _declare(default: float, declared: Declared) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class MeshParameters:
-    """What every member must do alike; set when the mesh is created.
+    """Hyperparameters that all members share; set when the mesh is created.
 
-    A quorum can change most of them later: see node/settings/parameters_in_force.py. Their order
-    here is that of their bytes, so a new one goes to the end.
+    A quorum can change most of them later: see node/settings/parameters_in_force.py. They are
+    encoded in this order, so a new one goes at the end.
     """
 
     local_steps: int = _declare(0, Declared(0, 100_000, "I"))
     """optimiser steps between two deltas (H); 0: 5, or more if the budget is small"""
     rounds_per_checkpoint: int = _declare(8, Declared(1, 1024, "H"))
-    """deltas of a member between two checkpoints (E), of 5 steps each if local_steps is 0"""
+    """deltas per member between two checkpoints (E), of 5 steps each if local_steps is 0"""
     # The density of deltas follows from it and the number of members
     # (gossip/weighting/density.py).
     budget: float = _declare(0.06, Declared(0.0001, 1000.0, "d"))
@@ -60,9 +61,13 @@ class MeshParameters:
     # Later heights measure theirs (gossip/weighting/delta_terms.py).
     alpha: float = _declare(
         1.0,
-        Declared(0.01, 100.0, fixed="only the first height uses it; later ones measure their gain"),
+        Declared(
+            0.01,
+            100.0,
+            fixed="it applies only to the first height; later heights measure their own gain",
+        ),
     )
-    """gain of the first height"""
+    """outer learning rate (gain) of the first height"""
     clip_factor: float = _declare(2.0, Declared(0.1, 1e6, "d"))
     """clip radius, in median message norms of the previous height"""
     staleness: int = _declare(
@@ -70,8 +75,10 @@ class MeshParameters:
         Declared(
             0,
             16,
-            fixed="members remember settled deltas for this many cuts; with more, one that was "
-            "already counted or expired could count again",
+            fixed=(
+                "members track committed deltas only for this many cuts, so a larger value "
+                "could count a delta twice or revive an expired one"
+            ),
         ),
     )
     """cuts that a delta can miss before it expires"""
@@ -95,11 +102,11 @@ class MeshParameters:
     trust: bool = _declare(True, Declared(False, True, "B"))
     """give members whose deltas oppose the others' less weight, down to a tenth"""
     evict_harmful: bool = _declare(False, Declared(False, True, "B"))
-    """members test each other's deltas on held-out text; a quorum expels harmful members"""
+    """members test each other's deltas on held-out data; a quorum expels harmful members"""
     ends: bool = _declare(False, Declared(False, True, "B", since=4))
-    """the run ends once all members' text has been learned, and goes on when there is new text"""
+    """end the run once all members' data has been trained on, and resume it when data is added"""
     epochs: float = _declare(0.0, Declared(0.0, 1000.0, "d", since=4))
-    """how many times all text is read until then; 0: as often as suits its amount"""
+    """passes over the training data before the run ends; 0: chosen from the amount of data"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.
@@ -135,7 +142,8 @@ class MeshParameters:
 
     @property
     def version(self) -> int:
-        """The oldest encoding that can say them, so that older members take part where they can."""
+        """The oldest encoding that can represent these values, so that older members can take
+        part."""
         changed = (f.name for f in fields(self) if getattr(self, f.name) != f.default)
         return max((DECLARED[name].since for name in changed), default=FIRST_VERSION)
 
@@ -164,5 +172,5 @@ FIXED = {name: each.fixed for name, each in DECLARED.items() if each.fixed}
 @cache
 def most_kept_per_chunk(mesh: MeshParameters) -> int:
     """The most that a member ever keeps, whatever the number of members becomes."""
-    # From SAID_MIN members on, one value each is enough.
+    # From TOTAL_KEPT_MIN members on, one value each is enough.
     return max(mesh.kept_per_chunk(members) for members in range(1, TOTAL_KEPT_MIN + 1))

@@ -1,4 +1,4 @@
-"""The terms of the next height, from the clear deltas of a cut.
+"""Compute the terms of the next height from the unmasked deltas of a cut.
 
 weighting/delta_terms.py has the formulas.
 """
@@ -22,10 +22,10 @@ from shoal.gossip.weighting.weights import MemberShare, objective_weights, pace_
 def next_terms(
     previous: DeltaTerms, contributions: Sequence[Contribution], roster: Roster, schema: ModelSchema
 ) -> DeltaTerms:
-    """The same bits on every machine, in whatever order members and contributions are."""
+    """Gives identical bits on every machine, for any order of members and contributions."""
     mesh, members, weights = roster
     keys = {(contribution.member, contribution.sequence) for contribution in contributions}
-    assert len(keys) == len(contributions), "a delta is in a cut once"
+    assert len(keys) == len(contributions), "a cut must not contain a delta twice"
     tokens: Counter[bytes] = Counter()
     for part in contributions:
         tokens[part.member] += part.usual_tokens

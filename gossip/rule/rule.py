@@ -1,13 +1,13 @@
-"""These deltas give this model: what every rule for that answers.
+"""The interface of an aggregation rule, which turns a set of deltas into a model.
 
-A mesh has one rule from its genesis on: clear.py, where each delta counts by itself, or masked.py,
-where only sums do. A rule has three parts:
+A mesh keeps one rule from its genesis on: clear.py, where each delta is applied individually, or
+masked.py (secure aggregation), where only sums are. A rule has three parts:
 
-    Rule      what a cut gives. The same for everybody: members, followers, audits, the simulator.
-    Tally     what a member's pending deltas give meanwhile, and when they are enough for a cut.
-    Sender    what a member says of its training, and what leaves its residual (senders.py).
+    Rule      computes the result of a cut, identically for members, followers and audits.
+    Tally     tracks a member's pending deltas and decides when they are enough for a cut.
+    Sender    turns a member's local training into deltas and updates its residual (senders.py).
 
-What is invalid raises GossipError or FrameError.
+Invalid input raises GossipError or FrameError.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -35,10 +35,11 @@ Earlier = Mapping[int, Deltas]
 
 
 class Roster(NamedTuple):
-    """What the ledger says for the next height.
+    """The ledger's members and mesh parameters for the next height.
 
-    members: (id, shard tokens, share in thousandths) of each. weights: the certified ones, for an
-    audit, which does not know the shards and shares of that time."""
+    members: (id, shard tokens, share in thousandths) of each. weights: the certified weights, for
+    an audit, which does not know the shards and shares of that time.
+    """
 
     mesh: MeshParameters
     members: Sequence[tuple[bytes, int, int]]
@@ -47,10 +48,13 @@ class Roster(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The next height. step: the masked sum that it opened; problems: why others stay closed."""
+    """The state at the next height.
+
+    step: the sum that the cut unmasked; problems: why other sums could not be unmasked.
+    """
 
     anchor: Anchor
-    # Kept, as it takes as long as everything else together.
+    # Stored, because computing it takes as long as everything else together.
     manifest: Manifest
     terms: DeltaTerms
     settled: SettledState
@@ -60,7 +64,7 @@ class Outcome:
 
     @classmethod
     def of(cls, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms) -> "Outcome":
-        """anchor: with the cut in it."""
+        """Build the outcome from an anchor that already includes the cut."""
         settled = base.settled.after((delta.header.key for delta in cut), terms)
         return cls(anchor, Manifest.of(anchor), terms, settled, anchor.out_of_range())
 
@@ -71,7 +75,7 @@ class Outcome:
 
 
 class Part(NamedTuple):
-    """What one member gave to a cut: values, tokens, and how far it moved the weights (L2)."""
+    """One member's contribution to a cut: values, tokens, and the L2 norm of its update."""
 
     kept: int
     tokens: int
@@ -79,7 +83,7 @@ class Part(NamedTuple):
 
 
 class Expired(NamedTuple):
-    """A member's own delta that no cut took, and the factors that it was clipped by."""
+    """A member's own delta that no cut included, and the factors that it was clipped by."""
 
     header: DeltaHeader
     sparse: SparseDelta
@@ -87,37 +91,40 @@ class Expired(NamedTuple):
 
 
 class Summed(NamedTuple):
-    """The sum of the round of a height has come in (sign 1), or no checkpoint took it (-1)."""
+    """A round's sum was added (sign 1), or removed because no checkpoint included it (-1)."""
 
     height: int
     step: Step
     sign: int
 
 
-# What happens to the live anchor; a header: that delta has come in.
+# A change to the live anchor. A header means that its delta was added.
 Change = DeltaHeader | Expired | Summed
 
 
 class Rule(Protocol):
-    """base: the index before the cut, of which only what is settled counts."""
+    """Computes the result of a cut.
 
-    # Whether a delta is a selection of values, which a GPU can make by itself.
+    `base` is the index before the cut; only its settled state is used.
+    """
+
+    # Whether deltas are top-k selections, which the training process can compute on a GPU.
     is_sparse: bool
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
         """The terms until the first checkpoint."""
 
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
-        """The size of the largest frame of a density."""
+        """The size of the largest frame at this density."""
 
     def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
-        """About the size of a cut of so many deltas."""
+        """The approximate size in bytes of a cut with `count` deltas."""
 
     def looks_back_to(self, height: int) -> range:
-        """The heights whose cuts are needed again to get from this one to the next."""
+        """The earlier heights whose cuts are needed to compute the height after this one."""
 
     def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Any:
-        """Check and decode a delta, for `Tally.add`. sparse: what this member encoded in it."""
+        """Check and decode a delta for `Tally.add`. sparse: its content, if already known."""
 
     def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
         """The terms of the next height."""
@@ -125,33 +132,39 @@ class Rule(Protocol):
     def apply_cut(
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
-        """Add a cut to the committed anchor, in place; members take `Tally.shortcut` where they
-        can. terms: of the next height."""
+        """Add a cut to the committed anchor, in place. terms: those of the next height.
+
+        Members use `Tally.shortcut` instead where they can.
+        """
 
     def parts(self, base: DeltaIndex, cut: Deltas, outcome: Outcome) -> dict[bytes, Part]:
-        """Who gave what to an outcome."""
+        """Each member's contribution to an outcome."""
 
     def tally(self, me: bytes, index: DeltaIndex, committed: Anchor) -> "Tally":
-        """Begin one, with the anchor of the index's height."""
+        """Create a tally from the committed anchor at the index's height."""
 
 
 class Shortcut(NamedTuple):
-    """A way to a cut's outcome from a copy of the live anchor.
+    """Computes a cut's outcome from a copy of the live anchor.
 
-    surplus: what is in that and not in the cut; finish: takes the base, the cut, the next terms and
-    those deltas, and gives the same as `Rule.apply_cut`."""
+    surplus: the deltas that are in the live anchor but not in the cut; finish: takes the base, the
+    cut, the next terms and the surplus deltas, and returns the same as `Rule.apply_cut`.
+    """
 
     surplus: Cut
     finish: Callable[[DeltaIndex, Deltas, DeltaTerms, Deltas], Outcome]
 
 
 class Tally(Protocol):
-    """Follows a member's index, which changes first. earlier: None if those cuts are not here."""
+    """Keeps the live anchor in step with a member's index, which is updated first.
+
+    `earlier` is None if this node does not have those cuts.
+    """
 
     live: Anchor
 
     def add(self, opened: Any) -> list[Change]:
-        """A delta has become pending."""
+        """Add a delta that has become pending."""
 
     def commit(
         self,
@@ -161,10 +174,14 @@ class Tally(Protocol):
         expired: Deltas,
         earlier: Earlier | None,
     ) -> list[Change]:
-        """A cut is committed. unknown: of it, never pending; expired: pending no more."""
+        """Apply a committed cut.
+
+        unknown: its deltas that were never pending here; expired: pending deltas that have expired.
+        """
 
     def begin(self, committed: Anchor, pending: Deltas, earlier: Earlier | None) -> None:
-        """Start again, from the anchor of the index's height, which becomes the live one."""
+        """Restart from the committed anchor at the index's height, which becomes the live
+        anchor."""
 
     def deltas_per_cut(self, mesh: MeshParameters) -> int:
         """How many deltas each member makes between two checkpoints."""
@@ -177,14 +194,17 @@ class Tally(Protocol):
         away: Collection[bytes],
         quiet_s: float | None,
     ) -> str:
-        """Why a checkpoint is due, or "". away: members that do not respond; quiet_s: how long no
-        delta has arrived, once that is too long."""
+        """Why a checkpoint is due, or "" if none is.
+
+        away: members that do not respond; quiet_s: seconds since the last delta arrived, or None
+        while that is below the timeout.
+        """
 
     def cut(self, limit: int) -> Cut:
         """The pending deltas that the next checkpoint should hold."""
 
     def shortcut(self, cut: Cut) -> Shortcut | None:
-        """None if the way from the committed anchor is shorter."""
+        """The shortcut for a cut, or None if starting from the committed anchor is cheaper."""
 
     def is_fair(self, outcome: Outcome) -> bool:
-        """Whether another member's candidate leaves out nothing that it must hold."""
+        """Whether another member's candidate includes everything that it must."""

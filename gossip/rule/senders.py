@@ -1,8 +1,9 @@
-"""What a member says of its training, and what leaves its residual, under each rule (rule.py).
+"""Turn a member's local training into deltas, with error feedback, under each rule (rule.py).
 
-Each round goes into the residual. In clear its largest values are said at once, and come back if no
-cut takes them. With masked sums the first round after a checkpoint is said, all of it; that leaves
-the residual once the sum that holds it is known. Of the rules, only this file needs torch.
+Each round's update is added to the residual. Without secure aggregation, the largest values are
+sent at once and return to the residual if no cut includes them. With secure aggregation, the whole
+residual is quantized and sent after the first round that follows a checkpoint, and is subtracted
+once the sum that contains it is known. This is the only file in rule/ that needs torch.
 """
 
 from typing import NamedTuple, Protocol
@@ -23,9 +24,9 @@ from shoal.gossip.rule.masked import MaskedTally
 from shoal.gossip.rule.rule import Change, Expired, Summed, Tally
 from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales
 
-# The header of a delta has at least one token. Keys stand for none, and nobody adds them up.
+# A delta header needs at least one token. Key messages represent none and are never counted.
 KEYS_TOKENS = 1
-# Rounds whose own levels are kept, until it is certain which of them a sum holds.
+# Rounds for which a member keeps the levels it sent, until it knows which of them are in a sum.
 SENT_LEVELS_KEPT = 3
 
 
@@ -40,9 +41,10 @@ class Draft(NamedTuple):
 
 
 def sparsify(residual: Residual, terms: DeltaTerms, layout: Layout, steps: int) -> SparseDelta:
-    """Choose the largest values of a residual, and subtract them as receivers decode them.
+    """Select the top-k values of a residual, and subtract them as receivers will decode them.
 
-    steps: of the round. Raises NonFiniteError and leaves the residual unchanged.
+    steps: the number of local steps in the round. Raises NonFiniteError and leaves the residual
+    unchanged.
     """
     kept = select(residual.error, layout, terms.kept_per_chunk)
     residual.subtract(kept, clip_scales(terms, kept, steps))
@@ -50,49 +52,49 @@ def sparsify(residual: Residual, terms: DeltaTerms, layout: Layout, steps: int) 
 
 
 class Sender(Protocol):
-    """One member's residual, and the deltas that come of it."""
+    """Holds one member's residual and creates its deltas."""
 
     residual: Residual
-    # The member's rounds since its last starting point, added up.
+    # The sum of the member's updates since its last starting point.
     local_update: torch.Tensor
-    # Whether each of them is followed by a new starting point, and not only news of others.
+    # Whether every round gets a new starting point, even if no other member's delta has arrived.
     starts_each_round: bool
-    # How many of its deltas were keys; counted by whoever numbers them.
+    # How many of its deltas were key messages; the caller that numbers deltas counts them.
     keys_made: int
 
     def absorb(self, delta: torch.Tensor, steps: int, tokens: int) -> None:
-        """Take a round into the residual."""
+        """Add a round's update to the residual."""
 
     def next_delta(self, terms: DeltaTerms) -> Draft | None:
         """The next delta, if it is time for one. Raises NonFiniteError."""
 
     def on_change(self, change: Change) -> bool:
-        """Follow the live anchor; returns whether training should start from it anew."""
+        """Handle a change of the live anchor; returns whether training should restart from it."""
 
     def start(self, share: float, out: torch.Tensor) -> None:
         """Write a starting point: the live anchor with a share of the residual."""
 
     def owes_keys(self) -> bool:
-        """Whether others wait for `keys`."""
+        """Whether other members are waiting for this member's `keys`."""
 
     def keys(self, *, trains: bool) -> Draft | None:
-        """What a member says after each checkpoint, whether it trains or not."""
+        """The key message that a member sends after each checkpoint, whether it trains or not."""
 
 
 def sender_of(tally: Tally, member: Masker, made: int) -> Sender:
-    """made: the number of this member's deltas so far."""
+    """Create the sender for a tally's rule. made: the number of this member's deltas so far."""
     if isinstance(tally, MaskedTally):
         return MaskedSender(tally, member, made)
     return ClearSender(tally, member.me)
 
 
 def _zeros(tally: Tally) -> torch.Tensor:
-    """A vector whose memory is taken, and cleared, only where it is first written."""
+    """A zero vector whose memory is allocated lazily, where it is first written."""
     return torch.from_numpy(np.zeros(tally.live.schema.layout.total, dtype=np.float32))
 
 
 class ClearSender:
-    """Says something after each round."""
+    """Sends a sparse delta after each round."""
 
     starts_each_round, keys_made = True, 0
 
@@ -124,15 +126,15 @@ class ClearSender:
 
 
 class MaskedSender:
-    """Says keys after each checkpoint, which open the last sum and hide the next update."""
+    """Sends keys after each checkpoint, which unmask the last sum and mask the next update."""
 
-    # Until a sum is opened, nobody else knows what this member learned.
+    # Until a sum is unmasked, the live anchor does not include this member's update.
     starts_each_round = False
 
     def __init__(self, tally: MaskedTally, member: Masker, made: int) -> None:
         self._tally, self.member = tally, member
         self.residual, self.local_update = Residual(_zeros(tally), 1.0), _zeros(tally)
-        # Of earlier runs, every other delta was an update.
+        # In earlier runs, every second delta was an update.
         self.keys_made, self._keys_height = made - made // 2, -1
         # By the height of the round.
         self._sent_levels: dict[int, Levels] = {}
@@ -157,7 +159,7 @@ class MaskedSender:
         return draft
 
     def on_change(self, change: Change) -> bool:
-        assert isinstance(change, Summed), "nothing else changes this anchor"
+        assert isinstance(change, Summed), "only sums change the anchor under secure aggregation"
         levels, schema = self._sent_levels.get(change.height), self._tally.live.schema
         if levels is not None and self.member.me in change.step.members:
             sums.take_out(self.residual.error, levels, change.step, schema, change.sign)

@@ -8,10 +8,10 @@ that nobody outweighs the others, and S the sum of all u_j:
 
 A member keeps its full weight as long as its cosine is at least half the median; below that the
 weight falls in proportion. One that sends noise or the opposite of the others keeps a tenth, so
-that an honest minority with unusual text is never muted. Trust is lost at once and recovers by a
+that an honest minority with unusual data is never muted. Trust is lost at once and recovers by a
 quarter per height; a member without deltas in the cut keeps its trust. Nobody is judged while the
-agreement could be chance: random signs at m positions have a cosine of about m^-1/2, and the
-median must be at least five times that.
+agreement could be chance: random signs at m positions have a cosine of about m^-1/2, and the median
+must be at least five times that.
 
 The arithmetic is exact, as in gain.py: integer increments, integer roots, integer directions and
 their products. The only state is the last height's trust, which a joiner receives.
@@ -85,12 +85,12 @@ def measure_courses(
     total, scratch = (np.zeros(schema.layout.total, dtype=np.int32) for _ in range(2))
     # The directions of all members may not fit into memory, so those beyond HELD_BYTES_MAX are
     # computed a second time.
-    held, room = {}, HELD_BYTES_MAX
+    held, bytes_left = {}, HELD_BYTES_MAX
     for member, parts in own.items():
         places, direction = _direction(parts, scratch, schema)
         total[places] += direction
-        room -= places.nbytes + direction.nbytes
-        if room >= 0:
+        bytes_left -= places.nbytes + direction.nbytes
+        if bytes_left >= 0:
             held[member] = places, direction
     whole = _dot(total, total)
     return {
@@ -124,9 +124,9 @@ def _direction(
     sizes = np.abs(sums.astype(np.int64))
     sizes <<= DIRECTION_BITS
     for tensor, shift in zip(present, shifts, strict=True):
-        # In the tensor's own scale. No value exceeds the length of the whole, so a length of 0 only
-        # divides zeros, and a length beyond int64 would round every value to 0. Division by one
-        # number is many times faster than by an array of them.
+        # In the tensor's own scale. No value exceeds the total length, so a length of 0 only
+        # divides zeros, and a length beyond int64 would round every value to 0. Dividing by a
+        # scalar is many times faster than dividing by an array.
         own = sizes[ends[tensor] : ends[tensor + 1]]
         own //= min(max(1, length >> shift), LENGTH_MAX)
     direction = sizes.astype(np.int32)
@@ -137,7 +137,7 @@ def _direction(
 def _course(
     places: NDArray[np.int64], direction: NDArray[np.int32], total: NDArray[np.int32], whole: int
 ) -> Course:
-    """whole: the square of `total`."""
+    """whole: the squared norm of `total`."""
     square = _dot(direction, direction)
     along = _dot(direction, total[places]) - square
     others = whole - 2 * along - square

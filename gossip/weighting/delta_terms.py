@@ -1,9 +1,10 @@
-"""The terms of one height's deltas: gain, weights, clip radii, density.
+"""Aggregation parameters ("terms") of a height: outer learning rate, weights, clipping, density.
 
-One DeltaTerms is committed with every checkpoint and applies to the deltas made under that height.
-Members compute the next one from the deltas of the cut and must get the same bytes, so every step
-is deterministic: integers where sums are taken, element-wise fp64 where not (IEEE 754 fixes the
-bits of one product, one sum of two, one square root; it does not fix a long sum).
+The outer learning rate is called the gain. One DeltaTerms is committed with every checkpoint and
+applies to the deltas made under that height. Members compute the next one from the deltas of the
+cut and must get the same bytes, so every step is deterministic: integers where sums are taken,
+element-wise fp64 where not (IEEE 754 fixes the bits of one product, one sum of two, one square
+root; it does not fix a long sum).
 
     alpha   = 1.6 clip(kappa, 1, sqrt(n)) g, 1 for n = 1    kappa: gain.py, g: weights.pace_gain
     clip_t  = clip_factor * median of the norms of tensor t in the cut
@@ -54,7 +55,7 @@ MEMBERS_MAX = 1024
 # height, tokens, alpha, kept per chunk, members, tensors, steps
 FIXED = Struct(">QQdHHHI")
 MEMBER = Struct(">32sdH")
-# 59,426 bytes, below the 64 KiB that a checkpoint record has room for.
+# 59,426 bytes, below the limit of 64 KiB in a checkpoint record.
 TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
 # alone makes it (docs/adr/0025).
@@ -84,22 +85,24 @@ class DeltaTerms:
         ids = [member for member, _ in self.weights]
         ascending = all(a < b for a, b in pairwise(ids))
         if not 1 <= len(ids) <= MEMBERS_MAX or not ascending or {len(i) for i in ids} != {32}:
-            raise GossipError("bad-parameters", "members are not distinct ids in order")
+            raise GossipError("bad-parameters", "the member ids are invalid, repeated or unsorted")
         if len(self.trust) != len(ids) or not all(1 <= t <= FULL_PERMILLE for t in self.trust):
-            raise GossipError("bad-parameters", "trust is not 1 to 1000 for each member")
+            raise GossipError("bad-parameters", "each member's trust must be between 1 and 1000")
         # Chained comparisons are false for NaN, so NaN is refused as well.
         if not all(0.0 <= weight <= 1.0 for _, weight in self.weights):
-            raise GossipError("bad-parameters", "a weight is not between 0 and 1")
+            raise GossipError("bad-parameters", "a member's weight is not between 0 and 1")
         if not 1 <= len(self.clip) <= TENSORS_MAX or not all(
             0.0 < c <= math.inf for c in self.clip
         ):
-            raise GossipError("bad-parameters", "a clip radius is not above 0")
+            raise GossipError("bad-parameters", "a clip radius is not positive")
         if not 0.0 < self.alpha < math.inf or not 1 <= self.kept_per_chunk <= CHUNK:
-            raise GossipError("bad-parameters", "gain or density out of range")
+            raise GossipError(
+                "bad-parameters", "the outer learning rate or the density is out of range"
+            )
         if not 0 <= self.height <= COUNTER_MAX or not 0 <= self.tokens <= COUNTER_MAX:
-            raise GossipError("bad-parameters", "height or tokens out of range")
+            raise GossipError("bad-parameters", "the height or token count is out of range")
         if not 0 <= self.steps < 1 << 32:
-            raise GossipError("bad-parameters", "steps out of range")
+            raise GossipError("bad-parameters", "the step count is out of range")
 
     @cached_property
     def members(self) -> frozenset[bytes]:
@@ -158,7 +161,9 @@ class DeltaTerms:
     def from_bytes(cls, data: bytes) -> "DeltaTerms":
         """Decode terms in their canonical encoding; raises GossipError("bad-parameters")."""
         if len(data) > TERMS_BYTES_MAX:
-            raise GossipError("bad-parameters", f"{len(data)} bytes")
+            raise GossipError(
+                "bad-parameters", f"the aggregation parameters are too large ({len(data)} bytes)"
+            )
         try:
             height, tokens, alpha, kept, members, tensors, steps = FIXED.unpack_from(data)
             clip_start = FIXED.size + members * MEMBER.size
@@ -171,7 +176,9 @@ class DeltaTerms:
         terms = cls(height, alpha, weights, clip, kept, tokens, trust, steps)
         # Catches trailing bytes, a short member list, and -0.0 instead of 0.0.
         if terms.to_bytes() != data:
-            raise GossipError("bad-parameters", "not the one encoding")
+            raise GossipError(
+                "bad-parameters", "the aggregation parameters are not canonically encoded"
+            )
         return terms
 
 
@@ -197,7 +204,7 @@ def clip_scales(terms: DeltaTerms, message: SparseDelta | Frame, steps: int) -> 
     """
     norms = message_norms(message) * step_factor(terms.steps, steps)
     clip = np.array(terms.clip)
-    assert clip.shape == norms.shape, "the terms are of another model"
+    assert clip.shape == norms.shape, "the terms belong to another model"
     scales = np.ones_like(norms)
     above = norms > clip
     scales[above] = clip[above] / norms[above]
@@ -216,7 +223,7 @@ def contribution_of(
 
     A parsed frame is enough: `load` decodes it when, and only if, it is needed.
     """
-    assert terms.height == header.height, "a delta is worth what its own height says"
+    assert terms.height == header.height, "a delta must be weighted by the terms of its own height"
     factor = step_factor(terms.steps, header.steps)
     return Contribution(
         member=header.sender,
@@ -243,8 +250,8 @@ def first_terms(
 ) -> DeltaTerms:
     """The terms of checkpoint 0, when there are no messages yet to take a median of.
 
-    `members`: (id, shard tokens, share permille). largest_value: the limit for the root mean
-    square of a message's values, needed because a liar's deltas before the first checkpoint are
+    `members`: (id, shard tokens, share permille). largest_value: the limit for the root mean square
+    of a message's values, needed because a Byzantine node's deltas before the first checkpoint are
     never undone. steps: the usual number of steps of a delta, if steps are normalised.
     """
     kept = schema.layout.kept_per_tensor(kept_per_chunk).tolist()

@@ -5,14 +5,14 @@ their weighted norms add up to, even if all nodes agree, by the factor
 
     kappa = (sum_j w_j |q_j|) / | sum_j w_j abs(q_j) |          abs: of each value
 
-which is between 1 (all change the same positions equally) and sqrt(n) (no two share a position),
-by the triangle and Cauchy-Schwarz inequalities. The next height's gain compensates for it. Only
+which is between 1 (all change the same positions equally) and sqrt(n) (no two share a position), by
+the triangle and Cauchy-Schwarz inequalities. The next height's gain compensates for it. Only
 magnitudes count: contradicting deltas also have a short sum, but that is no reason for a larger
-gain, and a liar must not be able to raise it by contradicting.
+gain, and a Byzantine node must not be able to raise it by contradicting.
 
 Every member must get the same bits, and floating-point sums depend on their order, so norms are
-taken of the integer increments that were added to the anchor: exact squares, exact sums, an
-integer square root, an exact median, one rounding at the very end.
+taken of the integer increments that were added to the anchor: exact squares, exact sums, an integer
+square root, an exact median, one rounding at the very end.
 
 Source: the ratio by which Decoupled DiLoCo (arXiv:2604.21428) restores the norm of averaged
 updates, there computed with signs.

@@ -2,15 +2,15 @@
 
     H_i = H * v_i / median_j v_j        within H / 4 and 4 H, and H itself near the median
 
-v_j is member j's speed in tokens, measured by the deltas that arrive during this node's last
-WINDOW rounds. A slow member makes short rounds instead of late ones, and nobody waits for it. The
-weights divide by the same speeds (weights.py), so the examples in a fast member's long rounds do
-not count for more.
+v_j is member j's speed in tokens, measured by the deltas that arrive during this node's last WINDOW
+rounds. A slow member makes short rounds instead of late ones, and nobody waits for it. The weights
+divide by the same speeds (weights.py), so the examples in a fast member's long rounds do not count
+for more.
 
 H_i is a node's own choice and needs no agreement, so it may measure speeds with its own clock.
 
 Source: DyLU (Liu et al., 2024, arXiv:2401.09135), relative to the median speed instead of the
-fastest, which a single liar could fake.
+fastest, which a single Byzantine node could fake.
 """
 
 from collections import deque
@@ -45,14 +45,14 @@ class Pace:
         # Speeds are averaged over the whole period, so bursts of deltas after a partition do no
         # harm. Members that sent nothing in it are absent and are left out of the median.
         began = own[0][0]
-        said = {
+        tokens_sent = {
             member: sum(tokens for moment, tokens in heard if moment > began)
             for member, heard in self._arrivals.items()
             if heard[-1][0] > began
         }
-        if len(said) < 2 or self._me not in said:
+        if len(tokens_sent) < 2 or self._me not in tokens_sent:
             return agreed
-        factor = said[self._me] / max(1, median(said.values()))
+        factor = tokens_sent[self._me] / max(1, median(tokens_sent.values()))
         if 1 / NEAR <= factor <= NEAR:
             return agreed
         return max(1, round(agreed * min(max(factor, 1 / FACTOR_MAX), FACTOR_MAX)))

@@ -1,8 +1,8 @@
-"""A part of a large model's chunks, on which gain and trust are measured.
+"""A sample of a large model's chunks, on which gain and trust are measured.
 
-Which chunks are in it follows from the deltas of the cut, so nobody knows them while making one.
-The sample is a model of its own: the same tensors, each with its first chunk and the others that
-were drawn, moved together.
+The chunks are drawn from the ids of the cut's deltas, so no member knows them while making its
+delta. The sample is itself a smaller model: it has the same tensors, each reduced to its first
+chunk and the chunks that were drawn.
 """
 
 import hashlib
@@ -13,17 +13,17 @@ import numpy as np
 from shoal.compression.codec import SparseDelta, count_codes
 from shoal.gossip.schema import ModelSchema, TensorSchema
 
-# The number of parameters in a sample, about. Smaller models are measured whole.
+# The approximate number of parameters in a sample. Smaller models are measured in full.
 PARAMETERS = 1 << 23
 DOMAIN = b"SHOAL-SAMPLE\x01"
 _DRAWS = 1 << 16
 
 
 class Sample:
-    """The sample of one cut. schema: of the model that it is."""
+    """The sample for one cut. `schema` describes it as a model."""
 
     def __init__(self, schema: ModelSchema, ids: Iterable[bytes]) -> None:
-        """ids: of the deltas in the cut, in any order."""
+        """ids: the ids of the deltas in the cut, in any order."""
         layout = schema.layout
         self._layout = layout
         drawn = hashlib.shake_256(DOMAIN + b"".join(sorted(ids))).digest(

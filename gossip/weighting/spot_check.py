@@ -1,19 +1,20 @@
-"""Spot checks: after each cut, every node tests on its own text whether one member's deltas harm.
+"""Spot checks: after each cut, every node tests on its own data whether one member's deltas do
+harm.
 
 Let a cut change the model from A to B, and let c be the part that a member's deltas added. With
 full trust it would have been C = c / trust, which is what counts here: a member whose trust
-(contribution_trust.py) has fallen to a tenth does little harm, but is still lying. Every node
+(contribution_trust.py) has fallen to a tenth does little harm, but is still Byzantine. Every node
 draws the same member and measures, on held-out batches,
 
     among the others    d = loss(B - c + C) - loss(B - c)
     alone               d = loss(A + C) - loss(A)
 
-comparing both models on the same batches, so that only the member makes a difference. It is
-harmful if the mean of d exceeds HARM_FLOOR and five of its standard errors in both tests. One test
-is not enough: if all members together overshoot, the model is better without any one of them, and
-if steps are noisy, each one alone may make the model worse although their sum improves it. The
-verdict also requires that the others, B - c, improved A: if the whole mesh diverges, nobody is to
-blame (docs/adr/0027).
+comparing both models on the same batches, so that only the member makes a difference. It is harmful
+if the mean of d exceeds HARM_FLOOR and five of its standard errors in both tests. One test is not
+enough: if all members together overshoot, the model is better without any one of them, and if steps
+are noisy, each one alone may make the model worse although their sum improves it. The verdict also
+requires that the others, B - c, improved A: if the whole mesh diverges, nobody is to blame
+(docs/adr/0027).
 
 Two harmful verdicts among this node's last 64 checks, with no harmless one between them, make an
 objection. It takes effect only together with those of a quorum (consensus/ledger/changes.py).
@@ -57,7 +58,7 @@ def draw(digest: bytes, height: int, trust: Mapping[bytes, int]) -> bytes:
     return candidates[int.from_bytes(number, "big") % len(candidates)]
 
 
-def louder(increments: NDArray[np.int32], trust_permille: int) -> NDArray[np.int32]:
+def at_full_trust(increments: NDArray[np.int32], trust_permille: int) -> NDArray[np.int32]:
     """A delta's increments as they would be if its sender had full trust: int32."""
     exact = np.rint(increments * (FULL_PERMILLE / trust_permille))
     steps: NDArray[np.int32] = np.clip(exact, -STEP_MAX, STEP_MAX).astype(np.int32)
@@ -65,8 +66,11 @@ def louder(increments: NDArray[np.int32], trust_permille: int) -> NDArray[np.int
 
 
 class Comparison(NamedTuple):
-    """The harm of a member's deltas on one node's text. nats: the mean of d over the batches;
-    error: its standard error. Infinity and 0 if the loss with the deltas is not finite."""
+    """The harm of a member's deltas on one node's data.
+
+    nats: the mean of d over the batches; error: its standard error. They are infinity and 0 if the
+    loss with the deltas is not finite.
+    """
 
     nats: float
     error: float
@@ -79,14 +83,14 @@ class Comparison(NamedTuple):
 HARMLESS = Comparison(0.0, 0.0)
 
 
-def compare(said: Sequence[float], without: Sequence[float]) -> Comparison | None:
+def compare(with_member: Sequence[float], without: Sequence[float]) -> Comparison | None:
     """Compare the losses of both models, batch by batch; None if they allow no verdict."""
-    assert len(said) == len(without), "the two are measured on the same batches"
+    assert len(with_member) == len(without), "both losses must be measured on the same batches"
     if len(without) < BATCHES_MIN or not all(map(math.isfinite, without)):
         return None
-    if not all(map(math.isfinite, said)):
+    if not all(map(math.isfinite, with_member)):
         return Comparison(math.inf, 0.0)
-    differences = [one - other for one, other in zip(said, without, strict=True)]
+    differences = [one - other for one, other in zip(with_member, without, strict=True)]
     return Comparison(fmean(differences), stdev(differences) / math.sqrt(len(differences)))
 
 

@@ -12,11 +12,11 @@ of steps H_d to the mesh's usual number H,
 
     d <- d * H / H_d        within 1/4 and 4;    H: the mean over members of the last cut
 
-before it is clipped, so that claiming few steps gains nothing beyond the clip radius. C_i then
-uses the tokens of H steps, since the difference must not be divided out twice. H is the harmonic
-mean: H / H_i is 1 on average, so scaling keeps the total size of all deltas. Each member's steps
-enter it within a quarter and four times the median, so a third of liars can at most halve it or
-raise it by a third.
+before it is clipped, so that claiming few steps gains nothing beyond the clip radius. C_i then uses
+the tokens of H steps, since the difference must not be divided out twice. H is the harmonic mean: H
+/ H_i is 1 on average, so scaling keeps the total size of all deltas. Each member's steps enter it
+within a quarter and four times the median, so a Byzantine third of the members can at most halve it
+or raise it by a third.
 
 As sum_i w_i = 1, slow members reduce the common progress: 1 / C_i gives them large weights, but
 their deltas are small. The sum moves only sum_i w_i c_i times as far as with equal speeds, where
@@ -39,7 +39,7 @@ RATIO_BITS = 96
 CAP_MEMBERS = 3
 # The limit for scaling by steps: a delta is multiplied by at least 1/4 and at most 4.
 STEP_FACTOR_MAX = 4
-# Bounds the influence of a liar that claims to be slow.
+# Bounds the influence of a Byzantine node that claims to be slow.
 PACE_GAIN_MAX = 1.25
 SPEED_MAX = 4
 STEPS_MOST = (1 << 32) - 1
@@ -78,7 +78,7 @@ def objective_weights(
             # C_i = own / (total / active), so 1 / C_i = total / (own * active).
             numerator, denominator = numerator * total, denominator * own * len(active)
         ratios[entry.member] = max(1, (numerator << RATIO_BITS) // denominator)
-    assert len(ratios) == len(members), "every member stands once in the list"
+    assert len(ratios) == len(members), "a member must not be listed twice"
     return _capped(ratios)
 
 
@@ -86,8 +86,8 @@ def pace_gain(weights: Sequence[tuple[bytes, float]], tokens: Mapping[bytes, int
     """The factor for the gain, from 1 to 1.25, that compensates for slow members.
 
     weights: of the next height; tokens: as in `objective_weights`. Members without tokens count as
-    having the median speed. Speeds are relative to the median, which one liar can hardly move, and
-    limited to 1/4 and 4. The sum is correctly rounded whatever its order.
+    having the median speed. Speeds are relative to the median, which one Byzantine node can hardly
+    move, and limited to 1/4 and 4. The sum is correctly rounded whatever its order.
     """
     known = [count for count in tokens.values() if count > 0]
     if not known:

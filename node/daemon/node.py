@@ -160,7 +160,7 @@ class Node:
             join_address=addresses.join_advertised,
             meters=self.meters,
             boot=self._database.boots,
-            heard=self.member.voting.heard,
+            heard=self.member.voting.seen_votes,
             admitted=AdmittedPeers(self._identity, selection.admitted),
             on_up=lambda peer: self.driver.feed(LinkUp(peer)),
             on_down=lambda peer: self.driver.feed(LinkDown(peer)),
@@ -345,7 +345,7 @@ class Node:
         """Return the newest messages signed by this member that this node holds."""
         delta = await self._database.newest_delta(member, BLOB_OVERHEAD_BYTES)
         return Recalled(
-            votes=self.member.voting.heard.of(member),
+            votes=self.member.voting.seen_votes.of(member),
             delta=header_statement(delta) if delta else b"",
             boot=self.links.boots.newest(member),
         )

@@ -30,9 +30,9 @@ from shoal.gossip.weighting.spot_check import (
     HARMLESS,
     Comparison,
     Strikes,
+    at_full_trust,
     compare,
     draw,
-    louder,
     others_progressed,
 )
 from shoal.node.daemon.shared_model import Before, SharedModel
@@ -68,7 +68,7 @@ def read(delta: Delta, schema: ModelSchema, settled: SettledState) -> CutDelta:
     """settled: the state against which the cut was checked."""
     header, sparse, added = weigh(delta, settled, schema)
     return CutDelta(
-        sparse, added, louder(added, settled.terms(header.height).trusted[header.sender])
+        sparse, added, at_full_trust(added, settled.terms(header.height).trusted[header.sender])
     )
 
 

@@ -45,19 +45,19 @@ log = structlog.get_logger()
 # for large models.
 OBTAIN_TIMEOUT_S = 20.0
 RETRY_S = 1.0
-# A cut covers at most CUT_ROUNDS times the rounds that make one due. After a time without commits,
-# a cut of everything would take longer to check than a proposer has, and the next one even longer.
+# A cut covers at most CUT_ROUNDS times the rounds that make one due. After a period without
+# commits, a cut of everything would exceed the proposer's deadline, and the next one even more so.
 CUT_ROUNDS = 4
-# A node that catches up writes at least every fourth height: others keep the deltas of only a few
-# (shared_model.py), which it would need after a crash.
+# A node that is catching up writes at least every fourth height, because the others keep deltas for
+# only a few heights (shared_model.py) and it would need them after a crash.
 UNWRITTEN_MAX = 3
-# Working out a cut takes 0.1 to 0.2 s for each million parameters on a slow core, more than any
-# deadline for small models (benchmarks/sizes.py).
+# Computing a cut takes 0.1 to 0.2 s per million parameters on a slow core, which for large models
+# exceeds the deadlines set for small ones (benchmarks/sizes.py).
 SECONDS_PER_PARAMETER = 2e-7
 
 
 def deadline_s(seconds: float, parameters: int) -> float:
-    """Return the time for a cut of a model of this size, given that for a small one."""
+    """Scale a deadline for a small model to a model with this many parameters."""
     return seconds + SECONDS_PER_PARAMETER * parameters
 
 
@@ -90,15 +90,17 @@ class Checkpointer:
             self._vote(CandidateReady(record))
 
     def check(self, record: CheckpointRecord) -> Procedure[None]:
-        """Recompute a candidate, and say whether root, terms and settled state are equal."""
+        """Recompute a candidate, and report whether root, terms and settled state are equal."""
         equal = yield from self._current(record.height, "check", partial(self._check, record))
         self._vote(Checked(record.digest, equal))
 
     def _current(
         self, height: int, stage: str, work: Callable[[Roster], Procedure[T]]
     ) -> Procedure[T]:
-        """A result counts in the epoch in which it is sent, so it is worked out again if a new one
-        has begun meanwhile, or somebody has joined."""
+        """Repeat a computation if the epoch or the members changed while it ran.
+
+        A result counts in the epoch in which it is sent.
+        """
         while True:
             roster, began = self._roster(), self._run.now
             result = yield from work(roster)
@@ -120,8 +122,10 @@ class Checkpointer:
                     "candidate.out-of-range",
                     height=wish.height,
                     deltas=len(cut),
-                    why="a weight would exceed the range of the anchor's integers; if this "
-                    "continues, start a new mesh from the newest checkpoint",
+                    why=(
+                        "a weight would exceed the fixed-point range of the shared model; if "
+                        "this keeps happening, create a new mesh from the newest checkpoint"
+                    ),
                 )
                 cut = ()
                 outcome = yield from AddUp(cut, roster)
@@ -179,7 +183,7 @@ class Checkpointer:
     # --- the anchor follows ---------------------------------------------------------------------
 
     def recorded(self, height: int) -> None:
-        """This height is committed."""
+        """Note that this height is committed and recorded on disk."""
         self._target = max(self._target, height)
 
     def follow(self) -> Procedure[None]:
@@ -225,7 +229,7 @@ class Checkpointer:
         if newest is None:
             return False
         found, outcome = newest
-        # Its directory names the validators who signed it, of whom the ledger may not know yet.
+        # Its directory lists the validators that signed it, which the ledger may not know yet.
         yield from self._run.until(lambda: self._replica.epochs.last >= found.certificate.epoch)
         yield from Adopt(outcome)
         yield from self._keep(found, outcome)
@@ -233,8 +237,10 @@ class Checkpointer:
         return True
 
     def _keep(self, found: CertifiedCheckpoint, outcome: Outcome) -> Procedure[None]:
-        """A checkpoint is not written if it would be deleted once this node has caught up. On a
-        slow disk it might never do that otherwise."""
+        """Write a checkpoint, unless it would be deleted as soon as this node has caught up.
+
+        Otherwise a node with a slow disk might never catch up.
+        """
         is_kept = (
             self._retention.keeps(found.height, self._target)
             or found.height - self._written > UNWRITTEN_MAX
@@ -248,7 +254,7 @@ class Checkpointer:
 
 
 def _log_trust_changes(before: Mapping[bytes, int], after: Mapping[bytes, int]) -> None:
-    """Log members whose deltas oppose the others': they may be malicious, or have unusual text."""
+    """Log members whose deltas oppose the others': they may be malicious, or have unusual data."""
     for member, permille in after.items():
         if permille < before.get(member, FULL_PERMILLE):
             log.warning("member.distrusted", member=short(member), trust=permille / FULL_PERMILLE)

@@ -1,4 +1,4 @@
-"""How this node saw the last checkpoints: who was waited for, how long, and what was left out.
+"""A history of recent checkpoints: which member delayed each, how long, and what was left out.
 
 Used by `shoal explain` only; keeps KEPT heights. A cut is due when a quorum of validators has
 enough deltas pending each. So exactly one of them is waited for, the one that completes the quorum.
@@ -92,7 +92,9 @@ class CutHistory:
     def committed(
         self, now: float, record: CheckpointRecord, pending: Iterable[DeltaKey], *, seen: bool
     ) -> None:
-        """A height is certified; seen: live, not read from disk or fetched later."""
+        """Record a certified height. seen: whether it was observed live, not loaded or fetched
+        later.
+        """
         account = self._accounts.get(record.height)
         if account is None:
             account = self._add(Account(record.height, now, watched=False))

@@ -20,7 +20,7 @@ QUIET_S = 4.0
 
 
 def run_tokens(model: Model, replica: Replica) -> int:
-    """After how many tokens of the whole mesh the run ends; 0: never."""
+    """The total number of tokens after which the run ends; 0 means never."""
     shards = [each.shard_tokens for each in replica.ledger.members.values()]
     return run_length.run_tokens(model.mesh(), shards, model.initial_tokens)
 
@@ -67,7 +67,7 @@ def watch_for_cuts(
             quiet_s=now - since,
         )
         if not why and members != set(model.terms.members) and model.height <= until_height:
-            why = "the members had changed"
+            why = "the membership had changed"
         if why and model.height == replica.ledger.height:
             cut_history.due(now, coming, why)
             vote(CutDue(coming))

@@ -1,4 +1,4 @@
-"""What happens to a member, and what it has done: the two ends of `Member.step`.
+"""The events that `Member.step` takes and the effects that it returns.
 
 Effects of the kinds in `InOrder` are carried out one after the other, and a Persist is durable
 before the next of them starts. All others may overtake them, so that a slow disk delays votes and
@@ -35,7 +35,7 @@ from shoal.node.network.link_messages import LinkMessage
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Finished:
-    """A job has returned this, or raised an error."""
+    """A job has returned a result or raised an error."""
 
     job: Job[Any]
     result: object = None
@@ -44,14 +44,14 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """The answer to Decided and Restored: the checkpoint of this height is known on the disk."""
+    """The reply to Decided and Restored: the checkpoint of this height is recorded on disk."""
 
     height: int
 
 
 @dataclass(frozen=True, slots=True)
 class SendVote:
-    """Send a message of consensus. It may be lost: all that matters is sent again."""
+    """Send a consensus message. It may be lost, since everything essential is retransmitted."""
 
     peers: tuple[bytes, ...]
     data: bytes
@@ -68,7 +68,7 @@ class SendMessage:
 
 @dataclass(frozen=True, slots=True)
 class Blame:
-    """A peer has sent something that was refused."""
+    """A peer sent a message that was rejected."""
 
     peer: bytes
     reason: str
@@ -76,33 +76,34 @@ class Blame:
 
 @dataclass(frozen=True, slots=True)
 class Halt:
-    """End the node with this error."""
+    """Stop the node with this error."""
 
     error: Exception
 
 
 @dataclass(frozen=True, slots=True)
 class MaySign:
-    """Others hold nothing from this key that it has forgotten, so it may publish deltas."""
+    """No member holds signatures that this node has forgotten, so it may publish deltas."""
 
 
 @dataclass(frozen=True, slots=True)
 class CountOn:
-    """Number further deltas above this."""
+    """Give further deltas sequence numbers above this one."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class StageEnded:
-    """For those who watch a cut. seconds: None for the time since its last stage."""
+    """Timing of one stage of a cut, for telemetry. seconds: None for the time since the last
+    stage."""
 
     height: int
     stage: str
     seconds: float | None = None
 
 
-# These may wait while the disk is busy, in the order in which they came.
+# These events may be queued, in order of arrival, while the disk is busy.
 OfConsensus: TypeAlias = Received | TimerFired | Submitted
 Event: TypeAlias = (
     Started

@@ -1,4 +1,4 @@
-"""What becomes of the deltas that the relay asks for (gossip/relay/relay.py).
+"""Download, check and store the deltas that the relay requests (gossip/relay/relay.py).
 
 They are checked in order of cost: size, name, hash, membership, signature, then decompression. They
 are durable before they are announced further.
@@ -51,7 +51,7 @@ class Exchange:
         self._run, self._relay, self._model, self._vote = run, relay, model, vote
         self.fetching = 0
         self.refused = Counter[str]()
-        # What each cut still lacks that somebody waits for.
+        # The deltas still missing from each cut that a procedure is waiting for.
         self._awaited: dict[object, set[DeltaReference]] = {}
 
     @property
@@ -76,7 +76,9 @@ class Exchange:
                         self._run.attempt(self._fetch(peer, item))
 
     def ask_others(self, peer: bytes) -> None:
-        """Fetch from others what a silent neighbour owes, as if its link were new."""
+        """Request from other peers what a silent neighbour has not delivered, as if its link were
+        new.
+        """
         if peer in self._relay.peers:
             self.step(LinkUp(peer))
 
@@ -100,7 +102,9 @@ class Exchange:
         try:
             delta = yield from Download(peer, item)
             if delta.header.key != item.key or item.delta_id not in (b"", delta.header.id):
-                raise PeerError("wrong-delta", "not the requested one")
+                raise PeerError(
+                    "wrong-delta", "the peer sent a different delta from the one requested"
+                )
             yield from self._take(delta)
         except transfers.FetchFailed as error:
             log.debug("fetch.failed", peer=short(peer), why=str(error))

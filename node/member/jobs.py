@@ -1,6 +1,6 @@
-"""Effects that take time and have a result: arithmetic, the disk, and transfers.
+"""Asynchronous effects with a result: computation, disk access and transfers.
 
-A driver does each beside everything else, and answers with the event Finished.
+A driver runs each job concurrently with everything else and replies with the event Finished.
 """
 
 from collections.abc import Generator
@@ -25,10 +25,10 @@ class Job(Generic[T]):
 
 
 class MissingDeltas(Exception):
-    """A cut names deltas that are not here."""
+    """A cut refers to deltas that this node does not have."""
 
     def __init__(self, missing: list[DeltaReference]) -> None:
-        super().__init__(f"{len(missing)} deltas of the cut are not here")
+        super().__init__(f"this node is missing {len(missing)} deltas of the cut")
         self.missing = missing
 
 
@@ -65,7 +65,7 @@ class Load(Job[Delta | None]):
 
 @dataclass(frozen=True, eq=False)
 class AddUp(Job[Outcome]):
-    """Work out a cut as the next height. Raises MissingDeltas, GossipError or FrameError."""
+    """Compute the next height from a cut. Raises MissingDeltas, GossipError or FrameError."""
 
     cut: Cut
     basis: Roster | DeltaTerms
@@ -95,12 +95,12 @@ class Adopt(Job[None]):
 
 @dataclass(frozen=True, eq=False)
 class Resume(Job[None]):
-    """Add the deltas that waited for the new height, and let training go on from it."""
+    """Add the deltas that were waiting for the new height, and resume training from it."""
 
 
 @dataclass(frozen=True, eq=False)
 class Write(Job[None]):
-    """Report a checkpoint that has been reached, and put it on the disk if it is kept."""
+    """Report a new checkpoint, and write it to disk if it is to be kept."""
 
     found: CertifiedCheckpoint
     outcome: Outcome
@@ -117,7 +117,10 @@ class FetchNewest(Job[tuple[CertifiedCheckpoint, Outcome] | None]):
 
 @dataclass(frozen=True, eq=False)
 class AskWhatIsHeld(Job[Recalled | None]):
-    """Ask a member what it holds from this key; None if it is silent. Raises PeerError."""
+    """Ask a member for the newest votes and deltas that it has from this node's key.
+
+    The result is None if it does not answer. Raises PeerError.
+    """
 
     peer: bytes
     address: str
@@ -125,13 +128,13 @@ class AskWhatIsHeld(Job[Recalled | None]):
 
 @dataclass(frozen=True, eq=False)
 class CountStart(Job[None]):
-    """Count this start after the one that another member knows, if that is later."""
+    """Raise this key's start counter above the one that another member knows, if that is higher."""
 
     boot: bytes
 
 
 @dataclass(frozen=True, eq=False)
 class Retire(Job[None]):
-    """Keep this directory from ever starting again. Raises DamagedError."""
+    """Mark this node directory so that it never starts again. Raises DamagedError."""
 
     why: str

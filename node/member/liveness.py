@@ -25,7 +25,7 @@ LOST_AFTER_S = 120.0
 
 
 class Liveness:
-    """Who is alive, in one member's view."""
+    """Tracks which members are alive, from one member's point of view."""
 
     def __init__(
         self, run: Procedures, detector: Detector, voting: Voting, on_dead: Callable[[bytes], None]
@@ -58,7 +58,7 @@ class Liveness:
         return frozenset(m for m, at in self._dead_since.items() if now - at >= LOST_AFTER_S)
 
     def follow_members(self) -> None:
-        """Watch those whom the ledger names now."""
+        """Monitor the members that are currently in the ledger."""
         replica = self._voting.replica
         now = Members(frozenset(replica.ledger.members), frozenset(replica.validators.keys))
         if now == self._known:
@@ -95,23 +95,23 @@ def why(opinion: Opinion) -> str:
     parts = []
     match opinion.evidence:
         case Evidence.RESET:
-            parts.append(f"its link ended {opinion.silent_s:.1f} s ago and was not restored")
+            parts.append(f"its connection closed {opinion.silent_s:.1f} s ago and was not restored")
         case Evidence.SILENT:
             parts.append(
-                f"no answer for {opinion.silent_s:.1f} s, the limit for a probe is "
-                f"{opinion.deadline_s * 1000:.0f} ms"
+                f"no answer for {opinion.silent_s:.1f} s (the probe timeout is "
+                f"{opinion.deadline_s * 1000:.0f} ms)"
             )
         case Evidence.UNHEARD:
             parts.append("no message since this node started")
     if opinion.relays:
-        asked = ", ".join(f"{short(relay)} {said}" for relay, said in opinion.relays)
-        parts.append(f"nor via others ({asked})")
+        answers = ", ".join(f"{short(relay)} {answer}" for relay, answer in opinion.relays)
+        parts.append(f"indirect probes failed too ({answers})")
     if opinion.accusers:
         names = ", ".join(short(accuser) for accuser in opinion.accusers)
         enough = f" of {opinion.needed} needed" if opinion.evidence else ", this node reaches it"
         parts.append(f"confirmed by {names}{enough}")
     if opinion.state is State.SUSPECT and opinion.evidence:
-        parts.append(f"dead after {opinion.timeout_s:.1f} s")
+        parts.append(f"counted as dead after {opinion.timeout_s:.1f} s")
     if opinion.note:
         parts.append(opinion.note)
     return "; ".join(parts)

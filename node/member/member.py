@@ -1,7 +1,7 @@
 """A whole member as one state machine: `step(now, event)` returns effects (events.py).
 
 It has no clock, no sockets, no files and no randomness of its own. `shoal run` drives it with real
-ones (daemon/driver.py), and tests/simulation/members with those that follow from a seed.
+ones (daemon/driver.py), and tests/simulation/members with simulated ones derived from a seed.
 """
 
 import random
@@ -38,8 +38,10 @@ from shoal.node.settings.node_settings import Settings
 def restore_replica(
     settings: Settings, identity: Identity, first: Ledger, rows: Mapping[str, bytes]
 ) -> Replica:
-    """Return a member's replica of the ledger, as far as its stored rows go. It does not vote until
-    others have said what they hold from its key."""
+    """Restore a member's replica of the ledger from its stored rows.
+
+    The replica does not vote until other members have reported which of its votes they hold.
+    """
     config = Config(
         me=identity.node_id,
         timeout_ms=int(settings.consensus.base_timeout_s * 1000),
@@ -50,7 +52,7 @@ def restore_replica(
 
 
 class Member:
-    """Relay, failure detector, replica, attestor, and all that joins them."""
+    """Combines the relay, failure detector, replica and attestor."""
 
     def __init__(
         self,
@@ -65,7 +67,7 @@ class Member:
         is_private: bool,
         rng: random.Random,
     ) -> None:
-        """replica: as restored from these rows. boot: the count of this key's starts."""
+        """replica: restored from these rows. boot: how often this key has started."""
         me, gossip = identity.node_id, settings.gossip
         attempt_s = deadline_s(settings.consensus.candidate_timeout_s, model.schema.layout.total)
         attesting = AttestorConfig(
@@ -163,6 +165,6 @@ class Member:
                 requests.append(self._checkpointer.check(effect.record))
             else:
                 self._run.emit(effect)
-        # Last, so that an answer at once does not overtake the other effects.
+        # Last, so that an immediate answer does not overtake the other effects.
         for request in requests:
             self._run.attempt(request)

@@ -24,7 +24,8 @@ class _Wait(NamedTuple):
 
 
 class Procedures:
-    """What the parts of a member share: the time, the effects of this step, and who waits."""
+    """State shared by the parts of a member: the time, this step's effects and waiting
+    procedures."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -37,11 +38,11 @@ class Procedures:
         self._effects.append(effect)
 
     def start(self, procedure: Procedure[None]) -> None:
-        """Run one whose errors end the node."""
+        """Start a procedure whose errors stop the node."""
         self._resume(procedure, None)
 
     def attempt(self, procedure: Procedure[None]) -> None:
-        """Run one on behalf of a peer, who must not be able to end the node."""
+        """Start a procedure on behalf of a peer, which must not be able to stop the node."""
 
         def guarded() -> Procedure[None]:
             try:
@@ -62,11 +63,11 @@ class Procedures:
         return self.until(lambda: False, seconds)
 
     def finished(self, event: Finished) -> None:
-        """Go on with the procedure that asked for a job."""
+        """Resume the procedure that requested a job."""
         self._resume(self._working.pop(event.job), event.result, event.error)
 
     def drain(self) -> list[Effect]:
-        """Go on with those that have waited enough; returns the effects of this step."""
+        """Resume the procedures whose wait is over; returns the effects of this step."""
         for procedure, wait in [*self._waiting.items()]:
             if wait.deadline <= self.now or wait.condition():
                 del self._waiting[procedure]

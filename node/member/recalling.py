@@ -1,9 +1,10 @@
-"""Asks the other members what they hold from this node's key before it signs anything.
+"""Before signing anything, ask the other members which signatures of this node's key they hold.
 
-Until enough of them have answered (consensus/recall.py) the node follows the log and trains, and
-signs neither votes nor deltas. If they hold votes that its disk does not know, it ends, now and at
-every later start. Forgotten deltas harm nobody, since a number may be left out: it counts on above
-the newest one that others have. Only where privacy has a price must they all be known.
+Until enough of them have answered (consensus/recall.py), the node follows the log and trains, but
+signs neither votes nor deltas. If they hold votes that are missing from its disk, it stops, now and
+at every later start. Forgotten deltas are harmless, because sequence numbers may be skipped: the
+node continues above the newest one that the others have. With differential privacy, however, all
+deltas must be known, since each one uses privacy budget.
 """
 
 from collections.abc import Callable
@@ -24,13 +25,13 @@ from shoal.node.member.views import Model, Training
 log = structlog.get_logger()
 
 ASK_AGAIN_S = 1.0
-# Numbers left out above the newest known delta, for those that nobody who answers has seen.
+# Sequence numbers skipped above the newest known delta, in case no responder has seen the latest.
 SKIPPED = 16
 
 
 @dataclass
 class Recalling:
-    """Asks until enough validators have answered; what it decides is in consensus/recall.py."""
+    """Asks until enough validators have answered; consensus/recall.py makes the decision."""
 
     run: Procedures
     me: bytes
@@ -48,7 +49,13 @@ class Recalling:
         """Raises DamagedError if this directory has forgotten votes."""
         self._decide()
         if not self._is_certain:
-            log.info("recall.asking", why="nothing is signed until others say what they hold")
+            log.info(
+                "recall.asking",
+                why=(
+                    "this node signs nothing until the other members confirm that it has not lost "
+                    "any votes"
+                ),
+            )
         while True:
             if not self._is_certain:
                 self._ask_all()
@@ -94,7 +101,7 @@ class Recalling:
         if sequence <= self.training.sequence:
             return
         if self.is_private:
-            yield from self._end("deltas, whose cost in privacy is unknown,")
+            yield from self._end("deltas (of unknown privacy cost)")
         log.warning("recall.forgot-deltas", known=self.training.sequence, others_have=sequence)
         self.run.emit(CountOn(sequence + SKIPPED))
 
@@ -102,6 +109,7 @@ class Recalling:
         # Others may answer while this goes to the disk.
         self._has_forgotten = True
         yield from Retire(
-            f"other members hold {what} of this key that its directory does not know: it is an "
-            "older copy, it has lost its newest writes, or another process uses the same key"
+            f"other members hold {what} signed by this key that are missing from its directory: "
+            "the directory is an older copy, it lost its newest writes, or another process uses "
+            "the same key"
         )

@@ -1,4 +1,4 @@
-"""What a member reads of the node around it. It changes neither but by its effects."""
+"""Read-only views of the node for a member, which changes the node only through effects."""
 
 from collections.abc import Callable
 from typing import Protocol
@@ -11,7 +11,7 @@ from shoal.gossip.weighting.delta_terms import DeltaTerms
 
 
 class Model(Protocol):
-    """Of daemon/shared_model.py, whose arithmetic is too slow for a step."""
+    """A view of daemon/shared_model.py, whose computations are too slow to run within a step."""
 
     mesh_id: bytes
     mesh: Callable[[], MeshParameters]
@@ -36,7 +36,7 @@ class Model(Protocol):
 
 
 class Training(Protocol):
-    """Of the member's own rounds."""
+    """A view of the member's own training rounds."""
 
     @property
     def sequence(self) -> int:
@@ -44,4 +44,4 @@ class Training(Protocol):
 
     @property
     def round_s(self) -> float:
-        """How long one takes; 0 if none is to come."""
+        """The duration of a round in seconds; 0 if no further round is expected."""

@@ -1,4 +1,4 @@
-"""The two machines of consensus as one: the Attestor certifies a cut, the Replica orders it.
+"""Combines the two consensus state machines: the Attestor certifies a cut, the Replica orders it.
 
 On members that are not validators both only follow.
 """
@@ -46,7 +46,7 @@ from shoal.node.member.events import Blame, Effect, OfConsensus, SendVote, Stage
 log = structlog.get_logger()
 
 EVIDENCE_MAX = 64
-# Before the names of its timers.
+# The prefix of the attestor's timer names.
 ATTESTOR = "attestor/"
 VotingEvent: TypeAlias = (
     Started | OfConsensus | LinkUp | LinkDown | CutDue | CandidateReady | Checked
@@ -55,19 +55,20 @@ VotingEffect: TypeAlias = Effect | Propose | Check
 
 
 def checkpoint_of(decided: Decided) -> CheckpointRecord | None:
-    """The checkpoint that a decision commits, if it does."""
+    """The checkpoint that a decision commits, if any."""
     if isinstance(decided.operation, Checkpoint) and isinstance(decided.result, Executed):
         return decided.operation.record
     return None
 
 
 class Voting:
-    """`heard` keeps the newest votes of others."""
+    """Runs the attestor and the replica. `seen_votes` stores the newest votes of other
+    validators."""
 
     def __init__(self, replica: Replica, attestor: Attestor, rows: Mapping[str, bytes]) -> None:
         """rows: everything ever persisted."""
         self.replica, self._attestor = replica, attestor
-        self.heard = SeenVotes(rows)
+        self.seen_votes = SeenVotes(rows)
         self.evidence = deque[Evidence](maxlen=EVIDENCE_MAX)
         self.linked: set[bytes] = set()
         self._me = attestor.config.me
@@ -79,9 +80,11 @@ class Voting:
         self._inner = deque[tuple[Replica | Attestor, pbft.Event | pbft.AttestorEvent]]()
 
     def begin(self) -> Started:
-        """Vote from now on, if this is a validator. Both machines start again from their rows, as
-        after a crash; returns the event that must come next."""
-        assert self._rows is not None, "it begins once"
+        """Start voting, if this node is a validator; returns the event that must be handled next.
+
+        Both state machines restart from their rows, as after a crash.
+        """
+        assert self._rows is not None, "voting may begin only once"
         rows = {key: row for key, row in self._rows.items() if row is not None}
         self._rows = None
         self.replica.begin_voting(rows)
@@ -93,7 +96,7 @@ class Voting:
         return Counter(dict(self.replica.inspect().refused)) + self._attestor.refused
 
     def step(self, now: float, event: VotingEvent) -> list[VotingEffect]:
-        """Handle an event, and all that the two have to tell each other because of it."""
+        """Handle an event and all messages that it causes between the two state machines."""
         self._route(event)
         effects: list[VotingEffect] = []
         while self._inner:
@@ -108,7 +111,7 @@ class Voting:
     def _route(self, event: VotingEvent) -> None:
         match event:
             case Received(sender, data):
-                self.heard.note(sender, data)
+                self.seen_votes.note(sender, data)
                 self._inner.append(
                     (self._attestor if is_attestation(data) else self.replica, event)
                 )
@@ -134,7 +137,7 @@ class Voting:
             case Persist(rows):
                 if self._rows is not None:
                     self._rows.update(rows)
-                return [Persist((*rows, *self.heard.unwritten().items()))]
+                return [Persist((*rows, *self.seen_votes.unwritten().items()))]
             case Send(to, data):
                 return [SendVote((to,), data)]
             case Broadcast(data):

@@ -1,4 +1,4 @@
-"""`shoal audit`: does the certified model follow from the signed deltas, and whose are they?
+"""`shoal audit`: recompute a certified model from the signed deltas, and report who contributed.
 
 `shoal verify` proves that a quorum signed a checkpoint. An audit also recomputes it: it takes the
 previous checkpoint, applies the signed deltas of the cut with the nodes' own code, and compares the
@@ -120,8 +120,8 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
     record = _record(directory)
     if not (directory / "deltas.bin").exists():
         raise UserError(
-            f"{directory} has no deltas.bin: its node fetched the finished state; audit the "
-            "checkpoint on a node that took part in it"
+            f"{directory} has no deltas.bin, because its node downloaded the finished "
+            "checkpoint; run the audit on a node that took part in creating it"
         )
     genesis = _genesis(directory)
     anchor, settled = _base(directory, genesis, record, previous)
@@ -165,7 +165,10 @@ def audit_all(directory: Path, previous: Path | None = None) -> tuple[list[Audit
     if not (directory / "checkpoints").is_dir():
         return [audit_checkpoint(directory, previous)], {}
     if previous is not None:
-        raise UserError("--previous goes with one checkpoint; name DIR/checkpoints/HEIGHT")
+        raise UserError(
+            "--previous applies to a single checkpoint; pass DIR/checkpoints/HEIGHT instead of "
+            "the node directory"
+        )
     audits, skipped = [], {}
     for height, path in checkpoint_directories(directory).items():
         try:
@@ -175,7 +178,7 @@ def audit_all(directory: Path, previous: Path | None = None) -> tuple[list[Audit
         except UserError as error:
             skipped[height] = str(error)
     if not audits:
-        why = next(iter(skipped.values()), "it holds no checkpoint yet")
+        why = next(iter(skipped.values()), "it contains no checkpoint yet")
         raise UserError(f"nothing in {directory} can be audited: {why}")
     return audits, skipped
 
@@ -194,7 +197,9 @@ def _genesis(directory: Path) -> Genesis:
     try:
         return parse_document((directory / "genesis.json").read_bytes())
     except PeerError as error:
-        raise DamagedError(f"{directory}/genesis.json is not a genesis: {error}") from None
+        raise DamagedError(
+            f"{directory}/genesis.json is not a valid genesis file: {error}"
+        ) from None
 
 
 def _in_force(directory: Path, genesis: Genesis) -> MeshParameters:
@@ -213,7 +218,8 @@ def _base(
     before = previous or around / str(record.height - 1)
     if not (before / "operation.bin").is_file():
         raise UserError(
-            f"the checkpoint before {directory} is not at {before}; name it with --previous"
+            f"the checkpoint before {directory} was not found at {before}; pass its path with "
+            "--previous"
         )
     files = read_checkpoint(before, record.height - 1)
     parent = _record(before)
@@ -225,7 +231,7 @@ def _base(
     except (GossipError, PeerError) as error:
         raise DamagedError(f"{before} is damaged: {error}") from None
     if settled.digest != parent.parameters[-DIGEST_BYTES:] or anchor.root() != parent.anchor_root:
-        raise DamagedError(f"{before} is damaged: its state is not the certified one")
+        raise DamagedError(f"{before} is damaged: its content does not match its certificate")
     tensors = {len(terms.clip) for terms in settled.recent_terms}
     if settled.height != parent.height or tensors != {len(genesis.schema.tensors)}:
         raise DamagedError(f"{before} was certified with an invalid state")
@@ -236,8 +242,8 @@ def _genesis_base(directory: Path, genesis: Genesis) -> tuple[Anchor, SettledSta
     path = directory / "anchor.bin"
     if not path.is_file():
         raise UserError(
-            f"the first checkpoint follows from the genesis, but {path} is missing; name a "
-            "node's genesis directory with --previous"
+            f"auditing the first checkpoint needs the initial model, but {path} is missing; pass "
+            "a node's genesis directory with --previous"
         )
     try:
         anchor = genesis.read_anchor(path.read_bytes())
@@ -248,14 +254,17 @@ def _genesis_base(directory: Path, genesis: Genesis) -> tuple[Anchor, SettledSta
 
 
 def _earlier(place: Path, record: CheckpointRecord, rule: Rule) -> Iterator[tuple[int, Deltas]]:
-    """The cuts that the rule looks back to, by height. place: of the record's parent."""
+    """The earlier cuts that the rule needs, by height. place: the directory of the record's
+    parent."""
     for height in reversed(rule.looks_back_to(record.height - 1)):
         log = place / "deltas.bin"
         if not log.exists():
-            raise UserError(f"it follows from the deltas of earlier checkpoints; {log} is missing")
+            raise UserError(
+                f"the audit needs the deltas of earlier checkpoints, but {log} is missing"
+            )
         parent, record = record.parent, _record(place)
         if record.digest != parent:
-            raise DamagedError(f"{place} is of another history")
+            raise DamagedError(f"{place} is not an ancestor of the audited checkpoint")
         cut = list(read_delta_log(record, log, frame_bytes_max=rule.frame_bytes_max()))
         for delta in cut:
             delta.require_signature(verify)
@@ -275,7 +284,9 @@ def _valid(
         try:
             blob = next(blobs, None)
         except GossipError as error:
-            problems.append(Problem(error.reason, f"{name} and what follows: {error}"))
+            problems.append(
+                Problem(error.reason, f"cannot read {name} or any later delta: {error}")
+            )
             return
         if blob is None:
             problems.append(Problem("missing", f"{name} is not in deltas.bin"))
@@ -284,7 +295,7 @@ def _valid(
             delta = Delta.from_bytes(blob, frame_bytes_max=frame_max)
             if (head := delta.header).reference != entry:
                 found = f"{head.sequence} of {head.sender.hex()[:16]}, id {head.id.hex()[:16]}"
-                raise DeltaError("out-of-place", f"delta {found} was there")
+                raise DeltaError("out-of-place", f"found delta {found} in its place")
             rule.open(delta, base)
             yield delta
         except (GossipError, FrameError) as error:
@@ -295,15 +306,27 @@ def _valid(
         problems.append(Problem(error.reason, str(error)))
     else:
         if left:
-            problems.append(Problem("not-in-the-cut", f"{left} more deltas than the cut names"))
+            problems.append(
+                Problem(
+                    "not-in-the-cut", f"deltas.bin has {left} more deltas than the checkpoint lists"
+                )
+            )
 
 
 def _differences(record: CheckpointRecord, outcome: Outcome, due: DeltaTerms) -> Iterator[Problem]:
-    """Entries of the record that do not follow from its own cut. due: the terms that do."""
+    """Entries of the record that do not follow from its cut. due: the recomputed terms."""
     if outcome.root != record.anchor_root:
-        yield Problem("root-differs", "these deltas do not give the certified root")
+        yield Problem(
+            "root-differs", "applying the deltas does not reproduce the certified Merkle root"
+        )
     for name in (each.name for each in fields(due)):
         if getattr(due, name) != getattr(outcome.terms, name):
-            yield Problem("parameters-differ", f"the next {name} does not follow from the cut")
+            yield Problem(
+                "parameters-differ",
+                f"the certified value of {name} differs from the one recomputed from the deltas",
+            )
     if outcome.settled.digest != record.parameters[-DIGEST_BYTES:]:
-        yield Problem("settled-differs", "the settled state does not follow from the cut")
+        yield Problem(
+            "settled-differs",
+            "the certified settled state differs from the one recomputed from the deltas",
+        )

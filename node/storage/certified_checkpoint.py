@@ -1,7 +1,8 @@
 """Certified checkpoints: what a quorum signed, and checks against it.
 
-Nothing is trusted because of its sender. An operation needs its certificate, a certificate the
-chain of epochs from the genesis to its signers, a state the digests and roots in the record.
+Nothing is trusted because of its sender. An operation is checked against its certificate, a
+certificate against the chain of epochs from the genesis to its signers, and a state against the
+digests and roots in the record.
 """
 
 from collections.abc import Mapping, Sequence
@@ -79,14 +80,18 @@ def certified(operation: bytes, certificate: bytes, epochs: EpochChain) -> Certi
     """
     proof = parse_certificate(certificate)
     if proof.kind is not VoteKind.COMMIT or proof.digest != operation_digest(operation):
-        raise ConsensusError("bad-certificate", "it is not about this operation")
+        raise ConsensusError(
+            "bad-certificate", "the commit certificate is for a different operation"
+        )
     verify_certificate(proof, epochs.validators(proof.epoch), verify)
     parsed = parse_operation(operation)
     if not isinstance(parsed, Checkpoint):
         raise ConsensusError("not-a-checkpoint")
     found = CertifiedCheckpoint(parsed.record, operation, proof)
     if found.terms.height != found.height:
-        raise GossipError("bad-parameters", "they are of another height")
+        raise GossipError(
+            "bad-parameters", "the checkpoint's aggregation parameters belong to another height"
+        )
     return found
 
 
@@ -94,12 +99,14 @@ def _require_settled(found: CertifiedCheckpoint, settled: bytes) -> SettledState
     """Decode the settled state; raises GossipError, or PeerError if it is not the certified one."""
     state = SettledState.from_bytes(settled)
     if state.digest != found.settled_digest or state.height != found.height:
-        raise PeerError("checkpoint-settled", "it is not what was certified")
+        raise PeerError(
+            "checkpoint-settled", "the checkpoint's settled state does not match its certificate"
+        )
     return state
 
 
 class CertificateCache:
-    """Checks checkpoint descriptions from strangers. Thread-safe.
+    """Checks checkpoint descriptions from untrusted peers. Thread-safe.
 
     Many peers describe the same checkpoint, and later ones repeat the chain of epochs: parts that
     were checked once are not checked again.
@@ -118,15 +125,27 @@ class CertificateCache:
         links = split_links(described.epochs)
         found = certified(described.operation, described.certificate, self._epochs(links))
         if found.certificate.epoch != len(links):
-            # A node that gets these links later has no others.
-            raise ConsensusError("unknown-epoch", f"{len(links)} links to it")
+            # A node that later receives these links has no other way to prove the epoch.
+            raise ConsensusError(
+                "unknown-epoch",
+                f"a chain of {len(links)} epoch certificates does not match the checkpoint's epoch",
+            )
         if found.height != described.height:
-            raise PeerError("checkpoint-height", "its operation is of another height")
+            raise PeerError(
+                "checkpoint-height",
+                "the checkpoint's record is for a different height than announced",
+            )
         if described.anchor_bytes != 4 * self._genesis.schema.layout.total:
-            raise PeerError("anchor-size", f"{described.anchor_bytes} bytes")
+            raise PeerError(
+                "anchor-size",
+                f"the checkpoint's size of {described.anchor_bytes} bytes does not match the model",
+            )
         root = root_of_chunks(self._genesis.schema, described.addresses)
         if root != found.record.anchor_root:
-            raise PeerError("checkpoint-root", "its chunks are not those of the certified anchor")
+            raise PeerError(
+                "checkpoint-root",
+                "the checkpoint's chunk hashes do not match the certified Merkle root",
+            )
         _require_settled(found, described.settled)
         return found
 
@@ -162,7 +181,9 @@ def check_state(
     values = anchor_from_bytes(genesis.schema, anchor)
     manifest = Manifest.of(values)
     if manifest.root != found.record.anchor_root:
-        raise PeerError("checkpoint-root", "its anchor is not the certified one")
+        raise PeerError(
+            "checkpoint-root", "the checkpoint's weights do not match the certified Merkle root"
+        )
     return Outcome(values, manifest, found.terms, state, out_of_range=False)
 
 

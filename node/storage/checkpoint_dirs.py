@@ -1,7 +1,7 @@
 """Find a node's certified checkpoints on disk: DIR/checkpoints/<height>/.
 
-DIR/best is a link to the one that the members found best on text that nobody trains on. It lies
-beside them, since programs read the names in DIR/checkpoints as heights.
+DIR/best is a link to the checkpoint with the lowest held-out loss. It is outside DIR/checkpoints,
+because programs read the names there as heights.
 
 A node deletes old ones while others may read them. Readers hold a shared lock on the directory, and
 the node takes an exclusive one first.
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from shoal.node.common.errors import UserError
 
-# Of a model that `shoal compress` has quantised.
+# The weights file of a model that `shoal compress` has quantised.
 GGUF_WEIGHTS = "model.gguf"
 _WEIGHTS = ("model.safetensors", "adapter_model.safetensors", GGUF_WEIGHTS)
 BEST = "best"
@@ -33,7 +33,7 @@ def checkpoint_directories(node: Path) -> dict[int, Path]:
 
 
 def is_certified(directory: Path) -> bool:
-    """Whether it is a mesh's, a node or a checkpoint, and not a model without a certificate."""
+    """Whether this is a node or checkpoint directory, rather than a model without a certificate."""
     return (directory / CERTIFICATE).is_file() or not (directory / "config.json").is_file()
 
 
@@ -47,14 +47,14 @@ def newest_checkpoint(directory: Path) -> Path:
     found = checkpoint_directories(directory)
     if not found:
         raise UserError(
-            f"{directory} holds no checkpoint; name a node's directory (after its first "
-            "checkpoint) or one of its checkpoints/HEIGHT"
+            f"{directory} contains no checkpoint; pass a node directory that has at least one "
+            "checkpoint, or one of its checkpoints/HEIGHT directories"
         )
     return found[max(found)]
 
 
 def best_height(node: Path) -> int | None:
-    """The height of the best checkpoint in a node's directory; None if nobody has judged any."""
+    """The height of the best checkpoint in a node's directory; None if none has been evaluated."""
     try:
         name = Path(os.readlink(node / BEST)).name
     except OSError:
@@ -63,7 +63,7 @@ def best_height(node: Path) -> int | None:
 
 
 def name_best(node: Path, height: int | None) -> None:
-    """Have the link name another checkpoint; None: remove it, so that the newest is used."""
+    """Point the link at another checkpoint; None removes it, so that the newest is used."""
     if height is None:
         (node / BEST).unlink(missing_ok=True)
         return
@@ -112,7 +112,8 @@ def kept(checkpoints: Sequence[Path]) -> Iterator[bool]:
 
 @contextmanager
 def unread(checkpoint: Path) -> Iterator[bool]:
-    """Yield whether nobody on this machine reads a checkpoint; nobody begins to until the end."""
+    """Yield whether no process on this machine reads a checkpoint, and block new readers
+    meanwhile."""
     with ExitStack() as lock:
         try:
             lock.enter_context(_locked(checkpoint, fcntl.LOCK_EX | fcntl.LOCK_NB))

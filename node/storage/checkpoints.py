@@ -85,8 +85,8 @@ class CheckpointFiles:
 def write_model(path: Path, anchor: Anchor, height: int, root: bytes) -> None:
     """Write a safetensors file with the model's own tensor names.
 
-    The library would need the model three times in memory, this a piece of it: the format is the
-    length of a JSON header, the header, and the values in order.
+    The library would hold three copies of the model in memory, whereas this holds one piece. The
+    format is the length of a JSON header, the header, and the values in order.
     """
     header: dict[str, Any] = {
         "__metadata__": {"format": "pt", "shoal_height": str(height), "shoal_root": root.hex()}
@@ -141,18 +141,20 @@ def read_list(path: Path, item_bytes_max: int) -> Iterator[bytes]:
         def number() -> int:
             nonlocal left
             if left < 4:
-                raise GossipError("bad-list", f"{path.name} ends too early")
+                raise GossipError("bad-list", f"{path.name} is truncated")
             left -= 4
             return int.from_bytes(file.read(4), "big")
 
         for _ in range(number()):
             size = number()
             if size > min(left, item_bytes_max):
-                raise GossipError("bad-list", f"an item of {size} bytes in {path.name}")
+                raise GossipError(
+                    "bad-list", f"{path.name} has an item with an invalid size of {size} bytes"
+                )
             left -= size
             yield file.read(size)
         if left:
-            raise GossipError("bad-list", f"{left} bytes too many in {path.name}")
+            raise GossipError("bad-list", f"{path.name} has {left} extra bytes at its end")
 
 
 def is_whole_list(path: Path) -> bool:
@@ -168,7 +170,7 @@ def is_whole_list(path: Path) -> bool:
 def _read(path: Path, bytes_max: int) -> bytes:
     size = path.stat().st_size
     if size > bytes_max:
-        raise GossipError("too-large", f"{path.name} has {size} bytes")
+        raise GossipError("too-large", f"{path.name} has {size} bytes; the limit is {bytes_max}")
     return path.read_bytes()
 
 
@@ -185,7 +187,9 @@ def read_chunks(directory: Path) -> memoryview:
     sizes = chunk_sizes(manifest.total)
     for path, size in zip(paths, sizes, strict=True):
         if path.stat().st_size != size:
-            raise GossipError("bad-chunk", f"{path.name} has not {size} bytes")
+            raise GossipError(
+                "bad-chunk", f"chunk {path.name} does not have the expected size of {size} bytes"
+            )
     # Not a bytearray: all other threads would wait until a large one has been cleared.
     data, start = np.empty(sum(sizes), dtype=np.uint8).data, 0
     for path, size in zip(paths, sizes, strict=True):
@@ -248,7 +252,7 @@ class CheckpointStore:
         )
 
     def set_aside(self, height: int) -> Path:
-        """Move a damaged checkpoint out of the way, in place of the last one; returns where to."""
+        """Move a damaged checkpoint aside, replacing the last such one; returns its new path."""
         aside = self._directory / "damaged"
         shutil.rmtree(aside, ignore_errors=True)
         return self.path(height).rename(aside)

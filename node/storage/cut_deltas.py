@@ -18,7 +18,7 @@ from shoal.node.storage.checkpoints import read_list
 def check_delta_log(described: Description, path: Path, *, frame_bytes_max: int) -> None:
     """Raise PeerError or GossipError unless the file is the log of this certified cut."""
     operation = parse_operation(described.operation)
-    assert isinstance(operation, Checkpoint), "a description is of a checkpoint"
+    assert isinstance(operation, Checkpoint), "the description must be that of a checkpoint"
     for delta in read_delta_log(operation.record, path, frame_bytes_max=frame_bytes_max):
         delta.require_signature(verify)
 
@@ -32,7 +32,10 @@ def read_delta_log(
         delta = Delta.from_bytes(blob, frame_bytes_max=frame_bytes_max)
         entry = next(named, None)
         if entry is None or delta.header.id != entry.delta_id:
-            raise PeerError("delta-log", "it holds a delta that the cut does not name there")
+            raise PeerError(
+                "delta-log",
+                "the delta log contains a delta that the checkpoint does not list at that position",
+            )
         yield delta
     if next(named, None) is not None:
-        raise PeerError("delta-log", "it lacks deltas of the cut")
+        raise PeerError("delta-log", "the delta log is missing deltas that the checkpoint lists")

@@ -1,4 +1,4 @@
-"""A node's durable memory: its votes, its sequence number, deltas and cuts.
+"""A node's durable state: its votes, its sequence number, deltas and cuts.
 
 One SQLite file, one connection, one thread. Every transaction is durable (WAL, synchronous=FULL)
 before its awaiter continues, so a vote is on disk before it is sent: after a crash the node must
@@ -7,9 +7,10 @@ unknown which pages are on disk.
 
 A key that has voted must never vote again without the record of its votes. A marker file beside the
 database counts the starts of this key; if the database is missing or older than the marker, it was
-lost or restored from a backup, and the node refuses to start. So it does if the newest writes are
-gone: the log that holds them may only be missing after a stop in order, which the database records.
-What no file here can tell, the other members do (node/member/recalling.py).
+lost or restored from a backup, and the node refuses to start. It also refuses if the newest
+writes are gone: the write-ahead log may be missing only after a clean shutdown, which the database
+records. Losses that no local file reveals are detected by asking the other members
+(node/member/recalling.py).
 """
 
 import json
@@ -70,22 +71,22 @@ class StoredDelta:
 
 @contextmanager
 def transaction(connection: apsw.Connection) -> Iterator[None]:
-    """Write all that the block does, or none of it.
+    """Run the block as one transaction.
 
-    apsw's own `with connection` lets no other thread run while the commit waits for the disk.
+    apsw's own `with connection` blocks all other threads while the commit waits for the disk.
     """
     connection.execute("BEGIN IMMEDIATE")
     try:
         yield
         connection.execute("COMMIT")
     finally:
-        # After some errors SQLite has undone it already.
+        # After some errors SQLite has already rolled back.
         if connection.in_transaction:
             connection.execute("ROLLBACK")
 
 
 class Database:
-    """A node's durable memory besides its checkpoint directories."""
+    """A node's durable state, apart from its checkpoint directories."""
 
     def __init__(self, path: Path) -> None:
         """Open or create the database at `path`; raises DamagedError if it must not be used."""
@@ -111,7 +112,7 @@ class Database:
 
     def _connect(self) -> apsw.Connection:
         connection = apsw.Connection(str(self._path))
-        # Only `close` may take the log away.
+        # Only `close` may remove the write-ahead log.
         connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         connection.set_busy_timeout(0)
         connection.execute("PRAGMA locking_mode=EXCLUSIVE")
@@ -142,7 +143,7 @@ class Database:
         return boots
 
     async def count_on(self, boots: int) -> int:
-        """Count this start after one that others know; returns its number."""
+        """Raise the start counter above one that other members know; returns the new count."""
         self.boots = await self._run(lambda: self._count_boot(boots + 1))
         return self.boots
 
@@ -176,8 +177,8 @@ class Database:
             else:
                 written += (key, value, row_crc(key, value))
 
-        # One statement per kind: between statements this thread must win the interpreter back from
-        # the event loop, while messages wait for the commit.
+        # One statement per kind: between statements this thread has to reacquire the GIL from the
+        # event loop, while messages wait for the commit.
         statements: list[tuple[str, tuple[Any, ...]]] = []
         for first in range(0, len(written), ROW_VALUES_MAX):
             values = tuple(written[first : first + ROW_VALUES_MAX])

@@ -37,17 +37,17 @@ from shoal.training.task_name import TaskName
 
 GENESIS_DOMAIN = b"SHOAL-GENESIS\x01"
 FORMAT = 2
-# Of larger models than gossip/weighting/sample.py measures whole.
+# Adds sampling, for models too large for gossip/weighting/sample.py to measure in full.
 FORMAT_SAMPLED = 3
-# With a promise of privacy.
+# Adds differential privacy and secure aggregation.
 FORMAT_PRIVATE = 4
-# With a run that ends, or adapters of some layers alone.
+# Adds runs that end, and adapters on only some layers.
 FORMAT_TUNING = 5
-# Of another task of transformers than language modelling.
+# Adds built-in tasks other than language modelling.
 FORMAT_KINDS = 6
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
-# Lists and objects in it; a tensor has one of each. A million empty ones are slow to create.
+# The limit on JSON lists and objects; a tensor has one of each. A million empty ones parse slowly.
 DOCUMENT_PARTS_MAX = 16_384
 TOKENIZER_FILES_MAX = 16
 VALIDATORS_MAX = 31
@@ -82,9 +82,9 @@ class Genesis:
     sampled: bool
     # The task, if the mesh does not train a language model; `model_config` names it too.
     task: TaskName | None
-    # What the mesh promises for each record of its members.
+    # The mesh's privacy settings, which protect each of its members' records.
     privacy: Privacy | None
-    # Whether all founders learn from Shoal's built-in text; None if an older version founded it.
+    # Whether all initial members train on the built-in text; None in meshes of older versions.
     builtin_text: bool | None
 
     @cached_property
@@ -94,32 +94,34 @@ class Genesis:
 
     @cached_property
     def validators(self) -> tuple[bytes, ...]:
-        """The founders' ids in ascending order, which is PBFT's replica numbering."""
+        """The initial members' ids in ascending order, which is PBFT's replica numbering."""
         return tuple(sorted(initial_member.node_id for initial_member in self.initial_members))
 
     @property
     def kind(self) -> str:
-        """The task of transformers that it trains (training/kinds), "" for none."""
+        """The built-in task that the mesh trains (training/kinds), or "" if there is none."""
         return str(self.model_config.get(KIND, ""))
 
     @property
     def is_text(self) -> bool:
-        """Whether it trains a language model, which Shoal's own steps can do."""
+        """Whether the mesh trains a language model with Shoal's own training loop."""
         return self.task is None and not self.kind and not is_by_programs(self.model_config)
 
     @property
     def budget(self) -> Privacy | None:
-        """The budget of differential privacy that each member has."""
+        """Each member's differential privacy budget."""
         return self.privacy if self.privacy is not None and self.privacy.has_budget else None
 
     @cached_property
     def rule(self) -> Rule:
-        """What deltas do to this mesh's model; raises PeerError if its parameters do not fit."""
+        """The mesh's aggregation rule; raises PeerError if its parameters are incompatible with
+        it."""
         if self.privacy is None or not self.privacy.masked_sums:
             return ClearRule(self.schema, verify, self.sampled)
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(
-                "genesis-privacy", "masked sums need trust off, and staleness from 2 on"
+                "genesis-privacy",
+                "secure aggregation requires trust = false and a staleness of at least 2",
             )
         return MaskedRule(self.schema, verify)
 
@@ -146,7 +148,7 @@ class Genesis:
         return (json.dumps(content, indent=2) + "\n").encode()
 
     def first_epoch(self) -> EpochRecord:
-        """Epoch 0 of the ledger, in which the founders vote."""
+        """Epoch 0 of the ledger, in which the initial members vote."""
         return first_epoch(self.mesh_id, self.validators)
 
     def first_terms(self) -> DeltaTerms:
@@ -158,23 +160,31 @@ class Genesis:
         """Decode `anchor.bin`; raises PeerError if it does not match the document."""
         anchor = anchor_from_bytes(self.schema, data)
         if anchor.root() != self.anchor_root:
-            raise PeerError("genesis-anchor", "its Merkle root is not the genesis document's")
+            raise PeerError(
+                "genesis-anchor", "the initial weights do not match the Merkle root in genesis.json"
+            )
         return anchor
 
     def check_tokenizer(self, files: Mapping[str, bytes]) -> None:
         """Raise PeerError unless `files` are exactly those named in the document."""
         hashes = {name: hashlib.sha256(data).digest() for name, data in files.items()}
         if hashes != self.tokenizer_hashes:
-            raise PeerError("genesis-tokenizer", "its files are not the genesis document's")
+            raise PeerError(
+                "genesis-tokenizer", "the tokenizer files do not match the hashes in genesis.json"
+            )
 
 
 def anchor_from_bytes(schema: ModelSchema, data: bytes | bytearray | memoryview) -> Anchor:
     """Return the anchor whose int32 little-endian values are `data`; raises PeerError on size.
 
-    Memory that can be written to is not copied, and belongs to the anchor from now on.
+    Writable memory is not copied, and belongs to the anchor from now on.
     """
     if len(data) != 4 * schema.layout.total:
-        raise PeerError("anchor-size", f"{len(data)} bytes for {schema.layout.total} parameters")
+        raise PeerError(
+            "anchor-size",
+            f"the weights have {len(data)} bytes, which does not match {schema.layout.total} "
+            "parameters",
+        )
     values = np.frombuffer(data, dtype="<i4")
     own = values.astype(np.int32, copy=not values.flags.writeable)
     return Anchor(schema, own)
@@ -237,7 +247,8 @@ def _format(
     lora: Lora | None,
     privacy: Privacy | None,
 ) -> int:
-    """The oldest format that can say it, so that older versions can join where possible."""
+    """The oldest format that can represent the mesh, so that older versions can join if
+    possible."""
     if KIND in model:
         return FORMAT_KINDS
     if parameters.version > FIRST_VERSION or (lora is not None and lora.layers is not None):
@@ -250,14 +261,19 @@ def _format(
 def parse_document(document: bytes) -> Genesis:
     """Parse and check a genesis document of any origin; raises PeerError with the cause."""
     if len(document) > DOCUMENT_BYTES_MAX:
-        raise PeerError("genesis-size", f"{len(document)} bytes")
+        raise PeerError(
+            "genesis-size",
+            f"genesis.json has {len(document)} bytes; the limit is {DOCUMENT_BYTES_MAX}",
+        )
     if document.count(b"{") + document.count(b"[") > DOCUMENT_PARTS_MAX:
-        raise PeerError("genesis-size", "too many lists and objects")
+        raise PeerError("genesis-size", "genesis.json has too many lists and objects")
     try:
         content = json.loads(document)
         if content["format"] not in range(FORMAT, FORMAT_KINDS + 1):
             raise PeerError(
-                "genesis-format", f"{content['format']}; this Shoal reads up to {FORMAT_KINDS}"
+                "genesis-format",
+                f"the mesh uses genesis format {content['format']}, but this Shoal reads up "
+                f"to {FORMAT_KINDS}; update Shoal",
             )
         is_recent = content["format"] >= FORMAT_PRIVATE
         is_private = content["format"] == FORMAT_PRIVATE or (is_recent and "privacy" in content)
@@ -295,11 +311,15 @@ def check_tokenizer_names(names: Collection[str]) -> None:
     if len(names) > TOKENIZER_FILES_MAX or any(
         not name or Path(name).name != name or name.startswith(".") for name in names
     ):
-        raise PeerError("genesis-tokenizer", "its file names are not plain names")
+        raise PeerError(
+            "genesis-tokenizer",
+            "the tokenizer's file names must be plain names without a directory",
+        )
     # Some file systems ignore case.
     if taken := sorted(name for name in names if name.lower() in OWN_NAMES):
         raise PeerError(
-            "genesis-tokenizer", f"{taken[0]} is a checkpoint's own file, so it needs another name"
+            "genesis-tokenizer",
+            f"the tokenizer file {taken[0]} has a name that checkpoints reserve; rename it",
         )
 
 
@@ -315,26 +335,42 @@ def _parse_initial_member(content: Mapping[str, Any]) -> InitialMember:
 def _check_genesis(genesis: Genesis) -> None:
     ids = [initial_member.node_id for initial_member in genesis.initial_members]
     if not 1 <= len(ids) <= VALIDATORS_MAX or len(set(ids)) != len(ids):
-        raise PeerError("genesis-founders", f"{len(ids)} founders, 1 to {VALIDATORS_MAX} allowed")
+        raise PeerError(
+            "genesis-founders",
+            f"the mesh has {len(ids)} initial members; it needs 1 to {VALIDATORS_MAX} with "
+            "distinct ids",
+        )
     for initial_member in genesis.initial_members:
         if len(initial_member.node_id) != 32 or not 1 <= initial_member.share_permille <= 1000:
-            raise PeerError("genesis-founders", "an id or a share is out of range")
+            raise PeerError(
+                "genesis-founders", "an initial member has an invalid id or resource share"
+            )
         if initial_member.shard_tokens < 1:
-            raise PeerError("genesis-founders", "a founder without data")
+            raise PeerError("genesis-founders", "an initial member has no training data")
     if len(genesis.anchor_root) != 32:
-        raise PeerError("genesis-malformed", "anchor_root is not 32 bytes")
+        raise PeerError("genesis-malformed", "anchor_root in genesis.json is not 32 bytes long")
     if genesis.schema.layout.total > PARAMETERS_MAX:
-        raise PeerError("genesis-size", f"more than {PARAMETERS_MAX} parameters")
+        raise PeerError("genesis-size", f"the model has more than {PARAMETERS_MAX} parameters")
     check_tokenizer_names(genesis.tokenizer_hashes)
     if genesis.task is not None and (genesis.lora is not None or genesis.tokenizer_hashes):
-        raise PeerError("genesis-task", "a task has no adapters and no tokenizer")
+        raise PeerError(
+            "genesis-task", "a mesh with a custom task cannot have adapters or a tokenizer"
+        )
     if genesis.privacy is not None and genesis.parameters.evict_harmful:
-        raise PeerError("genesis-privacy", "evict_harmful would tell others of private text")
+        raise PeerError(
+            "genesis-privacy",
+            "evict_harmful cannot be combined with privacy, because its votes reveal "
+            "information about private data",
+        )
     if genesis.privacy is not None and genesis.parameters.ends:
-        raise PeerError("genesis-privacy", "nobody says how much private text is left to learn")
+        raise PeerError(
+            "genesis-privacy",
+            "ends cannot be combined with privacy, because members do not reveal how much data "
+            "they have left",
+        )
     if problems := genesis.parameters.problems():
         raise PeerError("genesis-parameters", "; ".join(problems))
-    # It checks what it needs of them.
+    # Building the rule validates the parameters that it depends on.
     _ = genesis.rule
 
 
@@ -385,5 +421,5 @@ def _damage_named(directory: Path) -> Iterator[None]:
         return
     raise DamagedError(
         f"the genesis in {directory} {why}; copy this directory from another member. If there is "
-        f"none, found a new mesh: {new_mesh(directory.parent)}"
+        f"none, create a new mesh: {new_mesh(directory.parent)}"
     )

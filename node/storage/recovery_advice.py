@@ -1,4 +1,4 @@
-"""How a node goes on whose key is lost or must not vote again: the end of an error."""
+"""Recovery instructions for error messages about a key that is lost or must not vote again."""
 
 from pathlib import Path
 
@@ -9,20 +9,21 @@ from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 
 
 def new_key(directory: Path) -> str:
-    """The way back of a node whose key can no longer vote safely."""
+    """Instructions for a node whose key can no longer vote safely."""
     try:
         who = short(Identity.load(directory / KEY_NAME).node_id)
     except UserError:
         who = "ID"
     return (
-        f"this key can no longer vote safely: replace it with `shoal replace DIR {who}` on a "
-        "member, and `shoal join --token LINE --dir NEW` here, with the line that it prints. If "
-        f"this was the only voter, found a new mesh: {new_mesh(directory)}"
+        f"this key can no longer vote safely. To replace it, run `shoal replace DIR {who}` on "
+        "another member, then run `shoal join --token LINE --dir NEW` here with the invitation "
+        "that it prints. If this was the only validator, create a new mesh: "
+        f"{new_mesh(directory)}"
     )
 
 
 def new_mesh(directory: Path) -> str:
-    """The command that founds another mesh with what this one has learned."""
+    """The command that creates a new mesh from this one's newest checkpoint."""
     found = checkpoint_directories(directory)
     model = f" --model {found[max(found)]}" if found else ""
     return f"shoal init NEW --nodes 1{model}"

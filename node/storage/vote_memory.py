@@ -1,7 +1,7 @@
-"""Whether a key still has the memory of what it signed: the checks of every start.
+"""Checks at every start that a node still has the record of everything that its key signed.
 
-They only read. `Database` makes them before it writes anything, and `shoal doctor` makes the same
-ones beside a node that is off.
+The checks only read. `Database` runs them before it writes anything, and `shoal doctor` runs them
+on a stopped node.
 """
 
 import zlib
@@ -20,8 +20,8 @@ from shoal.node.storage.recovery_advice import new_key
 # Stored as SQLite's user_version; 0 is that of commit 4d1828b, with the same tables. Raise it when
 # a table changes, and migrate in Database.
 VERSION = 1
-# Under RUNNING: the start that has not ended in order yet, and the least size of its log. Under
-# FORGOTTEN: why this key must not sign again with this directory.
+# Keys in the meta table. RUNNING: the start that has not shut down cleanly yet, and the minimum
+# size of its log. FORGOTTEN: why this key must not sign again with this directory.
 RUNNING, FORGOTTEN = "running", "forgotten"
 RUNNING_START = Struct(">QQ")
 MARKER = "boots"
@@ -46,21 +46,21 @@ def _marked_boots(path: Path) -> int:
     if not path.exists():
         starts = f"has started {boots} times" if boots else "has started before"
         raise DamagedError(
-            f"{path} is missing, but this key {starts}, and a node that forgot its votes "
-            f"must not vote again; {new_key(path.parent)}"
+            f"{path} is missing, but this key {starts}. A node that has lost the record of its "
+            f"votes must not vote again; {new_key(path.parent)}"
         )
-    # A marker that a power cut has torn is written again: the database has the same number.
+    # A marker torn by a power cut is rewritten, since the database has the same number.
     return max(1, boots)
 
 
 @contextmanager
 def damage_named(path: Path) -> Iterator[None]:
-    """Turn what SQLite says of a database into a DamagedError."""
+    """Turn SQLite's errors about a database into a DamagedError."""
     try:
         yield
     except apsw.BusyError:
         raise DamagedError(
-            f"{path} is in use; another process runs this node: stop it first"
+            f"{path} is in use by another process that runs this node; stop that process first"
         ) from None
     except (apsw.NotADBError, apsw.CorruptError) as error:
         raise DamagedError(f"{path} is damaged ({error}); {new_key(path.parent)}") from None
@@ -69,7 +69,7 @@ def damage_named(path: Path) -> Iterator[None]:
 def open_checked(path: Path, connect: Callable[[], apsw.Connection]) -> tuple[apsw.Connection, int]:
     """Open a database with `connect`; returns the connection and how often this key has started.
 
-    Raises DamagedError if the key must not vote with this memory.
+    Raises DamagedError if the key must not vote with this database.
     """
     known_boots = _marked_boots(path)
     file_bytes = path.stat().st_size if path.exists() else 0
@@ -90,9 +90,9 @@ def open_checked(path: Path, connect: Callable[[], apsw.Connection]) -> tuple[ap
 
 
 def check_memory(path: Path) -> int:
-    """Make the checks of a start and change nothing; returns how often this key has started.
+    """Run the startup checks without changing anything; returns how often this key has started.
 
-    Raises DamagedError as a start would. The node must be off: nothing is locked.
+    Raises DamagedError as a start would. The node must be stopped, because nothing is locked.
     """
     if not path.exists():
         return _marked_boots(path)
@@ -132,11 +132,11 @@ def _require_memory(
     page_bytes = one("PRAGMA page_size")
     # SQLite reads a torn last page as if it ended in zeros.
     if file_bytes % page_bytes and file_bytes < page_bytes * one("PRAGMA page_count"):
-        raise DamagedError(f"{path} is cut short; {new_key(path.parent)}")
+        raise DamagedError(f"{path} is truncated; {new_key(path.parent)}")
     if (version := one("PRAGMA user_version")) > VERSION:
         raise DamagedError(
-            f"{path} is of version {version}, and this Shoal reads up to {VERSION}; "
-            "run the newer one that wrote it"
+            f"{path} has database version {version}, but this Shoal reads up to {VERSION}; use "
+            "the newer version of Shoal that wrote it"
         )
     if forgotten := read_meta(connection, FORGOTTEN):
         raise DamagedError(forgotten.decode())
@@ -151,8 +151,8 @@ def _require_memory(
     # A release that does not know of this record may have run since.
     if running and running == boots and log_bytes < least:
         raise DamagedError(
-            f"{path}-wal is missing or cut short after a crash, and with it the newest "
-            f"votes of this key; {new_key(path.parent)}"
+            f"{path}-wal, which held this node's newest votes, is missing or truncated after a "
+            f"crash; {new_key(path.parent)}"
         )
     return boots
 

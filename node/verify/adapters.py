@@ -36,13 +36,13 @@ def parse_adapters(genesis: Mapping[str, Any]) -> Adapters | None:
     )
     files = {name: bytes.fromhex(digest) for name, digest in lora["base_files"].items()}
     if not all(type(number) is int and number > 0 for number in (rank, alpha)):
-        raise ValueError("rank or alpha of its adapters")
+        raise ValueError("the LoRA rank and alpha must be positive integers")
     if type(targets) is not list or not all(_PATH.fullmatch(name) for name in (*targets, base)):
-        raise ValueError("a name in its adapters")
+        raise ValueError("a LoRA target module or the base model has an invalid name")
     if not files or not all(_PATH.fullmatch(name) for name in files):
-        raise ValueError("the files of its adapters' base")
+        raise ValueError("the base model's file names are missing or invalid")
     if any(len(digest) != 32 for digest in files.values()):
-        raise ValueError("a hash of its adapters' base")
+        raise ValueError("the hash of a base model file is not 32 bytes long")
     kinds = genesis["model"].get("architectures")
     masked = type(kinds) is list and any(str(kind).endswith("ForMaskedLM") for kind in kinds)
     config = {
@@ -59,10 +59,10 @@ def parse_adapters(genesis: Mapping[str, Any]) -> Adapters | None:
     if "layers" in lora:
         layers = lora["layers"]
         if type(layers) is not list or any(type(each) is not int for each in layers):
-            raise ValueError("the layers of its adapters")
+            raise ValueError("the LoRA layers must be a list of integers")
         config["layers_to_transform"] = layers
     if "modules_to_save" in lora:
         whole = config["modules_to_save"] = lora["modules_to_save"]
         if type(whole) is not list or not all(_PATH.fullmatch(name) for name in whole):
-            raise ValueError("a name in its adapters")
+            raise ValueError("a fully trained module has an invalid name")
     return Adapters((json.dumps(config, indent=2) + "\n").encode(), base, files)

@@ -1,8 +1,8 @@
-"""What the result of `shoal compress` says about itself: compressed.json.
+"""Check compressed.json, the metadata that `shoal compress` writes with a model.
 
-Nobody signs it, and training on somebody's text cannot be repeated, so it proves nothing about the
-weights. What can be checked is that its files are unchanged, and that the parent that it names is a
-checkpoint which a mesh certified.
+Nobody signs it, and distillation on somebody's data cannot be reproduced, so it proves nothing
+about the weights. What can be checked is that its files are unchanged, and that the parent that it
+names is a checkpoint which a mesh certified.
 """
 
 import hashlib
@@ -17,8 +17,8 @@ from shoal.node.common.errors import DamagedError, one_line
 FACTS = "compressed.json"
 FACTS_BYTES_MAX = 1 << 20
 NOT_PROVED = (
-    "that its weights follow from that parent: nobody signed them, and learning from text cannot "
-    "be repeated"
+    "that its weights were derived from that parent: nobody signed them, and distillation "
+    "cannot be reproduced"
 )
 
 
@@ -57,15 +57,17 @@ class Compressed:
             except OSError as error:
                 raise DamagedError(f"{error.filename}: {error.strerror}") from None
             if not same:
-                raise DamagedError(f"{directory / name} is not the file that {FACTS} names")
+                raise DamagedError(f"{directory / name} does not match its hash in {FACTS}")
         return found
 
     def require_parent(self, *, mesh: bytes, height: int, root: bytes) -> None:
         """Raise DamagedError unless this is the parent."""
-        given = {"mesh": mesh.hex(), "height": height, "root": root.hex()}
-        if self.parent != given:
-            said = "no certified model" if self.parent is None else _named(self.parent)
-            raise DamagedError(f"{self.directory} names {said} as its parent, not {_named(given)}")
+        expected = {"mesh": mesh.hex(), "height": height, "root": root.hex()}
+        if self.parent != expected:
+            claimed = "no certified model" if self.parent is None else _named(self.parent)
+            raise DamagedError(
+                f"{self.directory} names {claimed} as its parent, not {_named(expected)}"
+            )
 
     def to_json(self, *, parent_proved: bool) -> dict[str, Any]:
         """The claims as JSON."""
@@ -80,7 +82,7 @@ class Compressed:
         """The claims as text, one fact per line."""
         parent = "a model without a certificate" if self.parent is None else _named(self.parent)
         return [
-            f"compressed {self.directory}, whose weights are those that {FACTS} names",
+            f"compressed {self.directory}, whose weights match the hashes in {FACTS}",
             f"parent     {parent}",
             *(f"{'' if number else 'recipe':10} {step}" for number, step in enumerate(self.recipe)),
             *(["proved     that this parent is a certified checkpoint"] if parent_proved else []),

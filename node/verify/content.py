@@ -35,8 +35,7 @@ ProgressCallback = Callable[[str, int, int], None]
 
 
 class DeltaFacts(NamedTuple):
-    """What the header of a delta says. spent: what its sender's privacy has cost, in thousandths of
-    epsilon."""
+    """Fields of a delta's header. spent: its sender's privacy cost, in thousandths of epsilon."""
 
     member: bytes
     steps: int
@@ -84,18 +83,24 @@ def check_manifest(directory: Path, genesis: Genesis, record: Record) -> list[by
     chunks = -(-4 * genesis.total // MIB)
     data = read_file(directory, "manifest.bin", _MANIFEST.size + 32 * chunks)
     if len(data) != _MANIFEST.size + 32 * chunks:
-        raise Refused("manifest-size", f"manifest.bin does not list {chunks} chunks")
+        raise Refused("manifest-size", f"manifest.bin does not list the expected {chunks} chunks")
     magic, version, schema, total, root, count = _MANIFEST.unpack_from(data)
     if (magic, version) != (b"SHOAL-MANIFEST", 1):
         raise Refused("manifest-version", "manifest.bin is not a manifest of version 1")
     if (schema, total, count) != (genesis.schema_digest, genesis.total, chunks):
-        raise Refused("manifest-model", "manifest.bin is for another model than the genesis")
+        raise Refused(
+            "manifest-model", "manifest.bin describes a different model from genesis.json"
+        )
     if root != record.anchor_root:
-        raise Refused("manifest-root", "the root in manifest.bin is not the certified one")
+        raise Refused(
+            "manifest-root", "the Merkle root in manifest.bin differs from the certified root"
+        )
     addresses = [data[at : at + 32] for at in range(_MANIFEST.size, len(data), 32)]
     bound = schema + total.to_bytes(8, "big") + _tree(addresses)
     if hash_of(b"SHOAL-ANCHOR\x01", bound) != record.anchor_root:
-        raise Refused("manifest-addresses", "its addresses do not give the certified root")
+        raise Refused(
+            "manifest-addresses", "the chunk hashes in manifest.bin do not match the certified root"
+        )
     return addresses
 
 
@@ -103,7 +108,7 @@ def check_settled(directory: Path, record: Record) -> None:
     """Raise Refused unless the record's digest matches settled.bin."""
     data = read_file(directory, "settled.bin", _SETTLED_BYTES_MAX)
     if hash_of(b"SHOAL-SETTLED\x01", data) != record.parameters[-32:]:
-        raise Refused("settled", "settled.bin is not the certified state")
+        raise Refused("settled", "settled.bin does not match its certified hash")
 
 
 def check_model_files(directory: Path, genesis: Genesis) -> None:
@@ -111,19 +116,26 @@ def check_model_files(directory: Path, genesis: Genesis) -> None:
     try:
         expected = (json.dumps(genesis.model, indent=2) + "\n").encode()
     except RecursionError:
-        raise Refused("config", "the model of the genesis is nested too deeply") from None
+        raise Refused(
+            "config", "the model configuration in genesis.json is nested too deeply"
+        ) from None
     # Compare bytes, since parsers differ in how they treat duplicate keys.
     if read_file(directory, "config.json", len(expected) + MIB) != expected:
-        raise Refused("config", "config.json is not the model of the genesis")
+        raise Refused("config", "config.json differs from the model configuration in genesis.json")
     adapters = genesis.adapters
     if adapters is not None:
         found = read_file(directory, "adapter_config.json", len(adapters.config) + MIB)
         if found != adapters.config:
-            raise Refused("adapter-config", "adapter_config.json is not that of the genesis")
+            raise Refused(
+                "adapter-config",
+                "adapter_config.json differs from the adapter settings in genesis.json",
+            )
     for name, digest in genesis.tokenizer.items():
         data = read_file(directory, name, _TOKENIZER_BYTES_MAX)
         if hashlib.sha256(data).digest() != digest:
-            raise Refused("tokenizer", f"{name!r} is not the tokenizer file of the genesis")
+            raise Refused(
+                "tokenizer", f"the tokenizer file {name!r} does not match its hash in genesis.json"
+            )
 
 
 def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict[str, int]:
@@ -139,7 +151,7 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
 
     length = int.from_bytes(file.read(8), "little")
     if length > min(_WEIGHTS_HEADER_MAX, size - 8):
-        raise wrong(f"a header of {length} bytes")
+        raise wrong(f"its header has an invalid size of {length} bytes")
     header = file.read(length)
     facts = {
         "format": "pt",
@@ -168,10 +180,10 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
     canonical = json.dumps(expected, separators=(",", ":")).encode()
     complete = len(metadata) == len(facts) and len(places) == len(tensors)
     if not complete or header != canonical.ljust(-(-len(canonical) // 8) * 8):
-        raise wrong("its header does not list the tensors of the genesis")
+        raise wrong("its header does not list exactly the tensors in genesis.json")
     if size != 8 + length + at:
         due = 8 + length + at
-        raise Refused("weights-size", f"{genesis.weights_name} has {size} bytes, not {due}")
+        raise Refused("weights-size", f"{genesis.weights_name} has {size} bytes; expected {due}")
     return places
 
 
@@ -191,7 +203,7 @@ def check_weights(
     for name in sorted(names - found):
         raise Refused("missing-chunk", f"chunks/{name} is missing")
     for name in sorted(found - names):
-        raise Refused("extra-chunk", f"chunks/{name!r} is not part of the certified anchor")
+        raise Refused("extra-chunk", f"chunks/{name!r} is not part of the certified model")
     limit = 4 * genesis.total + _WEIGHTS_HEADER_MAX
     with opened(directory, genesis.weights_name, limit) as (file, size):
         places = _places(file, size, genesis, record)
@@ -224,7 +236,7 @@ def _chunk(directory: Path, address: bytes, expected: int) -> bytes:
     with opened(directory, name, MIB) as (file, size):
         data = file.read(size)
     if len(data) != expected:
-        raise Refused("chunk-size", f"{name} has {len(data)} bytes, not {expected}")
+        raise Refused("chunk-size", f"{name} has {len(data)} bytes; expected {expected}")
     if _address(data) != address:
         raise Refused("chunk", f"{name} does not match the hash in its name")
     return data
@@ -242,26 +254,30 @@ def _compare(
     weights = values.astype(np.float32) * np.float32(2.0**-tensor.fraction_bits)
     file.seek(place + 4 * (at - tensor.start))
     if file.read(4 * len(values)) != weights.astype("<f4").tobytes():
-        raise Refused("weights", f"{tensor.name} in the weights differs from the certified anchor")
+        raise Refused(
+            "weights", f"tensor {tensor.name} in the weights file differs from the certified model"
+        )
 
 
 def check_deltas(directory: Path, genesis: Genesis, record: Record) -> Sequence[DeltaFacts] | None:
-    """Check the signed deltas of the cut; return what each one says, None without a file.
+    """Check the signed deltas of the cut; return their header fields, or None without a file.
 
     Raises Refused if they do not match.
     """
     if not (directory / "deltas.bin").exists():
         return None
-    told = []
+    delta_facts = []
     with opened(directory, "deltas.bin", 1 << 50) as (file, size):
         if int.from_bytes(file.read(4), "big") != len(record.cut):
-            raise Refused("deltas-count", f"deltas.bin does not hold {len(record.cut)} deltas")
+            raise Refused(
+                "deltas-count", f"deltas.bin does not contain the expected {len(record.cut)} deltas"
+            )
         for member, sequence, delta_id in record.cut:
             named = (member, sequence, delta_id)
-            told.append(_check_delta(file, size, genesis.mesh_id, named))
+            delta_facts.append(_check_delta(file, size, genesis.mesh_id, named))
         if file.tell() != size:
             raise Refused("deltas-size", f"deltas.bin has {size - file.tell()} extra bytes")
-    return told
+    return delta_facts
 
 
 def _check_delta(
@@ -275,10 +291,15 @@ def _check_delta(
     if length < _DELTA.size + 64 or file.tell() - _DELTA.size - 64 + length > size:
         raise Refused("deltas-size", f"deltas.bin: {what} is incomplete")
     if hashlib.sha256(header).digest() != delta_id:
-        raise Refused("delta-id", f"deltas.bin: {what} is not the one in the cut")
+        raise Refused(
+            "delta-id", f"deltas.bin: {what} differs from the delta that the checkpoint lists"
+        )
     mesh, sender, number, _, steps, tokens, frame_bytes, frame_hash = _DELTA.unpack(header)
     if (mesh, sender, number) != (mesh_id, member, sequence):
-        raise Refused("delta-header", f"deltas.bin: the header of {what} names another one")
+        raise Refused(
+            "delta-header",
+            f"deltas.bin: the header of {what} has a different mesh, sender or sequence number",
+        )
     if not signed(member, b"SHOAL-DELTA\x01" + header, signature):
         raise Refused("delta-signature", f"deltas.bin: {what} is not signed by that member")
     if length != _DELTA.size + 64 + frame_bytes:
@@ -287,8 +308,10 @@ def _check_delta(
     for piece in _stream(file, frame_bytes):
         digest.update(piece)
     if digest.digest() != frame_hash:
-        raise Refused("delta-frame", f"deltas.bin: the frame of {what} is not the signed one")
-    # The number of tokens has 40 bits, what privacy has cost the 24 above them.
+        raise Refused(
+            "delta-frame", f"deltas.bin: the content of {what} does not match its signed hash"
+        )
+    # The token count takes the low 40 bits, and the privacy cost the 24 bits above them.
     return DeltaFacts(member, steps, tokens >> 40)
 
 
@@ -310,4 +333,8 @@ def check_nothing_else(directory: Path, genesis: Genesis) -> None:
     extra = sorted(set(os.listdir(directory)) - known)
     if extra:
         names = ", ".join(f"{name!r}" for name in extra[:8])
-        raise Refused("extra-file", f"nothing certifies {names}; remove what you did not add")
+        raise Refused(
+            "extra-file",
+            f"the checkpoint's certificate does not cover {names}; move such files out of the "
+            "directory, since they can change how the model loads",
+        )

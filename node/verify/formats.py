@@ -81,7 +81,7 @@ def opened(directory: Path, name: str, bytes_max: int) -> Iterator[tuple[BinaryI
     with path.open("rb") as file:
         size = path.stat().st_size
         if size > bytes_max:
-            raise Refused("too-large", f"{name!r} has {size} bytes, at most {bytes_max}")
+            raise Refused("too-large", f"{name!r} has {size} bytes; the limit is {bytes_max}")
         yield file, size
 
 
@@ -113,7 +113,7 @@ class Fields:
         """Bytes after their length in four bytes."""
         size = self.number(4)
         if size > bytes_max:
-            raise self.wrong(f"a field of {size} bytes")
+            raise self.wrong(f"a field of {size} bytes exceeds the limit of {bytes_max}")
         return self.take(size)
 
     def since(self, start: int) -> bytes:
@@ -123,7 +123,7 @@ class Fields:
     def end(self) -> None:
         """Raise Refused if any bytes are left."""
         if self._at != len(self._data):
-            raise self.wrong(f"{len(self._data) - self._at} extra bytes")
+            raise self.wrong(f"it has {len(self._data) - self._at} extra bytes")
 
     def wrong(self, why: str) -> Refused:
         """The error for malformed bytes."""
@@ -149,7 +149,7 @@ def parse_certificate(fields: Fields) -> Certificate:
         fields.take(_CERTIFICATE.size)
     )
     if bitmap >> VALIDATORS_MAX:
-        raise fields.wrong("a signer beyond the 31st validator")
+        raise fields.wrong("it lists a signer beyond the limit of 31 validators")
     signers = tuple(index for index in range(VALIDATORS_MAX) if bitmap >> index & 1)
     signatures = tuple(fields.take(64) for _ in signers)
     return Certificate(kind, epoch, view, sequence, digest, signers, signatures)
@@ -202,10 +202,10 @@ def parse_link(data: bytes) -> Link:
     )
     count = fields.number(1)
     if not 1 <= count <= VALIDATORS_MAX:
-        raise fields.wrong(f"{count} validators")
+        raise fields.wrong(f"it lists {count} validators; expected 1 to {VALIDATORS_MAX}")
     validators = tuple(fields.take(32) for _ in range(count))
     if list(validators) != sorted(set(validators)):
-        raise fields.wrong("its validators are not distinct and in order")
+        raise fields.wrong("its validators are repeated or unsorted")
     parameters = fields.blob(EPOCH_PARAMETERS_MAX)
     epoch = Epoch(number, epoch_digest(fields.since(0)), start, validators, parameters)
     link = Link(mesh_id, parent, epoch, fields.take(32), parse_certificate(fields))
@@ -267,14 +267,14 @@ def parse_operation(data: bytes) -> tuple[Record, Certificate]:
     round_, proposer, attempt = fields.number(8), fields.take(32), fields.number(4)
     anchor_root, count = fields.take(32), fields.number(2)
     if count > CUT_MAX:
-        raise fields.wrong(f"{count} deltas in the cut")
+        raise fields.wrong(f"it lists {count} deltas; the limit is {CUT_MAX}")
     cut = tuple((fields.take(32), fields.number(8), fields.take(32)) for _ in range(count))
     parameters = fields.blob(RECORD_PARAMETERS_MAX)
     keys = [(member, sequence) for member, sequence, _ in cut]
     if keys != sorted(set(keys)):
-        raise fields.wrong("its cut is not in order")
+        raise fields.wrong("its deltas are repeated or unsorted")
     if round_ != max((sequence for _, sequence in keys), default=0):
-        raise fields.wrong("its round is not the largest number in its cut")
+        raise fields.wrong("its round is not the largest sequence number of its deltas")
     if len(parameters) < 40:
         raise fields.wrong("its parameters are truncated")
     digest = hash_of(b"SHOAL-RECORD\x01", fields.since(1))
@@ -312,7 +312,7 @@ class Genesis:
     tokenizer: dict[str, bytes]
     parameters: Parameters
     adapters: Adapters | None
-    # Epsilon and delta that the mesh promises; None without privacy.
+    # The mesh's differential privacy guarantee (epsilon, delta); None without one.
     privacy: tuple[float, float] | None
 
     @property
@@ -382,24 +382,24 @@ def _parse_privacy(content: Any) -> tuple[float, float] | None:
         return None
     epsilon, delta = (float(content["privacy"][name]) for name in ("epsilon", "delta"))
     if not (0 < epsilon <= 100 and 0 < delta < 1):
-        raise ValueError("its privacy is out of range")
+        raise ValueError("its epsilon or delta is out of range")
     return epsilon, delta
 
 
 def _parse_tensors(content: Any) -> tuple[Tensor, ...]:
     if not 1 <= len(content) <= TENSORS_MAX:
-        raise ValueError(f"{len(content)} tensors")
+        raise ValueError(f"it lists {len(content)} tensors; expected 1 to {TENSORS_MAX}")
     tensors: list[Tensor] = []
     start = 0
     for entry in content:
         name, shape, bits = entry["name"], tuple(entry["shape"]), entry["fraction_bits"]
         whole = all(type(number) is int for number in (*shape, bits))
         if not whole or len(shape) > 8 or not all(1 <= n <= PARAMETERS_MAX for n in shape):
-            raise ValueError(f"the shape of {name!r:.80}")
+            raise ValueError(f"tensor {name!r:.80} has an invalid shape")
         if not _NAME.fullmatch(name) or not 0 <= bits <= 30:
-            raise ValueError(f"the name or the scale of {name!r:.80}")
+            raise ValueError(f"tensor {name!r:.80} has an invalid name or scale")
         tensors.append(Tensor(name, shape, bits, start))
         start += tensors[-1].size
     if start > PARAMETERS_MAX or len({tensor.name for tensor in tensors}) != len(tensors):
-        raise ValueError("too many parameters, or two tensors of one name")
+        raise ValueError("the model has too many parameters, or two tensors with the same name")
     return tuple(tensors)

@@ -65,9 +65,9 @@ def first_parameters(content: Mapping[str, Any]) -> Parameters:
         whole = isinstance(usual, int)
         switch = isinstance(value, bool)
         if switch != (name in _SWITCHES) or not isinstance(value, int if whole else (int, float)):
-            raise ValueError(f"{name} is of the wrong type")
+            raise ValueError(f"the mesh parameter {name} has the wrong type")
         if not least <= value <= most:
-            raise ValueError(f"{name} is out of range")
+            raise ValueError(f"the mesh parameter {name} is out of range")
         found[name] = value
     return found
 

@@ -60,7 +60,8 @@ from shoal.node.verify.parameters import Parameters, density, parameters_after
 _VOTE = Struct(">10sB32sQQQ32s")
 NOT_PROVED = (
     "that the weights are good: no signature rules out a backdoor learned from poisoned data",
-    "that this is the newest checkpoint, or that fewer than a third of the validators lied",
+    "that this is the newest checkpoint, or that fewer than a third of the validators are "
+    "Byzantine",
 )
 
 
@@ -82,7 +83,7 @@ class Proof:
     deltas_here: bool
     weights_name: str
     adapters: Adapters | None
-    # Epsilon and delta that the mesh promises, and what those in the cut had spent.
+    # The mesh's (epsilon, delta) guarantee, and the epsilon that the cut's members had spent.
     privacy: tuple[float, float] | None
     spent: Mapping[bytes, float]
 
@@ -121,9 +122,17 @@ class Proof:
     def lines(self) -> list[str]:
         """The proof as text, one fact per line."""
         n = len(self.epoch.validators)
-        trust = "which you named" if self.named else "taken from the directory: compare it"
-        since = "those of the genesis" if not self.epoch.number else "each set signed the next"
-        deltas = "all here, signed" if self.deltas_here else "not here, so it cannot be audited"
+        trust = (
+            "matches --trust"
+            if self.named
+            else "read from the directory; compare it with the id that you expect"
+        )
+        since = "the initial members" if not self.epoch.number else "each set signed the next"
+        deltas = (
+            "all present and signed"
+            if self.deltas_here
+            else "not stored here, so it cannot be audited"
+        )
         return [
             f"proved     {self.directory} is a certified checkpoint",
             f"mesh       {self.mesh_id.hex()} ({trust})",
@@ -131,16 +140,17 @@ class Proof:
             f"epoch      {self.epoch.number}: {n} validators, {since}",
             f"in force   {self._parameters()}",
             f"root       {self.record.anchor_root.hex()}",
-            f"signed     {len(self.signers)} of {n}, {quorum(n)} needed, {self.tolerated} may lie",
+            f"signed     {len(self.signers)} of {n}, {quorum(n)} needed, {self.tolerated} may be "
+            "Byzantine",
             *(f"             {key.hex()}" for key in self.signers),
             f"attested   {len(self.attested_by)} of {n} recomputed the root before it was ordered",
             f"model      {self.parameters:,} parameters in {self.chunks} chunks; "
-            f"{self.weights_name} is that anchor, value for value",
+            f"{self.weights_name} matches them exactly",
             *(f"base       {name} has SHA-256 {digest}" for name, digest in self._base().items()),
             f"deltas     {len(self.record.cut)} in the cut: {deltas}",
             *self._privacy_lines(),
             *(f"not proved {what}" for what in NOT_PROVED),
-            f"not read   {UNTRUSTED}: trust nothing in it",
+            f"not read   {UNTRUSTED}: it is not certified, so do not rely on it",
         ]
 
     def _base(self) -> dict[str, str]:
@@ -161,8 +171,8 @@ class Proof:
             return []
         epsilon, delta = self.privacy
         return [
-            f"privacy    each member promises epsilon {epsilon:g} at delta {delta:g} for each of "
-            "its records, and says that it had spent",
+            f"privacy    each member guarantees epsilon {epsilon:g} at delta {delta:g} for each "
+            "of its records, and reports this epsilon as spent:",
             *(f"             {member.hex()} {spent:.3f}" for member, spent in self.spent.items()),
         ]
 
@@ -170,7 +180,7 @@ class Proof:
         if not self.changed:
             return "the mesh parameters of the genesis"
         values = ", ".join(f"{name} {self.in_force[name]}" for name in self.changed)
-        return f"{values} by decision of the validators, else as in the genesis"
+        return f"{values} by vote of the validators, the rest as in the genesis"
 
 
 def quorum(validators: int) -> int:
@@ -191,7 +201,10 @@ def trusted_mesh(text: str) -> bytes:
         return named
     path = Path(text)
     if not path.is_file() or path.stat().st_size > GENESIS_BYTES_MAX:
-        raise UserError(f"--trust {text}: neither a mesh id (64 hexadecimal digits) nor a genesis")
+        raise UserError(
+            f"--trust {text} is neither a mesh id (64 hexadecimal digits) nor the path of a "
+            "genesis.json"
+        )
     return mesh_id_of(path.read_bytes())
 
 
@@ -218,19 +231,23 @@ def verify_checkpoint(
     if record[0].kept_per_chunk != kept:
         raise Refused(
             "record-density",
-            f"its deltas keep {record[0].kept_per_chunk} values, "
-            f"the budget of {in_force['budget']} with {record[0].members} members allows {kept}",
+            f"the checkpoint's deltas keep {record[0].kept_per_chunk} values per chunk, but a "
+            f"bandwidth budget of {in_force['budget']} with {record[0].members} members gives "
+            f"{kept}",
         )
     if not in_force["trust"] and record[0].trust != {1000}:
-        raise Refused("record-trust", "it weights members unequally, but the mesh disabled trust")
+        raise Refused(
+            "record-trust",
+            "the checkpoint weights members by trust, but the mesh has trust disabled",
+        )
     attestation = record[1]
     addresses = check_manifest(directory, genesis, record[0])
     check_settled(directory, record[0])
     check_model_files(directory, genesis)
     check_nothing_else(directory, genesis)
     tell("checking deltas", 0, 0)
-    told = check_deltas(directory, genesis, record[0]) if deltas else None
-    _check_steps(record[0], in_force, told)
+    delta_facts = check_deltas(directory, genesis, record[0]) if deltas else None
+    _check_steps(record[0], in_force, delta_facts)
     check_weights(directory, genesis, record[0], addresses, tell)
     return Proof(
         directory=directory,
@@ -244,17 +261,19 @@ def verify_checkpoint(
         attested_by=tuple(epoch.validators[signer] for signer in attestation.signers),
         parameters=genesis.total,
         chunks=len(addresses),
-        deltas_here=told is not None,
+        deltas_here=delta_facts is not None,
         weights_name=genesis.weights_name,
         adapters=genesis.adapters,
         privacy=genesis.privacy,
-        spent={each.member: each.spent / 1000 for each in told or () if genesis.privacy},
+        spent={each.member: each.spent / 1000 for each in delta_facts or () if genesis.privacy},
     )
 
 
 def _require_a_checkpoint(directory: Path) -> None:
     if not directory.is_dir():
-        raise UserError(f"{directory} is not a directory; name one of a node's checkpoints/HEIGHT")
+        raise UserError(
+            f"{directory} is not a directory; pass one of a node's checkpoints/HEIGHT directories"
+        )
     names = set(os.listdir(directory))
     if "anchor.bin" in names and "manifest.bin" not in names:
         raise UserError(
@@ -262,7 +281,10 @@ def _require_a_checkpoint(directory: Path) -> None:
             "a proof; use a checkpoint from a newer node"
         )
     if not names & {"certificate.bin", "operation.bin", "manifest.bin"}:
-        raise UserError(f"{directory} holds no checkpoint; name one of a node's checkpoints/HEIGHT")
+        raise UserError(
+            f"{directory} contains no checkpoint; pass one of a node's checkpoints/HEIGHT "
+            "directories"
+        )
 
 
 def _check_genesis(directory: Path, trust: bytes | None) -> Genesis:
@@ -270,7 +292,8 @@ def _check_genesis(directory: Path, trust: bytes | None) -> Genesis:
     found = mesh_id_of(document)
     if trust is not None and found != trust:
         raise Refused(
-            "wrong-mesh", f"genesis.json is of mesh {found.hex()}, you trust {trust.hex()}"
+            "wrong-mesh",
+            f"the checkpoint belongs to mesh {found.hex()}, but the trusted mesh is {trust.hex()}",
         )
     return parse_genesis(document)
 
@@ -282,13 +305,22 @@ def _check_epochs(directory: Path, genesis: Genesis) -> tuple[Epoch, Parameters]
     for link in parse_links(directory):
         new = link.epoch
         if new.number != epoch.number + 1:
-            raise Refused("epoch-order", f"epoch {new.number} follows epoch {epoch.number}")
+            raise Refused(
+                "epoch-order",
+                f"epochs.bin lists epoch {new.number} directly after epoch {epoch.number}",
+            )
         if link.mesh_id != genesis.mesh_id:
-            raise Refused("epoch-mesh", f"epoch {new.number} is of another mesh")
+            raise Refused("epoch-mesh", f"epoch {new.number} in epochs.bin belongs to another mesh")
         if link.parent != epoch.digest:
-            raise Refused("epoch-parent", f"epoch {new.number} does not follow from the one here")
+            raise Refused(
+                "epoch-parent",
+                f"epoch {new.number} in epochs.bin does not refer to the epoch before it",
+            )
         if new.start <= epoch.start:
-            raise Refused("epoch-start", f"epoch {new.number} begins before the one it follows")
+            raise Refused(
+                "epoch-start",
+                f"epoch {new.number} in epochs.bin does not start after the epoch before it",
+            )
         _require_certificate(
             link.certificate,
             f"epoch {new.number}",
@@ -343,27 +375,38 @@ def _check_operation(
 def _check_record(directory: Path, genesis: Genesis, epoch: Epoch, record: Record) -> None:
     name = directory.resolve().name
     if record.height < 1 or (name.isdecimal() and name.isascii() and int(name) != record.height):
-        raise Refused("record-height", f"it is checkpoint {record.height}, the directory is {name}")
+        raise Refused(
+            "record-height",
+            f"the certificate is for checkpoint {record.height}, but the directory is named {name}",
+        )
     if int.from_bytes(record.parameters[:8], "big") != record.height:
-        raise Refused("record-parameters", "its parameters are those of another height")
+        raise Refused(
+            "record-parameters", "the checkpoint's aggregation parameters belong to another height"
+        )
     if record.mesh_id != genesis.mesh_id:
-        raise Refused("record-mesh", "it is a checkpoint of another mesh")
+        raise Refused("record-mesh", "the checkpoint belongs to another mesh")
     if record.height == 1 and record.parent != genesis.mesh_id:
-        raise Refused("record-parent", "the first checkpoint does not follow from the genesis")
+        raise Refused(
+            "record-parent", "the first checkpoint does not have the genesis as its parent"
+        )
     turn = (record.height + record.attempt) % len(epoch.validators)
     if record.proposer != epoch.validators[turn]:
-        raise Refused("record-proposer", "it was not that validator's turn to propose")
+        raise Refused(
+            "record-proposer", "the checkpoint was proposed by a validator whose turn it was not"
+        )
 
 
-def _check_steps(record: Record, in_force: Parameters, told: Sequence[DeltaFacts] | None) -> None:
-    """Check that the usual steps follow from the cut; `told` has the steps of each delta."""
+def _check_steps(
+    record: Record, in_force: Parameters, delta_facts: Sequence[DeltaFacts] | None
+) -> None:
+    """Check that the usual steps follow from the cut; `delta_facts` has the steps of each delta."""
     if not in_force["normalise_steps"] or not record.cut:
         wrong = record.steps != 0 and not in_force["normalise_steps"]
-    elif told is None:
+    elif delta_facts is None:
         wrong = record.steps == 0
     else:
         own: dict[bytes, list[int]] = {}
-        for member, steps, _ in told:
+        for member, steps, _ in delta_facts:
             own.setdefault(member, []).append(steps)
         means = [max(1, sum(each) // len(each)) for each in own.values()]
         middle = median_low(means) << 32
@@ -371,7 +414,11 @@ def _check_steps(record: Record, in_force: Parameters, told: Sequence[DeltaFacts
         due = (2 * len(means) * middle + total) // (2 * total)
         wrong = record.steps != min(max(1, due), 2**32 - 1)
     if wrong:
-        raise Refused("record-steps", f"{record.steps} steps of a delta do not follow from its cut")
+        raise Refused(
+            "record-steps",
+            f"the checkpoint records {record.steps} steps per delta, which does not match its "
+            "deltas",
+        )
 
 
 def _require_certificate(
@@ -393,21 +440,26 @@ def _require_certificate(
     if certificate.epoch != epoch.number:
         raise Refused(
             f"{reason}-epoch",
-            f"{what} is signed in epoch {certificate.epoch}, the chain ends in {epoch.number}",
+            f"{what} was signed in epoch {certificate.epoch}, but the chain of epochs ends at "
+            f"{epoch.number}",
         )
     if certificate.digest != digest:
-        raise Refused(f"{reason}-subject", f"{what} is for other content than this directory's")
+        raise Refused(f"{reason}-subject", f"{what} does not match the content of this directory")
     if (certificate.view, certificate.sequence) != (view, sequence):
-        raise Refused(f"{reason}-position", f"{what} is for another place in the order")
+        raise Refused(f"{reason}-position", f"{what} has the wrong view or sequence number")
     if any(signer >= n for signer in certificate.signers):
         raise Refused(f"{reason}-signer", f"{what} names a signer that is not a validator")
     if len(certificate.signers) < quorum(n):
         have = len(certificate.signers)
-        raise Refused(f"{reason}-quorum", f"{what} has {have} signatures, {quorum(n)} are needed")
+        raise Refused(
+            f"{reason}-quorum", f"{what} has {have} signatures, but {quorum(n)} are needed"
+        )
     vote = _VOTE.pack(
         b"SHOAL-BFT\x01", kind, mesh_id, epoch.number, certificate.view, sequence, digest
     )
     for signer, signature in zip(certificate.signers, certificate.signatures, strict=True):
         if not signed(epoch.validators[signer], vote, signature):
             who = epoch.validators[signer].hex()[:8]
-            raise Refused(f"{reason}-signature", f"{what} has a signature that is not {who}'s")
+            raise Refused(
+                f"{reason}-signature", f"{what} has an invalid signature for validator {who}"
+            )

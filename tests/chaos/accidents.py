@@ -22,7 +22,7 @@ from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from tests.chaos.cluster import SETTINGS, Cluster, node_id_of, place_of
 from tests.chaos.observer import Observer
 
-WAY_BACK = "this key can no longer vote safely: replace it"
+WAY_BACK = "this key can no longer vote safely. To replace it"
 # As a supervisor does it, or somebody who does not believe it.
 STARTS = 2
 POLL_S = 0.2

@@ -42,7 +42,7 @@ class Plan:
     # go wrong.
     recovery_s: float = 30.0
     gap_s: float = 10.0
-    # How soon a new node must vote in the place of one that forgot its votes.
+    # How soon a new node must vote in the place of one that lost the record of its votes.
     replaced_s: float = REPLACED_S
     # Behind proxies: steps of training sleep, and leave the processor to other tests.
     gives_way: bool = False

@@ -24,8 +24,8 @@ STRANGER_S = (9.0, 14.0)
 
 # How long a machine waits for its network: longer than a node needs to start.
 LATE_S = (10.0, 20.0)
-# By then a new node votes in the place of one that forgot its votes; the next one forgets so much
-# later.
+# By then a new node votes in the place of one that lost the record of its votes; the next one
+# forgets so much later.
 REPLACED_S = 150.0
 REST_S = 60.0
 

@@ -146,7 +146,7 @@ def test_an_own_failure_alone_kills_nobody() -> None:
     bench = Bench()
     bench.wait(20, answering=(B, C, D))
     assert bench.detector.state(A) is State.SUSPECT
-    assert bench.detector.opinions()[A].note == "too few others confirm it"
+    assert bench.detector.opinions()[A].note == "too few other members confirm the failure"
     bench.receive(B, accusation(B, A, 0))
     bench.wait(5, answering=(B, C, D))
     assert bench.detector.state(A) is State.SUSPECT, "one is not enough"

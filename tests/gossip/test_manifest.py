@@ -59,17 +59,19 @@ def test_another_root_or_model_is_refused() -> None:
 def test_addresses_in_another_order_do_not_give_the_root() -> None:
     manifest = Manifest.of(anchor_of(2 * PER_CHUNK))
     swapped = replace(manifest, addresses=manifest.addresses[::-1])
-    assert "do not give its root" in reason_of(swapped.to_bytes())
-    assert "do not give its root" in reason_of(replace(manifest, root=bytes(32)).to_bytes())
+    assert "do not match its Merkle root" in reason_of(swapped.to_bytes())
+    assert "do not match its Merkle root" in reason_of(replace(manifest, root=bytes(32)).to_bytes())
 
 
 def test_bytes_that_are_no_manifest_are_refused_by_what_is_wrong() -> None:
     data = Manifest.of(anchor_of(PER_CHUNK + 1)).to_bytes()
-    assert "that are none" in reason_of(b"")
-    assert "that are none" in reason_of(b"X" + data[1:])
+    assert "are not a manifest" in reason_of(b"")
+    assert "are not a manifest" in reason_of(b"X" + data[1:])
     assert "version 2" in reason_of(data[:14] + b"\x02" + data[15:])
-    assert "for 2 chunks" in reason_of(data[:-1])
-    assert "for 2 chunks" in reason_of(data + bytes(32))
+    assert "does not match its 2 chunks" in reason_of(data[:-1])
+    assert "does not match its 2 chunks" in reason_of(data + bytes(32))
     huge = HEADER.pack(b"SHOAL-MANIFEST", 1, bytes(32), 2**63, bytes(32), 2**31)
-    assert "chunks of" in reason_of(huge)
-    assert "chunks of" in reason_of(HEADER.pack(b"SHOAL-MANIFEST", 1, bytes(32), 0, bytes(32), 0))
+    assert "chunks do not match" in reason_of(huge)
+    assert "chunks do not match" in reason_of(
+        HEADER.pack(b"SHOAL-MANIFEST", 1, bytes(32), 0, bytes(32), 0)
+    )

@@ -68,7 +68,7 @@ def test_a_scale_leaves_room_to_grow_and_resolves_what_a_step_changes(
 
 @pytest.mark.parametrize("max_abs", [1024.0, 1e9, float("inf"), float("nan")])
 def test_weights_that_no_scale_holds_are_refused(max_abs: float) -> None:
-    with pytest.raises(ValueError, match="does not fit"):
+    with pytest.raises(ValueError, match="too large for the fixed-point"):
         choose_fraction_bits(max_abs)
 
 

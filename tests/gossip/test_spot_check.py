@@ -18,9 +18,9 @@ from shoal.gossip.weighting.spot_check import (
     STRIKES_OUT,
     Comparison,
     Strikes,
+    at_full_trust,
     compare,
     draw,
-    louder,
     others_progressed,
 )
 
@@ -142,7 +142,7 @@ def test_at_most_one_of_the_two_models_is_found_better(
 )
 def test_a_muted_word_is_heard_as_if_it_were_believed(steps: list[int], trust: int) -> None:
     table = np.array([steps], dtype=np.int32)
-    loud = louder(table, trust)
+    loud = at_full_trust(table, trust)
     assert loud.dtype == np.int32
     exact = table.astype(np.float64) * FULL_PERMILLE / trust
     assert (np.abs(loud - np.clip(exact, -STEP_MAX, STEP_MAX)) <= 1).all()

@@ -124,7 +124,7 @@ def test_a_second_process_with_the_same_directory_is_refused(tmp_path: Path) -> 
             command("run", directory), capture_output=True, text=True, timeout=120, check=False
         )
         assert second.returncode == 4
-        assert "another process runs this node" in second.stderr
+        assert "another process that runs this node" in second.stderr
         assert "Traceback" not in second.stderr
     finally:
         process.stop()

@@ -96,7 +96,7 @@ def example_explanation() -> inspect_pb2.ExplainReply:
         round=24,
         committed=True,
         due_seconds=12.4,
-        due_why="3 of 4 validators had 8 deltas or more here",
+        due_why="3 of 4 validators had at least 8 deltas pending",
         committed_seconds=13.1,
         proposer="11" * 32,
         attempt=1,

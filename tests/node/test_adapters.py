@@ -137,7 +137,7 @@ def test_a_checkpoint_of_adapters_is_proved_and_names_its_base(
     directory = mesh.write(tmp_path)
     proof = verify_checkpoint(directory, mesh.mesh_id)
     assert f"base       org/base/model.safetensors has SHA-256 {SHA256}" in proof.lines()
-    assert any("adapter_model.safetensors is that anchor" in line for line in proof.lines())
+    assert any("adapter_model.safetensors matches them exactly" in line for line in proof.lines())
     assert proof.to_json()["base"] == {"org/base/model.safetensors": SHA256}
     assert newest_checkpoint(tmp_path) == directory
 

@@ -62,7 +62,7 @@ def test_a_backup_is_refused_and_evicts_nobody(tmp_path: Path) -> None:
             lost = nodes.pop()
             await lost.stop()
             await ends_refused(backup, nodes)
-            with pytest.raises(DamagedError, match="other members hold votes of this key"):
+            with pytest.raises(DamagedError, match="other members hold votes signed by this key"):
                 await open_node(load_settings(backup))
             await go_on(nodes)
 

@@ -183,7 +183,7 @@ def test_a_wrong_share_is_left_out_and_a_wrong_dealer_named() -> None:
         MESH, 5, story.group, {**keys, story.group[0]: _other_seed(keys[story.group[0]])},
         opened.updates,
     )  # fmt: skip
-    with pytest.raises(NotOpened, match=f"{story.group[0].hex()[:8]} dealt shares"):
+    with pytest.raises(NotOpened, match=f"shares from {story.group[0].hex()[:8]} do not"):
         wrong.open(revealed)
 
 
@@ -252,7 +252,7 @@ def test_frames_of_strangers_are_refused_or_read() -> None:
             refused += 1
     assert refused > 200
     # Keys of small order would make every secret with them known.
-    with pytest.raises(DeltaError, match="no keys can be agreed on"):
+    with pytest.raises(DeltaError, match="not usable for key agreement"):
         parse_message(frames[0][:2] + bytes(32) + frames[0][34:], SCHEMA)
 
 

@@ -98,12 +98,12 @@ def test_checkpoints_and_peers_come_as_tables_and_as_json(shoal: Shoal) -> None:
 
 def test_peers_of_a_directory_say_who_is_dead_and_why(shoal: Shoal, tmp_path: Path) -> None:
     reply = example_reply()
-    reply.peers[1].liveness, reply.peers[1].why = "dead", "its link ended 3.0 s ago"
+    reply.peers[1].liveness, reply.peers[1].why = "dead", "its connection closed 3.0 s ago"
     reply.peers[1].accusers.append("33" * 32)
     with fake_node(reply) as address:
         (tmp_path / "node.toml").write_text(f'[node]\ninspect = "{address}"\n')
         outcome = shoal("peers", str(tmp_path))
-        assert "its link ended 3.0 s ago" in outcome.out and "33333333" in outcome.out
+        assert "its connection closed 3.0 s ago" in outcome.out and "33333333" in outcome.out
         plain = json.loads(shoal("peers", str(tmp_path), "--json").out)
         assert plain[1]["liveness"] == "dead"
 
@@ -169,8 +169,8 @@ def test_a_server_that_is_not_a_node_is_named_as_such(shoal: Shoal) -> None:
         (["run"], "name a node"),
         (["run", "/nonexistent/node"], "shoal init"),
         (["run", "x", "--set", "batch"], "section.key=value"),
-        (["generate", "/nonexistent", "--prompt", "x"], "holds no checkpoint"),
-        (["serve", "/nonexistent"], "holds no checkpoint"),
+        (["generate", "/nonexistent", "--prompt", "x"], "contains no checkpoint"),
+        (["serve", "/nonexistent"], "contains no checkpoint"),
         (["serve", "--listen", "0.0.0.0:7800"], "--api-key-file FILE"),
         (["serve", "--listen", "7800"], '--listen: "7800" is not host:port'),
         (["serve", "--api-key-file", "/dev/null"], "at least 16 characters"),

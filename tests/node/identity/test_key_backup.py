@@ -50,7 +50,7 @@ def test_a_key_without_its_votes_does_not_start(home: Path, tmp_path: Path) -> N
     copy, elsewhere = tmp_path / "copy.pem", tmp_path / "elsewhere"
     export_key(home, copy, PASSPHRASE)
     import_key(copy, elsewhere, PASSPHRASE)
-    with pytest.raises(DamagedError, match="forgot its votes"):
+    with pytest.raises(DamagedError, match="lost the record of its votes"):
         Database(elsewhere / "safety.db")
 
 

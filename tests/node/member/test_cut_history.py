@@ -72,7 +72,7 @@ def test_it_keeps_a_bounded_number_of_heights() -> None:
 def test_the_view_says_it_in_words() -> None:
     text = text_of(explain_view(example_explanation()))
     for part in (
-        "height 3 was due after 12.4 s: 3 of 4 validators had 8 deltas",
+        "height 3 was due after 12.4 s: 3 of 4 validators had at least 8 deltas",
         "attempt 2",
         "committed 0.7 s after it was due",
         "waited for",

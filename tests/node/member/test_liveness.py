@@ -39,7 +39,7 @@ def test_a_node_that_ends_is_dead_since_its_links_ended_and_back_when_it_starts(
             await until(lambda: {each.state(me) for each in detections} == {State.DEAD}, survivors)
             reply = survivors[0].node.status()
             peer = next(each for each in reply.peers if each.node_id == me.hex())
-            assert peer.liveness == "dead" and "its link ended" in peer.why
+            assert peer.liveness == "dead" and "its connection closed" in peer.why
             assert len(peer.accusers) == 2 and "2 needed" in peer.why
 
             await victim.start()
@@ -79,15 +79,15 @@ def test_a_reason_names_the_probe_the_lateness_and_who_confirms() -> None:
         accusers=(one,),
         needed=2,
         timeout_s=3.5,
-        note="too few others confirm it",
+        note="too few other members confirm the failure",
     )
     text = why(opinion)
     for part in (
-        "no answer for 2.3 s, the limit for a probe is 250 ms",
+        "no answer for 2.3 s (the probe timeout is 250 ms)",
         "01010101 no, 02020202 silent",
         "confirmed by 01010101 of 2 needed",
-        "dead after 3.5 s",
-        "too few others confirm it",
+        "counted as dead after 3.5 s",
+        "too few other members confirm the failure",
     ):
         assert part in text
     assert why(Opinion(b"", State.ALIVE)) == ""

@@ -102,7 +102,7 @@ def test_what_cannot_be_served_is_named(
         (["=runs"], "write NAME=DIR"),
         (["shoal=runs"], "shoal is the name of another model"),
         ([f"a={base}", f"a={older}"], "a is the name of another model"),
-        ([f"a={older.parent / '3'}"], "3 holds no checkpoint"),
+        ([f"a={older.parent / '3'}"], "3 contains no checkpoint"),
         ([f"m{number}=x" for number in range(8)], "at most 7 models"),
     ):
         with pytest.raises(UserError, match=said):

@@ -16,7 +16,7 @@ from tests.node.serving_fixtures import certify, make_follower
 
 def test_each_newer_checkpoint_is_opened_once(tmp_path: Path) -> None:
     follower = make_follower(tmp_path)
-    with pytest.raises(UserError, match="holds no checkpoint"):
+    with pytest.raises(UserError, match="contains no checkpoint"):
         follower.look()
     certify(tmp_path, 5)
     found = follower.look()

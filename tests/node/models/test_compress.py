@@ -83,7 +83,7 @@ def test_a_sixth_of_a_certified_model_names_its_parent(
     data[-1] ^= 1
     (small / "model.gguf").write_bytes(data)
     assert main(["verify", str(small), "--checkpoint", str(checkpoint)]) == DAMAGED
-    assert "is not the file that compressed.json names" in capsys.readouterr().err
+    assert "does not match its hash in compressed.json" in capsys.readouterr().err
 
 
 def test_each_step_alone_and_all_together_open_again(

@@ -123,7 +123,7 @@ def test_the_verifier_reads_the_same_genesis() -> None:
     assert dict(first_parameters({})) == {k: asdict(MeshParameters())[k] for k in CHANGEABLE}
     for wrong in ({"beta": 0}, {"local_steps": 1.5}, {"clip_factor": 10**400}, {"beta": True},
                   {"normalise_steps": 1}, {"normalise_steps": "no"}):  # fmt: skip
-        with pytest.raises(ValueError, match="is "):
+        with pytest.raises(ValueError, match=r"has the wrong type|is out of range"):
             first_parameters(wrong)
         assert replace(GENESIS, **wrong).problems()
 

@@ -328,7 +328,7 @@ def test_heights_that_cannot_be_audited_are_named_and_the_others_audited(
 ) -> None:
     (node / "checkpoints" / "1" / "deltas.bin").unlink()
     audits, skipped = audit_all(node)
-    assert 1 in skipped and "fetched the finished state" in skipped[1]
+    assert 1 in skipped and "downloaded the finished checkpoint" in skipped[1]
     assert audits[0].height == 2 and audits[0].reproduced
     assert "checkpoint 1 was not audited" in shoal("audit", node).out
     shutil.rmtree(node / "checkpoints" / "1")
@@ -344,14 +344,14 @@ def test_the_checkpoint_before_may_lie_elsewhere(node: Path, tmp_path: Path) -> 
     first = (node / "checkpoints" / "1").rename(tmp_path / "first")
     second = node / "checkpoints" / "2"
     assert audit_checkpoint(second, first).reproduced
-    with pytest.raises(UserError, match="name it with --previous"):
+    with pytest.raises(UserError, match="pass its path with --previous"):
         audit_checkpoint(second)
     with pytest.raises(DamagedError, match="is not the parent of"):
         audit_checkpoint(second, second)
     with pytest.raises(UserError, match="genesis"):
         audit_checkpoint(first)
     assert audit_checkpoint(first, node / "genesis").reproduced
-    with pytest.raises(UserError, match="goes with one checkpoint"):
+    with pytest.raises(UserError, match="applies to a single checkpoint"):
         audit_all(node, first)
 
 
@@ -369,7 +369,7 @@ def test_a_damaged_beginning_is_refused(node: Path) -> None:
         path.write_bytes(good)
     (chunk,) = (node / "checkpoints" / "1" / "chunks").iterdir()
     chunk.write_bytes(_flip(chunk.read_bytes(), 5))
-    with pytest.raises(DamagedError, match="its state is not the certified one"):
+    with pytest.raises(DamagedError, match="its content does not match its certificate"):
         audit_checkpoint(node / "checkpoints" / "2")
 
 

@@ -203,5 +203,5 @@ def test_the_release_is_read_and_a_newer_version_refused(tmp_path: Path) -> None
     with sqlite3.connect(path) as connection:
         connection.execute(f"PRAGMA user_version={VERSION + 1}")
     connection.close()
-    with pytest.raises(DamagedError, match=f"of version {VERSION + 1}, and this Shoal reads up to"):
+    with pytest.raises(DamagedError, match=f"version {VERSION + 1}, but this Shoal reads up to"):
         asyncio.run(opened())

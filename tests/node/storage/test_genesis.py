@@ -147,7 +147,7 @@ def test_a_tokenizer_file_never_takes_the_name_of_a_checkpoints_own(
 ) -> None:
     files = {"tokenizer.json": b"{}", name: b"{}"}
     monkeypatch.setattr(ByteTokenizer, "files", lambda self: files)
-    with pytest.raises(UserError, match=f"{name} is a checkpoint's own file") as refusal:
+    with pytest.raises(UserError, match=f"{name} has a name that checkpoints reserve") as refusal:
         found_mesh(tmp_path / "mesh", nodes=1)
     assert "\n" not in str(refusal.value)
     assert not (tmp_path / "mesh" / "node0").exists(), "no key is made for a mesh that is none"

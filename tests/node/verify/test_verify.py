@@ -35,7 +35,11 @@ def test_what_a_quorum_certified_is_proved(written: dict[int, Path], epoch: int)
     assert proof.signers == proof.attested_by == tuple(key.id for key in mesh.sets[-1][1:])
     assert (proof.parameters, proof.chunks, proof.deltas_here) == (SCHEMA.layout.total, 3, True)
     text = "\n".join(proof.lines())
-    for fact in (mesh.mesh_id.hex(), proof.record.anchor_root.hex(), "3 of 4, 3 needed, 1 may lie"):
+    for fact in (
+        mesh.mesh_id.hex(),
+        proof.record.anchor_root.hex(),
+        "3 of 4, 3 needed, 1 may be Byzantine",
+    ):
         assert fact in text
     assert "backdoor" in text and "checkpoint.json" in text
     assert json.loads(json.dumps(proof.to_json()))["epoch"] == epoch
@@ -290,7 +294,7 @@ def test_what_checkpoint_json_says_is_not_believed(directory: Path) -> None:
 def test_what_cannot_be_checked_is_the_callers_to_put_right(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="not a directory"):
         verify_checkpoint(tmp_path / "nowhere")
-    with pytest.raises(UserError, match="holds no checkpoint"):
+    with pytest.raises(UserError, match="contains no checkpoint"):
         verify_checkpoint(tmp_path)
     (tmp_path / "anchor.bin").touch()
     (tmp_path / "certificate.bin").touch()
@@ -337,7 +341,7 @@ def test_the_command_loads_none_of_the_code_that_it_checks(written: dict[int, Pa
     )
     assert (finished.returncode, finished.stderr) == (0, "")
     assert "height     5, round 4" in finished.stdout
-    assert "which you named" in finished.stdout
+    assert "matches --trust" in finished.stdout
 
 
 def test_every_reason_is_explained_and_none_is_invented() -> None:

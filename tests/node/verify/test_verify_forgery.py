@@ -260,7 +260,7 @@ def test_without_trust_nobody_is_believed_less(
 def test_what_the_mesh_decided_is_said(tmp_path: Path) -> None:
     proof = verify_checkpoint(decided(clip_factor=3.0, local_steps=16).write(tmp_path))
     assert proof.changed == ("local_steps", "clip_factor")
-    assert "local_steps 16, clip_factor 3.0 by decision" in "\n".join(proof.lines())
+    assert "local_steps 16, clip_factor 3.0 by vote" in "\n".join(proof.lines())
     assert proof.to_json()["mesh_parameters"]["clip_factor"] == 3.0
     plain = verify_checkpoint(MESH.write(tmp_path / "other"))
     assert plain.changed == (), "bytes that say nothing change nothing"

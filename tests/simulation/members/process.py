@@ -297,4 +297,4 @@ class Process:
     def held_from(self, member):
         newest = max((key for key in self.disk.deltas if key[0] == member), default=None)
         delta = header_statement(self.disk.blob(*newest)[:BLOB_OVERHEAD_BYTES]) if newest else b""
-        return Recalled(votes=self.member.voting.heard.of(member), delta=delta)
+        return Recalled(votes=self.member.voting.seen_votes.of(member), delta=delta)
