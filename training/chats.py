@@ -1,7 +1,7 @@
-"""Exports of chats between people, and with ChatGPT, as conversations.
+"""Read exports of messenger chats and of ChatGPT as conversations.
 
-Each day is a conversation. Whoever writes first asks, and the others answer; or one person answers
-everybody else, if the user names one (documents.py).
+Each day is one conversation. The first person to write is the user and all others are the
+assistant, unless the data source names one person as the assistant (documents.py).
 """
 
 import html
@@ -23,7 +23,8 @@ from shoal.training.conversations import (
 from shoal.training.rows import HEAD_ROWS, Row
 
 NOTE = (
-    "who writes first on a day asks, the others answer; ?answers=NAME learns one person's answers"
+    "each day's first writer is treated as the user and everyone else as the assistant; to train "
+    "on one person's messages, append ?answers=NAME to the data path"
 )
 PEOPLE_FILE = "users.json"
 # WhatsApp writes "[21.12.25, 14:03:22] Anna: Hi" or "12/21/25, 2:03 PM - Anna: Hi".
@@ -32,14 +33,14 @@ _LINE = re.compile(
     r"(?:\s?[AaPp]\.?\s?[Mm]\.?)?(?:\]|\s-)\s+(.*)"
 )
 _SAID = re.compile(r"([^:]{1,80}): (.*)")
-# What stands for a picture or a deleted message; WhatsApp marks most of it.
+# Placeholders for media or deleted messages. WhatsApp prefixes most of them with U+200E.
 _NO_TEXT = re.compile(r"\u200e.*|<[^<>]+>", re.DOTALL)
 _EDITED = re.compile(r"\s*\u200e<[^<>]*>\s*$")
 _SECONDS_OF_DAY = 86_400
 
 
 class Said(NamedTuple):
-    """What a person wrote."""
+    """One chat message."""
 
     day: str
     person: str
@@ -47,12 +48,12 @@ class Said(NamedTuple):
 
 
 def is_whatsapp(head: str) -> bool:
-    """Whether a text begins like an export of WhatsApp."""
+    """Return whether a text begins like a WhatsApp export."""
     return _LINE.match(head) is not None
 
 
 def whatsapp_messages(lines: Iterable[str]) -> Iterator[Said]:
-    """Yield the messages of WhatsApp's export, which may go over several lines."""
+    """Yield the messages of a WhatsApp export. A message may span several lines."""
     last: Said | None = None
     for line in lines:
         found = _LINE.match(line)
@@ -63,14 +64,14 @@ def whatsapp_messages(lines: Iterable[str]) -> Iterator[Said]:
         if last is not None:
             yield last
         said = _SAID.match(_EDITED.sub("", found[2]))
-        # Lines without a person are the program's own.
+        # Lines without an author are system messages.
         last = said and Said(found[1], said[1].strip("\u200e~ \u202f"), said[2])
     if last is not None:
         yield last
 
 
 class Program(NamedTuple):
-    """How a program exports messages: the keys by which they are known, and what one says."""
+    """A messenger's export format: the keys that identify it, and a parser for one message."""
 
     keys: frozenset[str]
     said: Callable[[Row, Mapping[str, str]], Said | None]
@@ -78,7 +79,7 @@ class Program(NamedTuple):
 
 def _slack(row: Row, people: Mapping[str, str]) -> Said | None:
     person = str(row.get("user") or row.get("username") or row.get("bot_id") or "")
-    # Joining a channel and the like are messages with a subtype.
+    # Events such as joining a channel are messages with a subtype.
     if not person or row.get("subtype", "bot_message") not in ("bot_message", "thread_broadcast"):
         return None
 
@@ -126,15 +127,15 @@ PROGRAMS = (
 
 
 def said_in(first: Sequence[Row], rows: Iterable[Row], path: Path) -> Iterator[Said] | None:
-    """Return what people wrote in an export that begins with some rows; None if it is no export.
+    """Return the messages of a chat export, or None if its first rows do not look like one.
 
-    The rows are messages, or the only one holds those of one chat or of all.
+    Either each row is a message, or a single row holds the messages of one or all chats.
     """
     messages = _inner(first[0]) if len(first) == 1 else first
     for program in PROGRAMS:
         if any(program.keys <= each.keys() for each in messages[:HEAD_ROWS]):
             people = _people_beside(path)
-            # A program's own messages may have other keys.
+            # System messages may have other keys.
             return (
                 said
                 for row in chain(messages, rows)
@@ -144,7 +145,7 @@ def said_in(first: Sequence[Row], rows: Iterable[Row], path: Path) -> Iterator[S
 
 
 def _inner(row: Row) -> list[Row]:
-    """The messages in the only object of a file, or that object if it has none."""
+    """Return the messages nested in a file's only object, or that object if it has none."""
     chats = row.get("chats")
     found = [
         message
@@ -157,7 +158,7 @@ def _inner(row: Row) -> list[Row]:
 
 
 def _people_beside(path: Path) -> dict[str, str]:
-    """Return the names of people by their ids, which Slack lists above the channels."""
+    """Return user names by ID, from the file that Slack exports above the channel folders."""
     for folder in path.parents[:2]:
         try:
             listed = json.loads((folder / PEOPLE_FILE).read_bytes())
@@ -173,9 +174,10 @@ def _people_beside(path: Path) -> dict[str, str]:
 def conversations(
     messages: Iterable[Said], answers: str = "", *, learns_all: bool = False
 ) -> Iterator[Conversation]:
-    """Yield a conversation per day, if somebody answers in it.
+    """Yield one conversation for each day that contains a reply.
 
-    answers: the person whose messages are learned; "" for all but those of who writes first.
+    `answers` is the person whose messages are the training targets. If it is empty, the targets are
+    the messages of everyone but the day's first writer.
     """
     wanted = answers.casefold()
     for _, of_day in groupby(messages, lambda said: said.day):
@@ -191,7 +193,7 @@ def conversations(
                 turns[-1]["content"] += f"\n{text}"
             else:
                 turns.append({"role": role, "content": text})
-        # An answer without a question is no conversation.
+        # Skip days that lack a question or an answer.
         try:
             yield conversation_of(turns, learns_all=learns_all)
         except NoDocument:
@@ -199,8 +201,10 @@ def conversations(
 
 
 def untangled(row: Row) -> Row:
-    """Return a conversation with ChatGPT, which is a tree of messages, as those that a person sees:
-    the branch that was open last, without what tools were told; other rows as they are."""
+    """Flatten a ChatGPT conversation tree to its visible messages; return other rows unchanged.
+
+    The visible messages are those of the branch that was open last, without tool calls.
+    """
     if not isinstance(row.get("mapping"), dict) or "current_node" not in row:
         return row
     found: list[Message] = []

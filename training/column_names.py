@@ -1,6 +1,6 @@
-"""The usual names of columns, by what they hold; the one table of them, for all kinds of files.
+"""The common column names for each role, shared by all file formats.
 
-Of several in one file, the first here counts. Columns may also have them with an s at the end.
+If a file has several of them, the one listed first wins. Names may also have a plural s.
 """
 # ruff: noqa: RUF001 - letters of many languages look alike.
 
@@ -9,14 +9,14 @@ import unicodedata
 
 TEXT, MESSAGES, PROMPT, COMPLETION = "text", "messages", "prompt", "completion"
 SYSTEM, TOOLS = "system", "tools"
-# What may belong to a question.
+# Context that may accompany a question.
 CONTEXT = "context"
-# The answer that was not preferred, and what a text is classified as.
+# The rejected answer in preference data, and a text's class label.
 REJECTED, LABEL = "rejected", "label"
 
 
 def plain(name: str) -> str:
-    """Return a name without what people vary: capitals, accents and signs."""
+    """Normalise a name by removing case, accents and punctuation."""
     spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).replace("_", " ")
     letters = unicodedata.normalize("NFKD", spaced).casefold()
     bare = "".join(each for each in letters if not unicodedata.combining(each))

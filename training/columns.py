@@ -1,7 +1,7 @@
-"""Which of a file's columns hold what a model learns from, by their names and their content.
+"""Detect which columns of a file hold training data, from their names and content.
 
-All kinds of files share these rules. Users name other columns in the source (documents.py); a dot
-leads into nested ones, as in doc.text.
+These rules apply to all file formats. Users can select other columns in the data source
+(documents.py); a dot selects a nested column, as in doc.text.
 """
 
 from collections.abc import Mapping, Sequence
@@ -40,18 +40,24 @@ from shoal.training.conversations import (
 )
 from shoal.training.rows import NoColumns, Row
 
-# What users can name.
+# The roles that users can assign to columns.
 PURPOSES = (TEXT, MESSAGES, PROMPT, COMPLETION)
 QUESTION_MARKS = ("?", "？", "؟", "՞")  # noqa: RUF001
-# Texts have more words than names and addresses, or are written without spaces between them.
+# Prose has more words than names and addresses do, or is in a script without spaces.
 PROSE_WORDS = 5
 PROSE_CHARACTERS = 12
-NAME_OTHERS = "data may end with ?text=NAME, ?messages=NAME or ?prompt=NAME&completion=NAME"
+NAME_OTHERS = (
+    "to select columns, append ?text=NAME, ?messages=NAME or ?prompt=NAME&completion=NAME to the "
+    "data path"
+)
 
 
 class Columns:
-    """The columns that contain documents: those that the user named, else the usual ones, else
-    those that a file's first rows suggest."""
+    """The columns that contain documents.
+
+    These are the ones the user selected, or else those with common names, or else those that the
+    file's first rows suggest.
+    """
 
     def __init__(
         self,
@@ -60,30 +66,32 @@ class Columns:
         learns_all: bool = False,
         record: str = "",
     ) -> None:
-        """named: names by purpose: text; messages; or prompt and completion. record: the column
-        whose value says which record a row belongs to; "": each row is a record."""
+        """`named` maps roles to column names: text, messages, or prompt and completion.
+
+        `record` is the column that identifies a row's privacy record. If it is empty, each row is a
+        record.
+        """
         self._named = tuple((named or {}).items())
         self._learns_all = learns_all
         self._record = record
         self._guessed: tuple[tuple[str, str], ...] = ()
-        # Columns without content, which only count where no other has that purpose.
+        # Empty columns, which are used only if no other column has that role.
         self._empty: frozenset[str] = frozenset()
-        # What a user may want to have otherwise.
+        # Notes on choices that the user may want to override.
         self.notes: list[str] = []
 
     def choose(self, names: Sequence[str]) -> list[str]:
-        """Return those of a file's columns that are needed; raises NoColumns."""
+        """Return the needed columns of a file; raises NoColumns."""
         found = [*_find(self._named, tuple(names), frozenset()).values()]
         if not self._named:
-            # Which of them count also depends on what they hold.
+            # Which of them are used also depends on their content.
             found += [name for name in names if any(_has_name(name, each) for each in NAMES)]
         if self._record:
             found.append(_named_column(self._record, tuple(names)))
         return list(dict.fromkeys(_outermost(name, names) for name in found))
 
     def look_at(self, rows: Sequence[Row]) -> None:
-        """Learn from a file's first rows what their columns hold; raises NoColumns if neither names
-        nor content say it."""
+        """Detect the columns from a file's first rows; raises NoColumns if that fails."""
         if not rows:
             return
         names = tuple(dict.fromkeys(name for row in rows for name in row))
@@ -104,7 +112,7 @@ class Columns:
         self.notes += _notes(found, [name for name in names if values[name]])
 
     def _found_in(self, rows: Sequence[Row]) -> dict[str, str]:
-        """The columns of the first row that has any; rows of JSON may lack what is empty."""
+        """Return the columns of the first row that has any. JSON rows may omit empty fields."""
         for row in rows[:-1]:
             with suppress(NoColumns):
                 return self._found(tuple(row))
@@ -126,7 +134,9 @@ class Columns:
     def _record_of(self, row: Row) -> str:
         value = _value(row, _named_column(self._record, tuple(row)))
         if value is None or not str(value).strip():
-            raise InvalidRow(f'"{self._record}" is empty, so it is unknown whose record this is')
+            raise InvalidRow(
+                f'the record column "{self._record}" is empty; every row needs a record ID'
+            )
         return f"{self._record}={str(value).strip()}"
 
     def _document(self, row: Row) -> Document:
@@ -135,7 +145,7 @@ class Columns:
         if TEXT in found and not _is_messages(found[TEXT]):
             text = text_of(found[TEXT], columns[TEXT])
             if not text.strip():
-                raise NoDocument(f'no text under "{columns[TEXT]}"')
+                raise NoDocument(f'the column "{columns[TEXT]}" has no text')
             return text
         if listing := next((each for each in (MESSAGES, TEXT) if each in found), ""):
             messages = messages_of(found[listing], columns[listing])
@@ -158,7 +168,7 @@ class Columns:
 
 
 def _add_context(question: list[Message], contexts: Sequence[Any]) -> None:
-    """Add to a question what belongs to it, but not what repeats it, like a whole prompt."""
+    """Append context to a question, except context that repeats it, such as a full prompt."""
     if not question:
         return
     asked = question[-1]["content"]
@@ -169,20 +179,20 @@ def _add_context(question: list[Message], contexts: Sequence[Any]) -> None:
 
 @lru_cache(maxsize=256)
 def _named_column(name: str, names: tuple[str, ...]) -> str:
-    """Return a file's name of a column that the user named; raises NoColumns."""
+    """Return the file's spelling of a column that the user selected; raises NoColumns."""
     if name in names or _outermost(name, names) != name:
         return name
     own = {each.strip().casefold(): each for each in reversed(names)}
     if name.strip().casefold() in own:
         return own[name.strip().casefold()]
-    raise NoColumns(f'no column "{name}"; it has {shown(names)}')
+    raise NoColumns(f'there is no column "{name}"; the columns are {shown(names)}')
 
 
 @lru_cache(maxsize=256)
 def _find(
     named: tuple[tuple[str, str], ...], names: tuple[str, ...], empty: frozenset[str]
 ) -> dict[str, str]:
-    """Return a file's columns by purpose; raises NoColumns."""
+    """Return a file's columns by role; raises NoColumns."""
     more = _picked((SYSTEM, TOOLS), names)
     if named:
         found = {purpose: _named_column(name, names) for purpose, name in named}
@@ -196,12 +206,17 @@ def _find(
             return {**pair, **more}
         if TEXT in found:
             return {TEXT: found[TEXT]}
-    raise NoColumns(f"no column with text or conversations; it has {shown(names)}; {NAME_OTHERS}")
+    raise NoColumns(
+        f"found no column with text or conversations among {shown(names)}; {NAME_OTHERS}"
+    )
 
 
 def _picked(purposes: Sequence[str], names: Sequence[str]) -> dict[str, str]:
-    """The column for each purpose, if there is one: by its whole name, or else by its last word, as
-    in "customer question"; of equal names, the first counts."""
+    """Return the column for each role that has one.
+
+    A column matches by its whole name, or else by its last word, as in "customer question". Among
+    equal names the first wins.
+    """
     whole = {plain(name): name for name in reversed(names)}
     last = {each.rsplit(" ", 1)[-1]: name for each, name in whole.items() if " " in each}
     found = {}
@@ -220,29 +235,33 @@ def _has_name(name: str, purpose: str) -> bool:
 
 
 def _contexts(columns: Mapping[str, str], names: Sequence[str]) -> list[str]:
-    """The columns that may belong to the question."""
+    """Return the columns that may hold context for the question."""
     used = columns.values()
     return [name for name in names if _has_name(name, CONTEXT) and name not in used]
 
 
 def _notes(found: Mapping[str, str], names: Sequence[str]) -> list[str]:
-    """What a user may want to have otherwise. names: of columns with content."""
+    """Describe the choices that the user may want to override. `names` are non-empty columns."""
     notes = []
     purposes = [each for each in PURPOSES if each in found]
     if not all(_has_name(found[each], each) for each in purposes):
         read = " and ".join(f'"{found[each]}" as {each}' for each in purposes)
-        notes.append(f"read {read}, by its look; {NAME_OTHERS}")
+        notes.append(f"guessed from the content to use {read}; {NAME_OTHERS}")
     other = _picked((REJECTED, LABEL, TEXT), names)
     rejected, label, text = (other.get(each) for each in (REJECTED, LABEL, TEXT))
     if rejected and TEXT not in found:
         learned = found.get(COMPLETION) or found[MESSAGES]
-        notes.append(f'"{learned}" is learned, "{rejected}" is not')
+        notes.append(f'training on "{learned}" and ignoring "{rejected}"')
     if label and TEXT in found:
         how = f"?prompt={found[TEXT]}&completion={label}"
-        notes.append(f'"{label}" is not learned; end data with {how} to have it answered')
+        notes.append(
+            f'the column "{label}" is ignored; to train the model to generate it, append {how} to '
+            "the data path"
+        )
     if PROMPT in found and text in _contexts(found, names):
         notes.append(
-            f'"{text}" belongs to the question, unless it repeats it; ?text={text} learns it alone'
+            f'"{text}" is appended to the question unless it repeats the question; to train on it '
+            f"alone, append ?text={text} to the data path"
         )
     return notes
 
@@ -256,7 +275,7 @@ def _is_filled(value: Any) -> bool:
 
 
 def _guess(values: Mapping[str, list[Any]]) -> tuple[tuple[str, str], ...]:
-    """Tell by their content what columns with other names hold; () if that is not clear."""
+    """Infer the roles of unrecognised columns from their content; () if it is ambiguous."""
     texts = {
         name: [str(each) for each in found]
         for name, found in values.items()
@@ -284,7 +303,7 @@ def _is_prose(text: str) -> bool:
 
 
 def _outermost(name: str, names: Sequence[str]) -> str:
-    """The column that contains a nested one."""
+    """Return the top-level column that contains a nested one."""
     first = name.split(".", 1)[0]
     return first if name not in names and first in names else name
 

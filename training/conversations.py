@@ -1,10 +1,10 @@
-"""What a model learns from: texts, and conversations of which it learns the answers.
+"""Training documents: plain texts, and conversations whose answers are the training targets.
 
-People write messages in many ways; here they become those that chat templates expect. Columns and
-their names are in columns.py.
+Messages come in many formats and are converted here to the one that chat templates expect. Column
+detection is in columns.py.
 
-Several documents may belong to one record, such as a patient: that is what privacy protects as a
-whole.
+Several documents may belong to one record, such as a patient. A record is the unit that
+differential privacy protects.
 """
 
 import ast
@@ -30,23 +30,23 @@ ROLES = {
     **{role: role for role in (SYSTEM, "developer", "user", ASSISTANT, "tool", "function")},
 }
 
-# How a conversation is written as one text, in data of preferences.
+# Matches the turns of a conversation written as one string, as in preference datasets.
 _TRANSCRIPT = re.compile(r"(?:^|\n)\s*(Human|Assistant): ")
 
 Message = dict[str, Any]
-# The longest conversation whose question is shown to people.
+# The size limit for conversations that are shown as sample questions.
 QUESTION_BYTES_MAX = 2000
 
 
 class Conversation(NamedTuple):
-    """Messages for a chat template, and which of them are learned."""
+    """Messages for a chat template, and which of them are training targets."""
 
     messages: list[Message]
     learned: tuple[bool, ...]
     tools: list[Any] | None = None
-    # Learn all of its text, not only the answers.
+    # Train on the whole conversation, not only the answers.
     learns_all: bool = False
-    # The record that it belongs to; "" for one of its own.
+    # Its privacy record; "" means a record by itself.
     record: str = ""
 
     def to_bytes(self) -> bytes:
@@ -55,7 +55,7 @@ class Conversation(NamedTuple):
 
 
 class RecordText(str):
-    """A text that belongs to a record with others."""
+    """A text that shares its privacy record with other documents."""
 
     record = ""
 
@@ -73,12 +73,12 @@ def in_record(document: Document, record: str) -> Document:
 
 
 def record_of(document: Document) -> str:
-    """Return the record that a document belongs to; "" for one of its own."""
+    """Return a document's privacy record; "" means a record by itself."""
     return document.record if isinstance(document, Conversation | RecordText) else ""
 
 
 def size_of(document: Document) -> int:
-    """Return the bytes of a document's text."""
+    """Return the size of a document's text in bytes."""
     if isinstance(document, str):
         return len(document.encode(errors="surrogatepass"))
     return sum(size_of(each["content"]) for each in document.messages)
@@ -89,7 +89,7 @@ Question = tuple[list[Message], str]
 
 
 def question_of(conversation: Conversation) -> Question | None:
-    """The first answer that is learned in a conversation; None if it is too long to be shown."""
+    """Return the first target answer and its prompt; None if too long to be shown."""
     first = next((n for n, learned in enumerate(conversation.learned) if learned), 0)
     if not first or size_of(conversation) > QUESTION_BYTES_MAX:
         return None
@@ -101,7 +101,7 @@ class NoDocument(Exception):
 
 
 class InvalidRow(Exception):
-    """A row whose values do not match its columns; the message is a clause."""
+    """A row whose values do not match their columns; the message has no file name."""
 
 
 def conversation_of(
@@ -111,38 +111,40 @@ def conversation_of(
     *,
     learns_all: bool = False,
 ) -> Conversation:
-    """Return a conversation of which the answers are learned that follow a question; raises
-    NoDocument if there are none.
+    """Return a conversation whose targets are the answers that follow a question.
 
-    learned: for each message whether it may be learned; None for every answer.
+    `learned` says for each message whether it may be a target; None allows every answer. Raises
+    NoDocument if there is no target.
     """
     wanted = [is_answer(each) for each in messages] if learned is None else list(learned)
     asked = [each["role"] in ("user", "tool", "function") for each in messages]
     if not any(asked):
-        raise NoDocument("no question")
+        raise NoDocument("the row has no question")
     first = asked.index(True)
     wanted[:first] = [False] * first
     if not any(wanted):
-        raise NoDocument("no answer to learn")
+        raise NoDocument("the row has no answer to train on")
     return Conversation(messages, tuple(wanted), tools, learns_all)
 
 
 def text_of(value: Any, name: str) -> str:
-    """Return what a person sees in a cell; raises InvalidRow for what is no text."""
+    """Return a cell's text; raises InvalidRow if the value is not text."""
     if value is None or (isinstance(value, float) and math.isnan(value)):
         return ""
     if isinstance(value, bytes):
         try:
             return value.decode()
         except UnicodeDecodeError:
-            raise InvalidRow(f'"{name}" holds bytes that are not UTF-8 text') from None
+            raise InvalidRow(
+                f'the column "{name}" contains bytes that are not UTF-8 text'
+            ) from None
     if not isinstance(value, str):
-        raise InvalidRow(f'"{name}" is a {_kind(value)}, not text')
+        raise InvalidRow(f'the column "{name}" contains a {_kind(value)}, not text')
     return value
 
 
 def as_seen(value: Any) -> str:
-    """Return a cell's number, date or text as a person sees it, apart from its format."""
+    """Return a cell's number, date or text as a spreadsheet shows it without formatting."""
     if isinstance(value, float):
         return "" if math.isnan(value) else str(int(value) if value.is_integer() else value)
     if isinstance(value, datetime) and value.time() == time():
@@ -168,7 +170,7 @@ def side_of(value: Any, name: str, role: str) -> list[Message]:
 
 
 def listed(value: Any) -> list[Any]:
-    """Return a list; tables without nested columns contain it as JSON, or as Python writes it."""
+    """Parse a list, which flat tables store as JSON or as a Python literal."""
     value = _parsed(value)
     return value if isinstance(value, list) else []
 
@@ -186,7 +188,7 @@ def _parsed(value: Any) -> Any:
 def messages_of(value: Any, name: str) -> list[Message]:
     """Return the messages in a list; raises NoDocument and InvalidRow."""
     if value is None or value == "" or value == []:
-        raise NoDocument(f'no messages under "{name}"')
+        raise NoDocument(f'the column "{name}" has no messages')
     return [_message(each, name) for each in listed(value) or [value]]
 
 
@@ -197,24 +199,32 @@ def _kind(value: Any) -> str:
 
 
 def shown(names: Sequence[str]) -> str:
-    """Return the first names of a file's columns."""
+    """Format the first few column names of a file."""
     return ", ".join(names[:8]) + (" and more" if len(names) > 8 else "")
 
 
 def _message(value: Any, name: str) -> Message:
     if not isinstance(value, Mapping):
-        raise InvalidRow(f'"{name}" is not a list of messages like {{"role": ..., "content": ...}}')
-    # Libraries give every message the keys of all others.
+        raise InvalidRow(
+            f'the column "{name}" must be a list of messages such as '
+            f'{{"role": ..., "content": ...}}'
+        )
+    # Columnar formats fill in nulls for the keys of other messages.
     found = {key: each for key, each in value.items() if each is not None}
     said = next((found.pop(key) for key in ROLE_KEYS if key in found), None)
     role = ROLES.get(str(said).strip().casefold())
     if role is None:
-        raise InvalidRow(f'"{name}" has the role {said!r:.40}; use system, user, assistant or tool')
+        raise InvalidRow(
+            f'a message in the column "{name}" has the unknown role {said!r:.40}; use system, '
+            "user, assistant or tool"
+        )
     content = next((found.pop(key) for key in CONTENT_KEYS if key in found), "")
     if isinstance(content, list):
         content = "".join(_part(each, name) for each in content)
     if not isinstance(content, str):
-        raise InvalidRow(f'"{name}" has a message whose content is a {_kind(content)}')
+        raise InvalidRow(
+            f'the content of a message in the column "{name}" is a {_kind(content)}, not text'
+        )
     more = {key: each for key, each in found.items() if key not in (*ROLE_KEYS, *CONTENT_KEYS)}
     if calls := _calls(more):
         more["tool_calls"] = calls
@@ -222,9 +232,9 @@ def _message(value: Any, name: str) -> Message:
 
 
 def _calls(message: Message) -> list[Any]:
-    """The tool calls of a message; their arguments may be JSON text, but templates write objects.
+    """Return a message's tool calls, with JSON arguments parsed, as chat templates expect.
 
-    A single `function_call` is the older form.
+    A single `function_call` is the legacy form.
     """
     older = message.pop("function_call", None)
     calls = listed(message.pop("tool_calls", None)) or [{"type": "function", "function": older}]
@@ -243,11 +253,13 @@ def _arguments(value: Any) -> Any:
 def _part(value: Any, name: str) -> str:
     text = value.get("text") if isinstance(value, Mapping) else value
     if not isinstance(text, str):
-        raise InvalidRow(f'"{name}" has a message with more than text')
+        raise InvalidRow(
+            f'a message in the column "{name}" has a part that is not text, such as an image'
+        )
     return text
 
 
 def is_answer(message: Message) -> bool:
-    """Whether a message is learned; a weight of 0 excludes an answer."""
+    """Return whether a message is a training target; a weight of 0 excludes an answer."""
     has_content = bool(message["content"].strip() or message.get("tool_calls"))
     return message["role"] == ASSISTANT and has_content and message.get("weight", 1) != 0

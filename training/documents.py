@@ -1,11 +1,10 @@
 """Read documents from a file, a directory, or a directory saved by `datasets`.
 
-A document is a text or a conversation (conversations.py). A text file is split into pieces of about
-16 KiB between lines, so that part of one long file can be held out; each row of a table, of JSON or
-of a dataset is one document (columns.py), and so is each day of a chat (chats.py). Reading is
-sequential, so memory only holds one document or block, however large the file, but for workbooks
-and exports of chats. Errors are TrainingErrors that name the file and say what to do; what is left
-out is reported.
+A document is a text or a conversation (conversations.py). A text file is split at line ends into
+pieces of about 16 KiB, so that part of one long file can be held out. Each row of a table, JSON
+file or dataset is one document (columns.py), and so is each day of a chat (chats.py). Files are
+streamed, except for workbooks and chat exports, so only one document or block is in memory. Errors
+are TrainingErrors that name the file and say what to do. Skipped data is reported.
 """
 
 import os
@@ -27,7 +26,7 @@ from shoal.training.report import Report
 from shoal.training.rows import Unreadable
 from shoal.training.text_encoding import explained, is_text, known_encoding
 
-# Files that identify a directory written by `save_to_disk`: of a dataset, or of several splits.
+# Files that identify a `save_to_disk` directory: of one dataset, or of several splits.
 DATASET_FILES = ("dataset_info.json", "state.json")
 SPLITS_FILE = "dataset_dict.json"
 TELL_S = 1.0
@@ -44,29 +43,39 @@ TEXT_SUFFIXES = re.compile(
     r"\.(txt|text|md|rst|tex|org|adoc|html?|xml|csv|tsv|log|json|ya?ml|toml|ini|pyi?|c|h|cc|cpp|hpp"
     r"|rs|go|java|kt|[jt]sx?|rb|pl|sh|lua|sql|swift)"
 )
-# What to do with files that people have their text in and that are not read.
+# Advice for common formats that contain text but are not supported.
 ADVICE = {
-    **dict.fromkeys((".doc", ".odt", ".rtf", ".pages"), "an office file; save it as .docx"),
-    **dict.fromkeys((".ppt", ".pptx", ".odp", ".key"), "slides; save them as .pdf"),
-    **dict.fromkeys((".numbers",), "a spreadsheet; save it as .xlsx"),
-    **dict.fromkeys((".zip", ".tar", ".tgz", ".7z", ".rar"), "an archive; unpack it"),
+    **dict.fromkeys(
+        (".doc", ".odt", ".rtf", ".pages"), "unsupported document format; save it as .docx"
+    ),
+    **dict.fromkeys(
+        (".ppt", ".pptx", ".odp", ".key"), "slides are not supported; save them as .pdf"
+    ),
+    **dict.fromkeys((".numbers",), "unsupported spreadsheet format; save it as .xlsx"),
+    **dict.fromkeys(
+        (".zip", ".tar", ".tgz", ".7z", ".rar"), "archives are not supported; unpack it"
+    ),
 }
 
 
 @dataclass(slots=True)
 class FileDocuments:
-    """The documents of a file, or of all files in a directory, in order; can be iterated
-    repeatedly.
+    """The documents of a file, or of all files in a directory, in order. Can be iterated again.
 
-    A directory saved by `datasets` is one dataset; of several splits, the training split is read.
-    patterns: files of a directory to read, by relative path, as in a shell except that * also
-    matches "/"; () for all that have text. columns: names by purpose (columns.py); {} for the usual
-    ones. encoding: of text that is not UTF-8. learns_all: learn whole conversations instead of
-    their answers. record: column whose equal values make rows one record; "": each row is one, and
-    so is each text file. answers: the person in a chat whose messages are learned. is_shared:
-    whether members share this text (shared_text.py). tell: progress callback, called about once per
-    second. report: of the last iteration. All methods raise TrainingError for files that cannot be
-    read, or with invalid content.
+    A directory saved by `datasets` is one dataset; if it has several splits, the training split is
+    read. All methods raise TrainingError for unreadable files or invalid content.
+
+    - `patterns`: shell patterns for the relative paths to read, in which * also matches "/". If
+      empty, all files with text are read.
+    - `columns`: column names by role (columns.py). If empty, they are detected.
+    - `encoding`: the encoding of text that is not UTF-8.
+    - `learns_all`: train on whole conversations instead of only the answers.
+    - `record`: the column whose equal values group rows into one privacy record. If empty, each row
+      and each text file is a record.
+    - `answers`: the person in a chat whose messages are the training targets.
+    - `is_shared`: whether members share this dataset (shared_text.py).
+    - `tell`: a progress callback, called about once per second.
+    - `report`: the report of the last iteration.
     """
 
     path: Path
@@ -88,11 +97,16 @@ class FileDocuments:
             return cls(Path(source), tell=tell)
         options = options_of(source)
         if (PROMPT in options) != (COMPLETION in options):
-            raise TrainingError(f"{source}: name both columns, ?prompt=NAME&completion=NAME")
+            raise TrainingError(
+                f"{source}: prompt and completion must be given together, as "
+                "?prompt=NAME&completion=NAME"
+            )
         if options.get(LEARN, "answers") not in ("answers", "all"):
-            raise TrainingError(f"{source}: learn={options[LEARN]}: write answers or all")
+            raise TrainingError(
+                f'{source}: learn must be "answers" or "all", not "{options[LEARN]}"'
+            )
         if options.get(SPLIT, MEMBERS) != MEMBERS:
-            raise TrainingError(f"{source}: split={options[SPLIT]}: write members")
+            raise TrainingError(f'{source}: split must be "members", not "{options[SPLIT]}"')
         return cls(
             Path(source[: found.start()]),
             patterns=tuple(each for each in options.get(FILES, "").split(",") if each),
@@ -146,8 +160,10 @@ class FileDocuments:
             before += size
 
     def _reasoned(self, path: Path, documents: Iterator[Document]) -> Iterator[Document]:
-        """The documents of one file. Why it cannot be read is reported, or an error where the user
-        named the file or its columns."""
+        """Yield the documents of one file.
+
+        An unreadable file is reported as skipped, or raises if the user selected it or its columns.
+        """
         has_text, before = False, len(self.report.left_out)
         try:
             for document in documents:
@@ -159,8 +175,8 @@ class FileDocuments:
             self.report.left_out[str(path)] = str(error)
             return
         if not has_text and len(self.report.left_out) == before:
-            scanned = "; a scan needs OCR first" if suffix_of(path) == PDF else ""
-            self.report.left_out[str(path)] = f"no text in it{scanned}"
+            scanned = "; if it is a scan, run OCR on it first" if suffix_of(path) == PDF else ""
+            self.report.left_out[str(path)] = f"it contains no text{scanned}"
 
     @property
     def _is_dataset(self) -> bool:
@@ -171,7 +187,8 @@ class FileDocuments:
             is_directory = self.path.is_dir()
             if not is_directory and not self.path.exists():
                 raise TrainingError(
-                    f"{self.path}: does not exist; data is builtin:I/N, a file or directory"
+                    f"{self.path} does not exist; the data must be a file, a directory, hub:NAME "
+                    "or builtin:I/N"
                 )
         except OSError as error:
             raise TrainingError(f"{self.path}: {error.strerror}") from None
@@ -183,15 +200,16 @@ class FileDocuments:
         if not self._is_dataset:
             found = [path for path in found if self._is_read(path)]
         if not found:
-            which = f" in files like {' or '.join(self.patterns)}" if self.patterns else ""
+            which = f" in files that match {' or '.join(self.patterns)}" if self.patterns else ""
             raise TrainingError(
-                f"{self.path}: holds no text{which}; .txt, .md, .py and the like, .jsonl, .json, "
-                ".csv, .tsv (also compressed), .parquet, .xlsx, .docx and .pdf are supported"
+                f"{self.path} contains no text{which}; the supported formats are text files (such "
+                "as .txt, .md and .py), .jsonl, .json, .csv and .tsv (also compressed), "
+                ".parquet, .xlsx, .docx and .pdf"
             )
         return found
 
     def matches(self, path: Path) -> bool:
-        """Whether the patterns, if there are any, name a file of the directory."""
+        """Return whether a file in the directory matches the patterns, if there are any."""
         name = path.relative_to(self.path).as_posix()
         return not self.patterns or any(fnmatchcase(name, each) for each in self.patterns)
 
@@ -205,13 +223,13 @@ class FileDocuments:
 
 
 def options_of(source: str) -> dict[str, str]:
-    """What follows the path of a source, by name."""
+    """Return the options that follow the path of a data source."""
     found = OPTIONS.search(source)
     return {} if found is None else dict(each.split("=", 1) for each in found[1].split("&"))
 
 
 def files_below(directory: Path) -> Iterator[Path]:
-    """All files that are not hidden, in order."""
+    """Yield all files that are not hidden, recursively and in sorted order."""
 
     def refuse(error: OSError) -> None:
         raise TrainingError(f"{error.filename}: {error.strerror}; check its permissions")
@@ -222,21 +240,21 @@ def files_below(directory: Path) -> Iterator[Path]:
 
 
 def _why_left_out(path: Path, *, is_named: bool) -> str:
-    """Why a file in a directory is not read; "" if it is."""
+    """Return why a file in a directory is skipped, or "" if it is read."""
     suffix = suffix_of(path)
     if suffix in ROWS_AND_OFFICE or TEXT_SUFFIXES.fullmatch(suffix):
         return ""
     if suffix in ADVICE:
         return ADVICE[suffix]
     if suffix and not is_named:
-        return f"{suffix} files are only read if they are named, like ?files=*{suffix}"
+        return f"to read {suffix} files, append ?files=*{suffix} to the data path"
     try:
-        return "" if is_text(path) else "not text"
+        return "" if is_text(path) else "not a text file"
     except OSError as error:
         return f"{error.strerror}; check its permissions"
 
 
 def is_dataset(directory: Path) -> bool:
-    """Whether `save_to_disk` of datasets wrote it."""
+    """Return whether a directory was written by `save_to_disk` of `datasets`."""
     whole = all((directory / name).is_file() for name in DATASET_FILES)
     return whole or (directory / SPLITS_FILE).is_file()

@@ -1,7 +1,7 @@
-"""Read one file as documents: text in pieces, rows of tables, conversations of chats.
+"""Read one file as documents: pieces of text, table rows or chat conversations.
 
-Its name decides how a file is read and, where programs save something else under such a name, what
-it begins with.
+The file's extension selects the reader. For extensions that programs also use for other formats,
+the first bytes are checked too.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -28,18 +28,18 @@ from shoal.training.rows import (
 from shoal.training.text_encoding import open_text
 
 PIECE_CHARACTERS = 16 * 1024
-# Characters of a text file to read at once.
+# The number of characters read from a text file at a time.
 BLOCK_CHARACTERS = 256 * 1024
-# Characters of one object in a .json file: all messages of a chat.
+# The size limit for one object in a .json file, which may hold all messages of a chat.
 EXPORT_CHARACTERS_MAX = 256 * 1024 * 1024
 
 COMPRESSED = (".gz", ".zst", ".bz2", ".xz")
 JSON_LINES = (".jsonl", ".ndjson")
 TABLES = (".csv", ".tsv")
 PARQUET = ".parquet"
-# Text as which programs save tables and chats, too.
+# Text extensions that programs also use for tables and chats.
 PLAIN = (".txt", ".text", "")
-# Read by what they hold; all others are plain text.
+# Extensions with a structured reader; all other files are read as text.
 ROWS_AND_OFFICE = (*JSON_LINES, PARQUET, *office.WORKBOOKS, office.DOCUMENT, office.PDF)
 
 
@@ -71,7 +71,7 @@ class FileReader:
             yield from self._text(path, file, suffix)
 
     def _sheets(self, path: Path) -> Iterator[Document]:
-        """The documents of a workbook; sheets without any are reported, unless all are."""
+        """Yield a workbook's documents. Unusable sheets are reported; it is an error if all are."""
         refused: dict[str, Unreadable] = {}
         has_rows = False
         for name, rows in office.workbook_rows(path, self._columns().choose):
@@ -120,7 +120,7 @@ class FileReader:
     def _rows(
         self, path: Path, rows: Iterator[tuple[int, Row]], columns: Columns, place: str = ""
     ) -> Iterator[Document]:
-        """The documents of rows; place: their name in the report, if it is not the path."""
+        """Yield the documents in rows. `place` replaces the path in the report, if given."""
         rows = ((number, chats.untangled(row)) for number, row in rows)
         begin = [*islice(rows, HEAD_ROWS)]
         first = [row for _, row in begin]
@@ -156,14 +156,13 @@ def _blocks(text: TextIO) -> Iterator[str]:
 
 
 def _pieces(path: Path, blocks: Iterable[str]) -> Iterator[Document]:
-    """The pieces of a text, which all belong to one record."""
+    """Yield the pieces of a text, all of which belong to one record."""
     for piece in cut_into_pieces(blocks):
         yield in_record(piece, f"file {path}")
 
 
 def cut_into_pieces(blocks: Iterable[str]) -> Iterator[str]:
-    """Split a text, given in blocks, into pieces of about 16 KiB that end with a line, unless lines
-    are longer."""
+    """Split a stream of text blocks into pieces of about 16 KiB, at line ends where possible."""
     text = ""
     for block in blocks:
         text += block
@@ -179,7 +178,7 @@ def cut_into_pieces(blocks: Iterable[str]) -> Iterator[str]:
 
 
 def _begun(rows: Iterator[tuple[int, Row]]) -> Iterator[tuple[int, Row]]:
-    """Return the rows of a .json file; raises Unreadable if it begins with something else."""
+    """Return the rows of a .json file; raises Unreadable if it does not begin with a row."""
     try:
         first = next(rows, None)
     except TrainingError as error:
@@ -188,7 +187,7 @@ def _begun(rows: Iterator[tuple[int, Row]]) -> Iterator[tuple[int, Row]]:
 
 
 def _has_header(head: str, columns: Columns) -> bool:
-    """Whether a text begins with the header of a table with tabs, as Excel's "Text" has it."""
+    """Return whether a text begins with a tab-separated header, as Excel's text export does."""
     names = head.split("\n", 1)[0].split("\t")
     try:
         return len(names) > 1 and bool(columns.choose(names))

@@ -1,6 +1,6 @@
-"""Read office files and web pages: workbooks as rows, the others as the text that a person sees.
+"""Read office files and web pages: workbooks as rows, and other formats as their visible text.
 
-Libraries open them: `pip install '.[office]'` in a clone of Shoal. A web page needs none.
+Office files need libraries: `pip install '.[office]'` in a clone of Shoal. Web pages need none.
 """
 
 import re
@@ -23,13 +23,13 @@ from shoal.training.rows import (
 )
 
 WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
-# How these begin: as an archive, or as the files of older programs.
+# Magic bytes of the ZIP-based formats and of the legacy binary formats.
 ARCHIVE, OLDER = b"PK\x03\x04", b"\xd0\xcf\x11\xe0"
 DOCUMENT, PDF = ".docx", ".pdf"
 PAGES = (".html", ".htm", ".xhtml")
-# Parts of a page that nobody sees.
+# Elements that are not displayed as text.
 _UNSEEN = ("script", "style", "template", "noscript", "title", "svg", "iframe", "object")
-# Parts that go on in a line; others begin a new one.
+# Inline elements; all others start a new line.
 _INLINE = re.compile(
     "a|abbr|b|bdi|bdo|big|br|cite|code|del|dfn|em|font|i|img|ins|kbd|label|mark|q|s|samp|small|"
     "span|strike|strong|sub|sup|time|tt|u|var|wbr"
@@ -39,11 +39,13 @@ _CELLS = ("td", "th")
 
 @contextmanager
 def _opened(library: str) -> Iterator[Any]:
-    """Yield a library; its errors while it reads a file become Unreadable."""
+    """Yield an imported library, and convert the errors it raises to Unreadable."""
     try:
         found = import_module(library)
     except ImportError:
-        raise Unreadable("reading it needs pip install '.[office]' in a clone of Shoal") from None
+        raise Unreadable(
+            "this format needs extra packages; run `pip install '.[office]'` in a clone of Shoal"
+        ) from None
     try:
         yield found
     except Exception as error:  # The libraries have no narrower exceptions.
@@ -52,7 +54,7 @@ def _opened(library: str) -> Iterator[Any]:
 
 
 def workbook_rows(path: Path, choose: Choose) -> Iterator[tuple[str, Iterator[tuple[int, Row]]]]:
-    """Yield the name and the rows of each sheet that a person sees, as `csv_rows`."""
+    """Yield the name and rows of each visible sheet. Rows are as in `csv_rows`."""
     for name, values in _sheets(path):
         cells = [[as_seen(each) for each in row] for row in values]
         if any(map(any, cells)):
@@ -92,7 +94,7 @@ def pdf_text(path: Path) -> Iterator[str]:
 
 
 def page_text(blocks: Iterable[str]) -> Iterator[str]:
-    """Yield what a person sees of HTML, without scripts and styles."""
+    """Yield the visible text of HTML, without scripts and styles."""
     page = _Page()
     for block in blocks:
         page.feed(block)
@@ -108,7 +110,8 @@ class _Page(HTMLParser):
         super().__init__()
         self._parts: list[str] = []
         self._end = "\n"
-        # How many unseen and preformatted parts are open, and whether a table's cell is.
+        # The nesting depth of hidden and of preformatted elements, and whether a table cell is
+        # open.
         self._unseen = self._kept = 0
         self._in_cell = False
 
@@ -124,14 +127,14 @@ class _Page(HTMLParser):
             self._end = text[-1]
 
     def _begin_line(self, tag: str) -> None:
-        # Paragraphs within a cell stay in its line.
+        # Paragraphs within a cell stay on the row's line.
         if not _INLINE.fullmatch(tag) and not (
             self._end.isspace() if self._in_cell else self._end == "\n"
         ):
             self._add(" " if self._in_cell else "\n")
 
     def handle_starttag(self, tag: str, attrs: object) -> None:
-        """Begin a part of the page."""
+        """Handle the start of an element."""
         self._unseen += tag in _UNSEEN
         if self._unseen:
             return
@@ -140,14 +143,14 @@ class _Page(HTMLParser):
             self._in_cell = True
             return
         if tag == "tr":
-            # The end of a cell may be left out.
+            # A cell's end tag is optional.
             self._in_cell = False
         self._begin_line(tag)
         self._kept += tag == "pre"
         self._add({"br": "\n", "li": "- "}.get(tag, ""))
 
     def handle_endtag(self, tag: str) -> None:
-        """End a part of the page."""
+        """Handle the end of an element."""
         if tag in _UNSEEN:
             self._unseen = max(0, self._unseen - 1)
         elif not self._unseen:
@@ -158,7 +161,7 @@ class _Page(HTMLParser):
                 self._begin_line(tag)
 
     def handle_data(self, data: str) -> None:
-        """Add text; white space counts in preformatted text alone."""
+        """Add text, collapsing white space unless it is preformatted."""
         if self._unseen:
             return
         if not self._kept:

@@ -1,8 +1,7 @@
-"""Read rows from files with columns: JSON, CSV, workbooks, Parquet, and directories saved by
-`datasets`.
+"""Read rows from JSON, CSV, workbooks, Parquet and directories saved by `datasets`.
 
-A row is a dictionary. Rows are read one after the other, so memory only holds one of them, or one
-batch, however large the file. Errors are TrainingErrors that name the file, the row and the cause.
+A row is a dictionary. Rows are streamed, so only one row or batch is in memory regardless of the
+file's size. Errors are TrainingErrors that name the file, the row and the cause.
 """
 
 import csv
@@ -18,18 +17,18 @@ from typing import Any, NamedTuple, TextIO
 from shoal.training.errors import TrainingError
 
 Row = dict[str, Any]
-# Returns those of a file's columns that are needed; raises NoColumns if it has none of these.
+# Selects the needed columns of a file; raises NoColumns if it has none of them.
 Choose = Callable[[Sequence[str]], list[str]]
 
-# Longer documents are refused: they are tokenised as a whole, and a small compressed file could
+# Longer documents are rejected: they are tokenised in one piece, and a small compressed file could
 # contain one that exceeds memory.
 ROW_CHARACTERS_MAX = 16 * 1024 * 1024
 BLOCK_CHARACTERS = 256 * 1024
-# Rows of Parquet and of datasets in memory at a time.
+# The number of Parquet or dataset rows held in memory at a time.
 BATCH_ROWS = 256
 TRAIN_SPLIT = "train"
-# Rows in which the separator and the header of a table are looked for: spreadsheets may begin with
-# a title.
+# The number of rows searched for a table's separator and header, because spreadsheets may begin
+# with a title.
 HEAD_ROWS = 20
 SEPARATORS = ",;\t|"
 _BETWEEN_VALUES = re.compile(r"[\s,]*")
@@ -38,18 +37,21 @@ _WORD_CHARACTERS = 12
 
 
 class Unreadable(Exception):
-    """A file has nothing that can be read; the message says why."""
+    """A file has no readable content; the message gives the reason."""
 
 
 class NoColumns(Unreadable):
-    """A file has no column with documents; the message says what it has."""
+    """A file has no column with documents; the message lists its columns."""
 
 
 def json_rows(
     path: Path, text: TextIO, first_max: int = ROW_CHARACTERS_MAX
 ) -> Iterator[tuple[int, Row]]:
-    """Yield the objects of a JSON file, each with its line: one per line, in a list, or written
-    over several lines. first_max: characters of an object that is not in a list."""
+    """Yield each object of a JSON file with its line number.
+
+    Objects may be one per line, in a list, or spread over several lines. `first_max` limits the
+    characters of an object outside a list.
+    """
     decoder = json.JSONDecoder()
     buffer, at, line, size = "", 0, 1, BLOCK_CHARACTERS
     opened = closed = False
@@ -72,33 +74,36 @@ def json_rows(
             except json.JSONDecodeError as error:
                 number = line + buffer.count("\n", at, error.pos)
                 if not _may_be_incomplete(error, buffer):
-                    raise TrainingError(f"{path}:{number}: not JSON: {error.msg}") from None
+                    raise TrainingError(f"{path}:{number}: invalid JSON: {error.msg}") from None
                 break
             except (ValueError, RecursionError):
-                raise TrainingError(f"{path}:{line}: not JSON that can be read") from None
+                raise TrainingError(
+                    f"{path}:{line}: invalid JSON: a value is too large or too deeply nested"
+                ) from None
             if end - at > (ROW_CHARACTERS_MAX if opened else first_max):
                 raise TrainingError(_too_long(path, line))
             if isinstance(value, str):
                 value = {"text": value}
             if not isinstance(value, dict) or closed:
                 raise TrainingError(
-                    f"{path}:{line}: not a JSON object; each row must be one, like "
-                    '{"text": "..."}'
+                    f'{path}:{line}: each row must be a JSON object, such as {{"text": "..."}}'
                 )
             yield line, value
             line += buffer.count("\n", at, end)
             at, size = end, BLOCK_CHARACTERS
         if len(buffer) - at > (ROW_CHARACTERS_MAX if opened else first_max):
             raise TrainingError(_too_long(path, line))
-        # The incomplete value is parsed again, so double its length at least.
+        # The incomplete value will be parsed again, so at least double the buffer.
         size = max(size, len(buffer) - at)
     if at < len(buffer) or opened != closed:
-        raise TrainingError(f"{path}:{line}: not JSON, or cut off: the last value has no end")
+        raise TrainingError(
+            f"{path}:{line}: invalid JSON: the last value is incomplete; the file may be truncated"
+        )
 
 
 def _too_long(path: Path, line: int) -> str:
     return (
-        f"{path}:{line}: a row of more than {ROW_CHARACTERS_MAX:,} characters; split it into "
+        f"{path}:{line}: the row has more than {ROW_CHARACTERS_MAX:,} characters; split it into "
         "several documents"
     )
 
@@ -109,17 +114,17 @@ def _may_be_incomplete(error: json.JSONDecodeError, buffer: str) -> bool:
 
 
 class _Table(NamedTuple):
-    """A table's names and the row that has them, counted from 0; -1 if there is none."""
+    """A table's column names and the zero-based index of its header row, or -1 if it has none."""
 
     names: list[str]
     header: int
 
 
 def csv_rows(path: Path, text: TextIO, choose: Choose) -> Iterator[tuple[int, Row]]:
-    """Yield the rows of a CSV or TSV file, each with its line.
+    """Yield the rows of a CSV or TSV file, each with its line number.
 
-    Separator and header are found by the names that `choose` recognises, else by the rows' length.
-    Empty rows are skipped.
+    The separator and header are detected from the names that `choose` recognises, or else from the
+    row lengths. Empty rows are skipped.
     """
     # The library's own limit is 128 KiB; it is the same for all readers of a process.
     csv.field_size_limit(ROW_CHARACTERS_MAX)
@@ -128,7 +133,7 @@ def csv_rows(path: Path, text: TextIO, choose: Choose) -> Iterator[tuple[int, Ro
     reader = csv.reader(
         chain(head, text),
         delimiter=separator,
-        # Spaces after separators are no part of the text.
+        # Spaces after separators are not part of the text.
         skipinitialspace=any(name.startswith(" ") for name in table.names[1:]),
         strict=True,
     )
@@ -142,26 +147,26 @@ def csv_rows(path: Path, text: TextIO, choose: Choose) -> Iterator[tuple[int, Ro
 def table_rows(
     path: Path, numbered: Iterable[tuple[int, list[str]]], table: _Table, separator: str
 ) -> Iterator[tuple[int, Row]]:
-    """Yield the rows below a table's header that are not empty."""
+    """Yield the non-empty rows below a table's header."""
     width = len(table.names)
     for at, (number, cells) in enumerate(numbered):
         if at <= table.header or not any(map(str.strip, cells)):
             continue
         if any(cells[width:]):
             raise TrainingError(
-                f"{path}:{number}: {len(cells)} fields, but {width} columns; text "
-                f'that contains "{separator}" needs quotes around it'
+                f"{path}:{number}: the row has {len(cells)} fields, but the table has {width} "
+                f'columns; put quotes around text that contains "{separator}"'
             )
         missing = [None] * (width - len(cells))
         yield number, dict(zip(table.names, [*cells, *missing], strict=False))
 
 
 def _find_table(head: Sequence[str], choose: Choose) -> tuple[str, _Table]:
-    """Return the separator and the table of the most consistent way of reading a file's lines."""
+    """Return the separator and table layout that parse these lines most consistently."""
     found: dict[str, list[list[str]]] = {}
     for separator in SEPARATORS:
         found[separator] = []
-        # A quoted text may go on after these lines.
+        # A quoted field may continue beyond these lines.
         with suppress(csv.Error):
             found[separator].extend(csv.reader(head, delimiter=separator))
     named = {each: table for each in found if (table := named_table(found[each], choose))}
@@ -173,7 +178,7 @@ def _find_table(head: Sequence[str], choose: Choose) -> tuple[str, _Table]:
 
 
 def named_table(rows: Sequence[list[str]], choose: Choose) -> _Table | None:
-    """Return the table below the row with the most names that `choose` recognises, if any."""
+    """Return the table whose header has the most names that `choose` recognises, if any."""
     tables = []
     for number, cells in enumerate(rows):
         with suppress(NoColumns):
@@ -188,13 +193,13 @@ def _fit(rows: Sequence[list[str]], table: _Table, choose: Choose) -> tuple[int,
 
 
 def _usual_width(rows: Sequence[list[str]]) -> tuple[int, int]:
-    """How many rows have the most frequent number of fields above 1, and that number."""
+    """Return the row count and the width of the most common row width above 1."""
     widths = Counter(len(row) for row in rows if len(row) > 1)
     return max(((count, width) for width, count in widths.items()), default=(0, 1))
 
 
 def plain_table(rows: Sequence[list[str]]) -> _Table:
-    """Return a table by its rows' length; a first row of sentences or numbers is no header."""
+    """Infer a table from row lengths. A first row of sentences or numbers is not a header."""
     filled = [sum(map(bool, row)) for row in rows]
     # A title fills one cell, and a header may lack the name of a column.
     most = max(filled, default=0)
@@ -217,14 +222,16 @@ def _shown(separator: str) -> str:
 def parquet_rows(
     path: Path, choose: Choose, *, with_names: bool = False
 ) -> Iterator[tuple[int, Row]]:
-    """Yield the rows of a Parquet file, with the columns that `choose` selects, counted from 1.
+    """Yield a Parquet file's rows, numbered from 1, with the columns that `choose` selects.
 
-    with_names: of labels in place of their numbers, where `datasets` has noted them."""
+    With `with_names`, label IDs are replaced by their names if `datasets` has stored those.
+    """
     try:
         from pyarrow import ArrowException, parquet
     except ImportError:
         raise TrainingError(
-            f"{path}: reading Parquet needs pyarrow; pip install '.[parquet]' in a clone of Shoal"
+            f"{path}: reading Parquet needs pyarrow; run `pip install '.[parquet]'` in a clone of "
+            "Shoal"
         ) from None
     try:
         with parquet.ParquetFile(path, buffer_size=1 << 20) as table:
@@ -241,14 +248,17 @@ def parquet_rows(
 def dataset_rows(
     directory: Path, choose: Choose, *, with_names: bool = False
 ) -> Iterator[tuple[int, Row]]:
-    """Yield the rows of a directory written by `save_to_disk`, counted from 1; of several splits,
-    those of the training split. with_names: as above, and pictures and sound stay bytes."""
+    """Yield the rows of a `save_to_disk` directory, numbered from 1.
+
+    If it has several splits, the training split is read. `with_names` is as in `parquet_rows`, and
+    also leaves images and audio undecoded.
+    """
     try:
         from datasets import DatasetDict, load_from_disk
     except ImportError:
         raise TrainingError(
-            f"{directory}: reading saved datasets needs the library; "
-            "pip install '.[datasets]' in a clone of Shoal"
+            f"{directory}: reading a saved dataset needs the package datasets; run `pip install "
+            "'.[datasets]'` in a clone of Shoal"
         ) from None
     try:
         found: Any = load_from_disk(str(directory))
@@ -258,7 +268,10 @@ def dataset_rows(
     if isinstance(found, DatasetDict):
         if TRAIN_SPLIT not in found:
             names = ", ".join(map(str, list(found)[:8]))
-            raise TrainingError(f'{directory}: no split "{TRAIN_SPLIT}"; name one of {names}')
+            raise TrainingError(
+                f'{directory} has no split "{TRAIN_SPLIT}"; use the subdirectory of one of its '
+                f"splits: {names}"
+            )
         found = found[TRAIN_SPLIT]
     numbers = count(1)
     columns = _chosen(found.column_names, choose)
@@ -271,7 +284,7 @@ def dataset_rows(
 
 
 def _chosen(names: list[str], choose: Choose) -> list[str]:
-    """The columns to read; all where names alone do not say which."""
+    """Return the columns to read, or all of them if the names alone do not decide."""
     try:
         return choose(names)
     except NoColumns:
@@ -283,7 +296,7 @@ def _row(values: Row, features: Mapping[str, Any]) -> Row:
 
 
 def _by_name(value: Any, feature: Any) -> Any:
-    """A label, or a list of them, by the names of a ClassLabel; -1 stands for none."""
+    """Map a label ID, or a list of them, to the names of a ClassLabel. -1 means no label."""
     if not isinstance(feature, Mapping):
         return value
     if isinstance(value, list):
@@ -294,7 +307,7 @@ def _by_name(value: Any, feature: Any) -> Any:
 
 
 def _own(value: Any) -> Any:
-    """A value without the nulls that Arrow gives it for the keys of its neighbours."""
+    """Remove the nulls that Arrow adds for keys that only other rows have."""
     if isinstance(value, Mapping):
         return {key: _own(each) for key, each in value.items() if each is not None}
     return [*map(_own, value)] if isinstance(value, list) else value

@@ -1,8 +1,8 @@
-"""Open a file as text: decompress it, and find out its encoding.
+"""Open a file as text: decompress it and detect its encoding.
 
-What a file says about itself decides, not its name: the first bytes of gzip, zstd, bzip2 and xz,
-and byte-order marks. Without a mark, text is UTF-8, or UTF-16 if every second byte of its spaces
-and digits is zero. Older encodings cannot be told apart, so the user names the one to use.
+Detection uses the content rather than the name: the magic bytes of gzip, zstd, bzip2 and xz, and
+byte-order marks. Without a mark, text is UTF-8, or UTF-16 if every second byte of its spaces and
+digits is zero. Legacy encodings cannot be distinguished, so the user must specify them.
 """
 
 import bz2
@@ -33,18 +33,18 @@ MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-# Control characters that text files contain: tab, line ends, form feed, escape, end of file in DOS.
+# Control characters that occur in text: tab, line ends, form feed, escape and DOS end of file.
 CONTROLS_IN_TEXT = frozenset(b"\t\n\r\f\x1a\x1b")
-# Share of control characters above which a file is not text.
+# The fraction of other control characters above which a file is not text.
 CONTROLS_SHARE_MAX = 0.01
 
 
 @contextmanager
 def open_text(file: BinaryIO, encoding: str | None = None) -> Iterator[TextIO]:
-    """Yield the text of an open file, with "\\n" at the end of lines; the file stays open.
+    """Yield the text of an open file, with "\\n" line ends. The file stays open.
 
-    encoding: of files that are neither marked nor UTF-8. Errors while reading are those that
-    `explained` translates.
+    `encoding` applies to files that have no byte-order mark and are not UTF-8. `explained`
+    translates the errors that reading can raise.
     """
     file.seek(0)
     content = unpacked(file)
@@ -63,8 +63,7 @@ def open_text(file: BinaryIO, encoding: str | None = None) -> Iterator[TextIO]:
 
 
 def is_text(path: Path) -> bool:
-    """Whether a file's beginning is text in an encoding that `open_text` recognises, or in an older
-    one; raises OSError."""
+    """Return whether a file begins with text, in Unicode or a legacy encoding; raises OSError."""
     with path.open("rb") as file:
         try:
             head = _head(unpacked(file))
@@ -92,14 +91,14 @@ def unpacked(file: BinaryIO) -> IO[bytes]:
 
 
 def known_encoding(name: str) -> str:
-    """Return the name of an encoding if Python has it; raises TrainingError."""
+    """Return Python's canonical name for an encoding; raises TrainingError if it is unknown."""
     try:
         "".encode(name)
         return codecs.lookup(name).name
     except (LookupError, ValueError):
         raise TrainingError(
-            f'there is no encoding "{name}"; common ones are cp1252 (Western Europe), cp1250 '
-            "(Central Europe), cp1251 (Cyrillic), shift_jis and gb18030"
+            f'unknown encoding "{name}"; common ones are cp1252 (Western Europe), cp1250 (Central '
+            "Europe), cp1251 (Cyrillic), shift_jis and gb18030"
         ) from None
 
 
@@ -134,8 +133,8 @@ def _encoding(head: bytes) -> str:
     zeros = even or odd
     if bool(even) == bool(odd):
         return "utf-8"
-    # Latin text is half zeros; other text has more control characters than these. A few zeros
-    # alone are damage.
+    # In UTF-16, half the bytes of Latin text are zero, and other scripts also produce other control
+    # bytes. A few zeros alone indicate a damaged UTF-8 file.
     if zeros < len(head) // 4 and _controls(head) == zeros:
         return "utf-8"
     name = "utf-16-be" if even else "utf-16-le"
@@ -145,7 +144,7 @@ def _encoding(head: bytes) -> str:
 
 
 def _controls(text: bytes) -> int:
-    """The number of control characters that text does not contain."""
+    """Count the control characters that do not normally occur in text."""
     return sum(text.count(byte) for byte in range(32) if byte not in CONTROLS_IN_TEXT)
 
 
@@ -161,7 +160,7 @@ def _is_utf8(content: IO[bytes]) -> bool:
 
 
 def _why_not_utf8(path: Path) -> str:
-    """Name the first line that is not text in the file's encoding."""
+    """Describe the first line that cannot be decoded."""
     with path.open("rb") as file:
         for number, line in enumerate(unpacked(file), start=1):
             try:
@@ -171,7 +170,7 @@ def _why_not_utf8(path: Path) -> str:
                 around = line[begin : begin + EXCERPT_CHARACTERS].decode("cp1252", "replace")
                 shown = "".join(each if each.isprintable() else " " for each in around).strip()
                 return (
-                    f"{path}:{number}: not UTF-8; end data with ?encoding=NAME, or convert the "
-                    f'file: with cp1252 (Windows, Western Europe) this line has "{shown}"'
+                    f"{path}:{number}: not UTF-8; convert the file, or append ?encoding=NAME to "
+                    f'the data path. In cp1252 (Windows, Western Europe) this line reads "{shown}"'
                 )
     return f"{path}: its text does not match its byte-order mark; save it again as UTF-8"

@@ -1,4 +1,4 @@
-"""Ask members to let a node in."""
+"""Send a join request to the members of a mesh."""
 
 from collections.abc import Sequence
 
@@ -15,12 +15,12 @@ TIMEOUT_S = 5.0
 
 
 async def ask_to_join(contacts: Sequence[tuple[bytes, str]], operation: bytes) -> list[str]:
-    """Send a signed Join to the contacts until one accepts; membership follows when it is ordered.
+    """Send a signed Join to the contacts until one accepts; membership begins once it is ordered.
 
-    contacts: ids and addresses of join ports. Returns the replies: a reason for each refusal, and
-    "" for the acceptance, which comes last.
+    `contacts` has the IDs and addresses of join ports. Returns the replies: a reason for each
+    refusal, followed by "" if one accepted.
     """
-    said: list[str] = []
+    replies: list[str] = []
     for peer, address in contacts:
         try:
             async with open_channel(address, peer, None) as channel:
@@ -30,7 +30,7 @@ async def ask_to_join(contacts: Sequence[tuple[bytes, str]], operation: bytes) -
             log.info("join.unanswered", address=address, why=error.code().name)
             continue
         if reply.accepted:
-            return [*said, ""]
-        said.append(reply.reason)
+            return [*replies, ""]
+        replies.append(reply.reason)
         log.warning("join.refused", address=address, why=reply.reason)
-    return said
+    return replies

@@ -1,8 +1,9 @@
-"""`shoal promote` and `shoal replace`: as many voters as a mesh needs, also after one is lost.
+"""`shoal promote` and `shoal replace`: keep enough validators, also after losing one.
 
-A quorum of the voters has to say it, so the same command runs at several of them. An approval
-counts only in the epoch in which it was signed, and another change may end that epoch. So each
-command repeats its approvals until all changes are decided. They take effect with the next epochs.
+A change needs the approval of a quorum, so the same command is run on several validators. An
+approval counts only in the epoch in which it was signed, and another change may end that epoch, so
+each command repeats its approvals until all changes are decided. They take effect in the following
+epochs.
 """
 
 import asyncio
@@ -22,29 +23,33 @@ from shoal.node.telemetry.status_client import StatusReply
 from shoal.node.telemetry.voters import answers, voters
 
 LOOK_S = 1.0
-# For a node that has answered before and does not now.
+# Attempts to reach a node that responded earlier but does not now.
 TRIES = 10
-# Why an approval is refused once its change is decided.
+# The reason with which an approval is refused once its change is decided.
 _DECIDED = {ChangeKind.PROMOTE: "validator-already", ChangeKind.EXPEL: "not-a-member"}
 Report = Callable[[str], None]
 T = TypeVar("T")
 
 
 def promote_enough(directory: Path, *, report: Report) -> str:
-    """Have as many willing members vote as make a good number; raises UserError."""
+    """Promote eligible members up to a suitable number of validators; raises UserError."""
 
     async def work() -> str:
         *_, status = await own_node(directory)
         _require_vote(status)
-        coming = voters(status).coming
-        if not coming:
+        promoted = voters(status).coming
+        if not promoted:
             return (
-                f"nothing to do: {status.consensus.validators} vote, and too few others answer and "
-                f"may vote; invite them with `shoal invite {directory} --role validator`"
+                f"nothing to do: the validator count is {status.consensus.validators}, and too "
+                "few other members are online and eligible to raise it; invite more with `shoal "
+                f"invite {directory} --role validator`"
             )
-        await _execute(directory, _promotions(coming), "promote DIR", report)
-        names = ", ".join(each[:8] for each in coming)
-        return f"decided: {status.consensus.validators + len(coming)} will vote, also {names}"
+        await _execute(directory, _promotions(promoted), "promote DIR", report)
+        names = ", ".join(each[:8] for each in promoted)
+        return (
+            f"decided: promoting {names}, for a total of "
+            f"{status.consensus.validators + len(promoted)} validators"
+        )
 
     return asyncio.run(work())
 
@@ -52,15 +57,17 @@ def promote_enough(directory: Path, *, report: Report) -> str:
 def replace(
     directory: Path, member: str, *, invited: Callable[[Invitation], None], report: Report
 ) -> str:
-    """Expel a lost member and have another one vote in its place; returns what was done.
+    """Expel a lost member and promote another in its place; returns a summary.
 
-    invited: is given an invitation if nobody can take the place yet. Raises UserError.
+    `invited` is called with an invitation if there is no replacement yet. Raises UserError.
     """
 
     async def work() -> str:
         identity, _, _, status = await own_node(directory)
         if any(each.node_id.startswith(member.lower()) for each in status.evicted):
-            return f"{member} is out already; for others to vote: shoal promote {directory}"
+            return (
+                f"{member} is already expelled; to add validators, run: shoal promote {directory}"
+            )
         lost = member_named(member, status).hex()
         votes = _require_lost(lost, status, directory)
         if not votes or not voters(status).willing:
@@ -70,14 +77,16 @@ def replace(
 
         changes = [Change(ChangeKind.EXPEL, bytes.fromhex(lost)), *_promotions(newcomer)]
         await _execute(directory, changes, f"replace DIR {lost[:8]}", report)
-        instead = "".join(f", and {each[:8]} will vote in its place" for each in newcomer)
-        return f"{lost[:8]} is out{instead}"
+        replacement = "".join(
+            f", and {each[:8]} will replace it as a validator" for each in newcomer
+        )
+        return f"{lost[:8]} is expelled{replacement}"
 
     return asyncio.run(work())
 
 
-async def _patiently(ask: Callable[[], Awaitable[T]]) -> T:
-    """Ask the running node again where it is too busy to answer; raises UnreachableError."""
+async def _with_retries(ask: Callable[[], Awaitable[T]]) -> T:
+    """Retry a request while the running node is too busy to respond; raises UnreachableError."""
     for _ in range(TRIES - 1):
         try:
             return await ask()
@@ -87,23 +96,23 @@ async def _patiently(ask: Callable[[], Awaitable[T]]) -> T:
 
 
 async def _successor(directory: Path) -> tuple[str, ...]:
-    """Wait for a member that can vote in the place of another."""
+    """Wait for a member that is eligible to become a validator."""
     while True:
-        *_, status = await _patiently(lambda: own_node(directory))
+        *_, status = await _with_retries(lambda: own_node(directory))
         if willing := voters(status).willing:
             return willing[:1]
         await asyncio.sleep(LOOK_S)
 
 
 async def _execute(directory: Path, changes: list[Change], command: str, report: Report) -> None:
-    """Approve changes until they are decided. command: what the others have to run too."""
-    has_said = False
+    """Approve changes until they are decided. `command` is what other validators must run."""
+    reported = False
     while True:
-        identity, mesh_id, address, status = await _patiently(lambda: own_node(directory))
+        identity, mesh_id, address, status = await _with_retries(lambda: own_node(directory))
         consensus, open_changes = status.consensus, []
         for change in changes:
             operation = approval(identity, mesh_id, consensus.epoch, change)
-            reason = await _patiently(partial(offer, address, identity, operation))
+            reason = await _with_retries(partial(offer, address, identity, operation))
             if reason == _DECIDED[change.kind]:
                 continue
             if reason not in ("", "wrong-epoch"):
@@ -111,12 +120,12 @@ async def _execute(directory: Path, changes: list[Change], command: str, report:
             open_changes.append(change)
         if not open_changes:
             return
-        if not has_said and consensus.quorum > 1:
+        if not reported and consensus.quorum > 1:
             report(
-                f"approved here; {consensus.quorum} of {consensus.validators} validators have to "
-                f"run it: shoal {command}"
+                f"this node has approved; {consensus.quorum} of {consensus.validators} validators "
+                f"must run: shoal {command}"
             )
-        changes, has_said = open_changes, True
+        changes, reported = open_changes, True
         await asyncio.sleep(LOOK_S)
 
 
@@ -126,21 +135,24 @@ def _promotions(members: tuple[str, ...]) -> list[Change]:
 
 def _require_vote(status: StatusReply) -> None:
     if status.role != "validator":
-        raise UserError("this node has no vote; run the command at one that has (`shoal peers`)")
+        raise UserError(
+            "this node is not a validator; run the command on a validator (`shoal peers` lists "
+            "them)"
+        )
 
 
 def _require_lost(lost: str, status: StatusReply, directory: Path) -> bool:
-    """Return whether a lost member votes; raises UserError if it cannot or need not be replaced."""
+    """Return whether a lost member is a validator; raises UserError if it cannot be replaced."""
     _require_vote(status)
-    seen = voters(status)
-    if seen.spare < 0:
+    validators = voters(status)
+    if validators.spare < 0:
         raise UserError(
-            f"{seen.sentence}, so nothing can be decided; start the others again, or found a new "
-            f"mesh with what this one has learned: {new_mesh(directory)}"
+            f"{validators.sentence}, so the mesh cannot decide anything; restart the missing "
+            f"validators, or create a new mesh from this one's model: {new_mesh(directory)}"
         )
     found = next((peer for peer in status.peers if peer.node_id == lost), None)
     if found is None:
-        raise UserError("this is the node itself; run the command at another one")
+        raise UserError("a node cannot replace itself; run the command on another validator")
     if answers(found):
-        raise UserError(f"{lost[:8]} answers, so it is not lost; stop it first")
+        raise UserError(f"{lost[:8]} is still online; stop it before replacing it")
     return found.validator

@@ -1,6 +1,6 @@
-"""Reach a mesh from outside: its contact, the members that it knows, and what they have to offer.
+"""Contact a mesh from outside: find its members and download its genesis and newest checkpoint.
 
-For joining nodes and followers, which talk to the members' join ports.
+Used by joining nodes and followers, which connect to the members' join ports.
 """
 
 import asyncio
@@ -43,11 +43,11 @@ CONNECT_TIMEOUT_S = 5.0
 
 
 class FetchedMesh(NamedTuple):
-    """What a machine outside the mesh has fetched and checked.
+    """What a non-member has downloaded and verified.
 
-    anchor: of the genesis, None for a follower; members: those that the contact has links to;
-    join_ports: their addresses by id; part: the chunks of the newest checkpoint, None if there is
-    none or it is here already.
+    `anchor` is the genesis anchor, or None for a follower. `members` are those that the contact is
+    connected to, and `join_ports` their addresses by ID. `part` has the chunks of the newest
+    checkpoint, or is None if there is none or it is already on disk.
     """
 
     genesis: Genesis
@@ -69,15 +69,15 @@ async def fetch_mesh(
     accept: Callable[[Genesis], None] = lambda genesis: None,
     check: Callable[[Genesis], None] = lambda genesis: None,
 ) -> FetchedMesh:
-    """Fetch the genesis and the newest checkpoint of a mesh from `address`, for `directory`.
+    """Fetch the genesis and the newest checkpoint of a mesh from the join port at `address`.
 
-    invitation: names the mesh and an epoch of its history. contact: the id required at `address`,
-    which is a join port; None trusts any. follows: without ever joining, so the first model is not
-    needed. accept: may refuse the mesh before any model is fetched, and must be quick. check: may
-    refuse it before the newest model is fetched; called in a thread.
+    `invitation` identifies the mesh and an epoch of its history. `contact` is the ID required at
+    `address`; None trusts any. With `follows`, the node never joins and so does not need the
+    initial model. `accept` may reject the mesh before any model is fetched, and must be quick.
+    `check` may reject it before the newest model is fetched, and runs in a thread.
 
-    Raises UnreachableError if nobody answers, UserError if the data is invalid, or not from the
-    mesh or history of the invitation or the directory.
+    Raises UnreachableError if no member responds, and UserError if the data is invalid or belongs
+    to another mesh or history than the invitation or the directory.
     """
     async with connected(address, contact) as (contact, stub):
         try:
@@ -100,7 +100,7 @@ async def fetch_mesh(
             if part is not None and (described := part.description()) is not None:
                 require_same_history(certifier.epochs(described), invitation)
         except transfers.FetchFailed as error:
-            raise UnreachableError(f"{address} did not send the mesh: {error}") from None
+            raise UnreachableError(f"cannot download the mesh from {address}: {error}") from None
         except (PeerError, GossipError, ConsensusError) as error:
             raise UserError(f"{address} sent invalid data: {error}") from None
     return FetchedMesh(genesis, anchor, tokenizer, certifier, others, known, part)
@@ -114,8 +114,8 @@ def write_mesh(directory: Path, fetched: FetchedMesh) -> None:
     if fetched.part is not None:
         writer = CheckpointWriter(checkpoints, genesis, fetched.tokenizer, fetched.certifier)
         writer.write_fetched(fetched.part)
-    for left in (*checkpoints.glob(".*.part"), *checkpoints.glob(".*.new")):
-        shutil.rmtree(left, ignore_errors=True)
+    for leftover in (*checkpoints.glob(".*.part"), *checkpoints.glob(".*.new")):
+        shutil.rmtree(leftover, ignore_errors=True)
 
 
 @asynccontextmanager
@@ -128,43 +128,43 @@ async def connected(address: str, contact: bytes | None) -> "AsyncIterator[tuple
         try:
             await asyncio.wait_for(channel.channel_ready(), CONNECT_TIMEOUT_S)
         except TimeoutError:
-            raise await asyncio.to_thread(_why_not, address, contact) from None
+            raise await asyncio.to_thread(_diagnose, address, contact) from None
         yield contact, strict_stub(channel)
 
 
-def _why_not(address: str, contact: bytes) -> UserError:
-    """Why the connection failed: no answer, or another node."""
+def _diagnose(address: str, contact: bytes) -> UserError:
+    """Diagnose a failed connection: no response, or a different node."""
     try:
         found = who_answers(address, CONNECT_TIMEOUT_S)
     except UnreachableError as error:
         return error
     return UserError(
-        f"{short(found)} answers at {address}, not {short(contact)}; check the address, or name "
-        "that member with --trust-id"
+        f"the node at {address} has the ID {short(found)}, not {short(contact)}; check the "
+        "address, or pass that member's ID with --trust-id"
     )
 
 
 async def acquaintances(stub: "Stub", mesh_id: bytes) -> list[Contact]:
-    """The contact and the members that it has links to, including those that joined later.
+    """Return the contact and the members it is connected to, including later joiners.
 
-    It may name anyone, since everything they send is verified.
+    The contact may list anyone, because everything that they send is verified.
     """
     try:
-        said = await transfers.fetch_contacts(stub, mesh_id)
+        contacts = await transfers.fetch_contacts(stub, mesh_id)
     except (transfers.FetchFailed, PeerError) as error:
         log.info("join.members-unknown", why=str(error))
         return []
-    return [each for each in said if is_sound(each)]
+    return [each for each in contacts if is_sound(each)]
 
 
-def is_sound(said: Contact) -> bool:
-    """Whether a stranger's text is safe to write to node.toml."""
-    return is_sound_address(said.address) and is_sound_address(said.join_address)
+def is_sound(contact: Contact) -> bool:
+    """Return whether an untrusted contact's addresses are safe to write to node.toml."""
+    return is_sound_address(contact.address) and is_sound_address(contact.join_address)
 
 
 @asynccontextmanager
 async def open_holders(known: Mapping[bytes, str]) -> "AsyncIterator[Holders]":
-    """Clients of all members whose join port is known."""
+    """Yield clients for all members whose join port is known."""
     channels = {short(peer): open_channel(each, peer, None) for peer, each in known.items()}
     try:
         yield {each: strict_stub(channel) for each, channel in channels.items()}
@@ -176,19 +176,19 @@ async def open_holders(known: Mapping[bytes, str]) -> "AsyncIterator[Holders]":
 async def fetch_newest(
     holders: "Holders", genesis: Genesis, certifier: CertificateCache, directory: Path
 ) -> ChunkDirectory | None:
-    """Fetch the newest checkpoint in chunks; None if the complete one here is as new."""
+    """Fetch the newest checkpoint in chunks; None if the local one is already as recent."""
     return await fetch_checkpoint(
         mesh_id=genesis.mesh_id,
         holders=holders,
         certify=certifier.check,
         directory=directory,
         anchor_bytes=4 * genesis.schema.layout.total,
-        above=await asyncio.to_thread(_newest_whole, directory),
+        above=await asyncio.to_thread(_newest_complete, directory),
         meters=Meters(),
     )
 
 
-def _newest_whole(directory: Path) -> int:
+def _newest_complete(directory: Path) -> int:
     """The height of the checkpoint that an earlier attempt completed, or 0."""
     names = [path.name for path in directory.glob("*") if path.is_dir()]
     return max((int(name) for name in names if name.isdecimal()), default=0)
@@ -197,12 +197,12 @@ def _newest_whole(directory: Path) -> int:
 def require_same_mesh(directory: Path, genesis: Genesis) -> None:
     """Raise UserError if the directory has checkpoints from an interrupted join of another mesh."""
     try:
-        begun = parse_document((directory / "genesis" / "genesis.json").read_bytes())
+        existing = parse_document((directory / "genesis" / "genesis.json").read_bytes())
     except (OSError, PeerError):
         # Not written, or incomplete.
         return
-    if begun.mesh_id != genesis.mesh_id:
+    if existing.mesh_id != genesis.mesh_id:
         raise UserError(
-            f"{directory} contains an incomplete node of mesh {begun.mesh_id.hex()}, but that "
-            f"node is of mesh {genesis.mesh_id.hex()}; name a new directory"
+            f"{directory} contains an unfinished join of mesh {existing.mesh_id.hex()}, but you "
+            f"are joining mesh {genesis.mesh_id.hex()}; use a new directory"
         )

@@ -1,4 +1,4 @@
-"""What a node would learn from a source, for `shoal data`: the same reading as in training."""
+"""Preview a data source for `shoal data`, reading it exactly as training does."""
 
 import itertools
 from dataclasses import dataclass
@@ -29,14 +29,15 @@ from shoal.training.report import Report
 from shoal.training.summary import Summary
 from shoal.training.tokenizer import Tokenizer
 
-# Parts of an example's text, and whether the model learns to write them.
+# The parts of an example's text, each with whether it is a training target.
 Example = list[tuple[str, bool]]
+# Quantiles of the document length, by their keys in the JSON output.
 LENGTHS = {"median": 0.5, "of 9 in 10": 0.9, "longest": 1.0}
 
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """Facts about a source, and its first documents."""
+    """Statistics of a data source, and its first documents."""
 
     files: list[str]
     summary: Summary
@@ -47,13 +48,15 @@ class Preview:
         """Return the facts as text."""
         found = self.summary
         share = 100 * found.learned / max(1, found.tokens)
-        lengths = ", ".join(f"{name} {found.length_at(at):,}" for name, at in LENGTHS.items())
+        median, p90, longest = map(found.length_at, LENGTHS.values())
+        lengths = f"median {median:,}, 90th percentile {p90:,}, longest {longest:,}"
         lines = [
             f"files:     {len(self.files):,}",
             f"documents: {found.documents:,}, of which {found.conversations:,} are conversations",
-            f"tokens:    {found.tokens:,}, of which {found.learned:,} are learned ({share:.0f} %)",
+            f"tokens:    {found.tokens:,}, of which {found.learned:,} are training targets "
+            f"({share:.0f}%)",
             f"lengths:   {lengths} tokens; {found.longer_than(self.sequence):,} documents are "
-            f"longer than train.sequence, {self.sequence:,}",
+            f"longer than train.sequence ({self.sequence:,})",
         ]
         return lines + _remarks(found)
 
@@ -75,7 +78,7 @@ class Preview:
 
 @dataclass(frozen=True, slots=True)
 class KindPreview:
-    """The same for a classifier and its like."""
+    """The preview for a built-in task, such as classification."""
 
     task: str
     found: Read
@@ -101,7 +104,7 @@ class KindPreview:
 
 
 def _remarks(found: Report | Summary) -> list[str]:
-    left_out = [f"left out:  {file}: {why}" for file, why in found.left_out.items()]
+    left_out = [f"skipped:   {file}: {why}" for file, why in found.left_out.items()]
     return left_out + [f"note:      {file}: {why}" for file, why in found.notes.items()]
 
 
@@ -119,49 +122,51 @@ def _plain(found: Report | Summary, examples: list[Example]) -> dict[str, Any]:
 def preview(
     source: str, model: Path | None, *, sequence: int | None, examples: int, task: str | None = None
 ) -> Preview | KindPreview:
-    """Read a source as a node with this model would; raises UserError, and UnreachableError from
-    the hub.
+    """Read a data source as a node with this model would.
 
-    source, task: as in `make_mesh`. sequence: tokens per sequence; None for that of a new mesh.
+    `source` and `task` are as in `make_mesh`. `sequence` is the tokens per sequence, or None for
+    the length that a new mesh would use. Raises UserError, or UnreachableError for the Hub.
     """
     config_file, base, tokenizer = model_parts(local_model(model))
     config = read_model_config(config_file)
 
-    def told(done: int, of: int) -> None:
-        report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
+    def on_progress(done: int, of: int) -> None:
+        report_progress(f"reading {source} (MB)", done // 10**6, of // 10**6)
 
     try:
         if kind := wanted_kind(config, base, absolute_source(source), task):
             read = read_examples(kind, local_data(absolute_source(source)))
             return KindPreview(kind.name, read, [*map(_pair, read.pairs[:examples])])
         if task is not None:
-            raise UserError(f"--task needs a pretrained --model, and one of {', '.join(KINDS)}")
+            raise UserError(
+                f"--task needs a pretrained --model and must be one of {', '.join(KINDS)}"
+            )
         start = Start.of(config, base, None, tokenizer=tokenizer).with_sampling_rule()
         assert start.tokenizer is not None
         chosen = {} if sequence is None else {SETTING: sequence}
-        documents = documents_of(local_data(absolute_source(source)), told)
+        documents = documents_of(local_data(absolute_source(source)), on_progress)
         encoder = DocumentEncoder(start.tokenizer, one_stream=is_masked_lm(start.config))
         summary = describe(documents, encoder)
         whole = is_by_epochs(start.config)
         length = fitting_sequence(chosen, room_of(start.config), summary, whole=whole)
         first = itertools.islice(itertools.chain.from_iterable(batches(documents)), examples)
-        shown = [_example(each, start.tokenizer) for each in encoder.encode([*first])]
+        previews = [_example(each, start.tokenizer) for each in encoder.encode([*first])]
         stamps = documents.stamps() if isinstance(documents, FileDocuments) else []
     except TrainingError as error:
         raise UserError(str(error)) from None
-    return Preview([name for name, _, _ in stamps], summary, length, shown)
+    return Preview([name for name, _, _ in stamps], summary, length, previews)
 
 
 def _pair(pair: Pair) -> Example:
-    given = f"{pair.file}, row {pair.row}" if isinstance(pair.given, bytes) else str(pair.given)
-    wanted = pair.wanted
-    if isinstance(wanted, list):
-        wanted = "; ".join(f"{label}: {given[start:end]}" for label, start, end in wanted)
-    return [(f"{given}\n", False), (wanted, True)]
+    inputs = f"{pair.file}, row {pair.row}" if isinstance(pair.given, bytes) else str(pair.given)
+    target = pair.wanted
+    if isinstance(target, list):
+        target = "; ".join(f"{label}: {inputs[start:end]}" for label, start, end in target)
+    return [(f"{inputs}\n", False), (target, True)]
 
 
 def _example(encoded: Encoded, tokenizer: Tokenizer) -> Example:
-    """The text of a document's tokens, in parts that are learned and parts that are not."""
+    """Decode a document's tokens into runs that are training targets and runs that are not."""
     learned = (encoded.marks & LEARNED).astype(bool)
     changes = np.flatnonzero(np.diff(learned)) + 1
     parts = np.split(encoded.tokens, changes)

@@ -1,9 +1,9 @@
 """Fetch the genesis from one member, and a large tokenizer from several.
 
-The mesh id authenticates the document, and the document all the rest. A tokenizer that fits into
-one message comes with the document. For a larger one the sender lists its chunks, which are fetched
-from all members that have them (replication/fetch.py) and checked against the document once
-assembled. Chunks are kept when a join is interrupted, and are not fetched again.
+The mesh ID authenticates the genesis document, which authenticates everything else. A tokenizer
+that fits into one message comes with the document. For a larger one the sender lists its chunks,
+which are fetched from all members that have them (replication/fetch.py) and checked against the
+document once assembled. Chunks are kept when a join is interrupted, and are not fetched again.
 """
 
 import asyncio
@@ -35,11 +35,10 @@ GENESIS = 0
 async def fetch_genesis(
     stub: "Stub", pinned: bytes, accept: Callable[[Genesis], None], *, with_anchor: bool
 ) -> tuple[Genesis, GenesisParts, bytes | None]:
-    """Return the genesis of the mesh `pinned`, the tokenizer or its list of chunks, and the anchor
-    if it is wanted.
+    """Return the genesis of the mesh `pinned`, its tokenizer or chunk list, and its anchor.
 
-    accept: may refuse the mesh before the anchor arrives, and must be quick. Raises UserError for
-    another mesh, PeerError, and FetchFailed.
+    The anchor is None unless `with_anchor` is set. `accept` may reject the mesh before the anchor
+    arrives, and must be quick. Raises UserError for another mesh, PeerError and FetchFailed.
     """
     parsed: list[Genesis] = []
 
@@ -47,8 +46,8 @@ async def fetch_genesis(
         genesis = parse_document(parts.document)
         if genesis.mesh_id != pinned:
             raise UserError(
-                f"wrong mesh: that node is of mesh {genesis.mesh_id.hex()}, but the invitation is "
-                f"for {pinned.hex()}; check the address and the invitation"
+                f"wrong mesh: that node belongs to mesh {genesis.mesh_id.hex()}, but the "
+                f"invitation is for {pinned.hex()}; check the address and the invitation"
             )
         accept(genesis)
         if not parts.pieces:
@@ -66,39 +65,38 @@ async def fetch_genesis(
 async def fetch_tokenizer(
     genesis: Genesis, parts: GenesisParts, holders: "Holders", directory: Path
 ) -> dict[str, bytes]:
-    """Return the tokenizer's files, checked; chunks that did not come with the genesis are fetched
-    from `holders`.
+    """Return the verified tokenizer files, fetching missing chunks from `holders`.
 
-    directory: for checkpoints. Raises FetchFailed with a chunk that nobody has, and PeerError if
-    the chunks do not match the document.
+    `directory` is the checkpoints directory. Raises FetchFailed if no member has a chunk, and
+    PeerError if the chunks do not match the document.
     """
     if not parts.pieces:
         return parts.files
-    kept = ChunkDirectory(part_path(directory, GENESIS), GENESIS, 0)
+    store = ChunkDirectory(part_path(directory, GENESIS), GENESIS, 0)
     sizes = {
         address: chunk_size(file.size, index)
         for file in parts.pieces.values()
         for index, address in enumerate(file.addresses)
     }
-    here = await asyncio.to_thread(kept.verified, sizes)
-    log.info("tokenizer.fetching", chunks=len(sizes), here=len(here), holders=len(holders))
+    present = await asyncio.to_thread(store.verified, sizes)
+    log.info("tokenizer.fetching", chunks=len(sizes), here=len(present), holders=len(holders))
     await ChunkFetch(
         mesh_id=genesis.mesh_id,
         height=GENESIS,
         manifest=parts.addresses,
-        sizes={each: sizes[each] for each in parts.addresses if each not in here},
+        sizes={each: sizes[each] for each in parts.addresses if each not in present},
         holders=holders,
-        keep=kept.write,
+        keep=store.write,
         meters=Meters(),
         settings=FetchSettings(),
     ).run()
-    files = await asyncio.to_thread(_assemble, kept, parts.pieces)
+    files = await asyncio.to_thread(_assemble, store, parts.pieces)
     genesis.check_tokenizer({**parts.files, **files})
     return {**parts.files, **files}
 
 
-def _assemble(kept: ChunkDirectory, files: dict[str, FilePieces]) -> dict[str, bytes]:
+def _assemble(store: ChunkDirectory, files: dict[str, FilePieces]) -> dict[str, bytes]:
     return {
-        name: b"".join(kept.read(address) or b"" for address in file.addresses)
+        name: b"".join(store.read(address) or b"" for address in file.addresses)
         for name, file in files.items()
     }

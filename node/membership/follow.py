@@ -1,13 +1,13 @@
-"""Keep a mesh's newest certified model on this disk without being a member.
+"""Keep a local copy of a mesh's newest certified model without being a member.
 
-A follower fetches one checkpoint whole. From then on it fetches the signed deltas of each cut, adds
-them as members do, and compares the root that a quorum certified. Where there are none for it, it
-fetches the next checkpoint whole: when it was away for longer than members keep them, when its
-invitation has ended, and when the deltas are larger than the model.
+A follower downloads one full checkpoint. From then on it fetches the signed deltas of each cut,
+applies them as members do, and compares the result with the root that a quorum certified. It falls
+back to a full checkpoint when it was offline for longer than members keep deltas, when its
+invitation has expired, or when the deltas are larger than the model.
 
-    DIR/genesis/       the document and the tokenizer
+    DIR/genesis/       the genesis document and the tokenizer
     DIR/checkpoints/   the newest certified checkpoints, as in a node's directory
-    DIR/invitation     asked for with each request for deltas
+    DIR/invitation     presented with each request for deltas
     DIR/follow.json    the members' join ports
 """
 
@@ -53,17 +53,18 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 FOLLOW_NAME = "follow.json"
-# Complete checkpoints to keep: the newest, and the one that answers may still come from.
+# Complete checkpoints to keep: the newest, and the one that may still be serving requests.
 KEPT = 2
-# Seconds between questions for the next checkpoint: a share of the time that the last one took.
+# The polling interval for the next checkpoint is a fraction of the time that the last one took.
 ASK_MIN_S, ASK_MAX_S, ASK_SHARE = 0.5, 30.0, 0.25
-# Members delete checkpoints, so the next one may never come. Seconds until the newest is asked for.
+# Members delete checkpoints, so the next one may never arrive. After this many seconds, request the
+# newest instead.
 NEWEST_EVERY_S = 30.0
-# Members measure a checkpoint some time after it is there.
+# Members evaluate a checkpoint some time after it is committed.
 BEST_EVERY_S = 10.0
-# Seconds until the members' addresses are looked up again, and between attempts to reach any.
+# Seconds between refreshes of the members' addresses, and between retries while offline.
 ADDRESSES_EVERY_S, ALONE_S = 600.0, 5.0
-# What a member's answer may be refused for.
+# The errors for which a member's response is rejected.
 INVALID = (PeerError, GossipError, ConsensusError, FrameError)
 
 
@@ -72,8 +73,8 @@ async def begin_following(
 ) -> None:
     """Fetch a mesh's newest checkpoint from `address` into a new directory.
 
-    Waits until somebody answers, and continues after an interruption. Otherwise raises as
-    `fetch_mesh` does.
+    Retries until a member responds, and resumes after an interruption. Other errors are as in
+    `fetch_mesh`.
     """
     while True:
         try:
@@ -100,10 +101,10 @@ def _write_contacts(directory: Path, join_ports: dict[bytes, str]) -> None:
 
 
 class Follower:
-    """Fetches each new checkpoint of a directory that `begin_following` made."""
+    """Keeps a directory that `begin_following` created up to date."""
 
     def __init__(self, directory: Path, clock: Callable[[], float] = time.time) -> None:
-        """clock: seconds since 1970. Raises DamagedError or UserError if files are damaged."""
+        """`clock` returns Unix time. Raises DamagedError or UserError if files are damaged."""
         self._directory = directory
         self._clock = clock
         self._genesis, tokenizer = load_document(directory / "genesis")
@@ -117,19 +118,19 @@ class Follower:
             self._contacts = {bytes.fromhex(each[:64]): split_peer(each)[1] for each in contacts}
         except (OSError, ValueError, LookupError, TypeError) as error:
             raise UserError(f"{directory / FOLLOW_NAME} cannot be read: {error}") from None
-        # When a member last said that there is no newer checkpoint than the one here.
+        # When a member last confirmed that the local checkpoint is the newest.
         self.checked_s = self._written_s()
         self._newest_asked_s = 0.0
         self._turn = 0
-        self._is_alone = False
-        # Set once a checkpoint is here.
+        self._is_offline = False
+        # Set once a checkpoint is on disk.
         self.begun = asyncio.Event()
         if self.height:
             self.begun.set()
 
     @property
     def height(self) -> int:
-        """The newest checkpoint's, 0 before the first."""
+        """The height of the newest local checkpoint, or 0 if there is none."""
         return max(self._writer.store.heights(), default=0)
 
     def _written_s(self) -> float:
@@ -138,28 +139,28 @@ class Follower:
 
     @property
     def age_s(self) -> float:
-        """Seconds for which nobody has confirmed that the model here is the newest."""
+        """Seconds since a member last confirmed that the local model is the newest."""
         return max(0.0, self._clock() - self.checked_s)
 
     async def run(self) -> None:
-        """Fetch what is new; never returns."""
+        """Fetch new checkpoints forever."""
         while True:
             await self._follow_for(ADDRESSES_EVERY_S)
-            if self._is_alone:
+            if self._is_offline:
                 await asyncio.sleep(ALONE_S)
 
-    def _note(self, *, is_alone: bool) -> None:
-        """Log when nobody answers any more, and when somebody does again."""
-        if is_alone and not self._is_alone:
+    def _log_connectivity(self, *, is_offline: bool) -> None:
+        """Log transitions between offline and online."""
+        if is_offline and not self._is_offline:
             log.warning("follow.offline", height=self.height, unchecked_s=round(self.age_s))
-        if self._is_alone and not is_alone:
+        if self._is_offline and not is_offline:
             log.info("follow.online", height=self.height)
-        self._is_alone = is_alone
+        self._is_offline = is_offline
 
     async def _follow_for(self, seconds: float) -> None:
-        """Fetch what is new for some time, or until nobody answers."""
+        """Fetch new checkpoints for `seconds`, or until no member responds."""
         loop = asyncio.get_running_loop()
-        began = moved = asked_best = loop.time()
+        began = advanced_at = asked_best = loop.time()
         pause = ASK_MIN_S
         async with open_holders(self._contacts) as holders:
             while loop.time() < began + seconds:
@@ -167,28 +168,28 @@ class Follower:
                     is_new = await self.advance(holders)
                 except transfers.FetchFailed as error:
                     log.debug("follow.unanswered", why=str(error))
-                    self._note(is_alone=True)
+                    self._log_connectivity(is_offline=True)
                     return
-                self._note(is_alone=False)
+                self._log_connectivity(is_offline=False)
                 if is_new or loop.time() > asked_best + BEST_EVERY_S:
                     asked_best = loop.time()
                     await self.learn_the_best(holders)
                 if is_new:
                     now = loop.time()
-                    pause = min(ASK_MAX_S, max(ASK_MIN_S, ASK_SHARE * (now - moved)))
-                    moved = now
+                    pause = min(ASK_MAX_S, max(ASK_MIN_S, ASK_SHARE * (now - advanced_at)))
+                    advanced_at = now
                 else:
                     await asyncio.sleep(pause)
             await self._look_up_addresses(holders)
 
     async def learn_the_best(self, holders: "Holders") -> None:
-        """Name the checkpoint that a member calls the best, if there is one and it is here."""
+        """Mark the checkpoint that a member reports as the best, if it is on disk."""
         for stub in holders.values():
             try:
-                told = await transfers.fetch_best(stub, self._genesis.mesh_id)
+                reported = await transfers.fetch_best(stub, self._genesis.mesh_id)
             except transfers.FetchFailed:
                 continue
-            best = told if told in self._writer.store.heights() else None
+            best = reported if reported in self._writer.store.heights() else None
             if best != best_height(self._directory):
                 await asyncio.to_thread(name_best, self._directory, best)
                 log.info("follow.best", height=best)
@@ -203,27 +204,29 @@ class Follower:
                 return
 
     async def advance(self, holders: "Holders") -> bool:
-        """Fetch a newer checkpoint, if there is one; returns whether there was.
+        """Fetch a newer checkpoint if there is one, and return whether there was.
 
-        holders: clients of members' join ports. Raises FetchFailed if nobody answers.
+        `holders` are clients of the members' join ports. Raises FetchFailed if none responds.
         """
-        moved = await self._next(holders) if self.height else None
-        if moved is None:
-            moved = await self._newest(holders)
+        advanced = await self._next(holders) if self.height else None
+        if advanced is None:
+            advanced = await self._newest(holders)
             self._newest_asked_s = self._clock()
-        if moved:
+        if advanced:
             self.begun.set()
             await asyncio.to_thread(self._remove_old)
         self.checked_s = self._clock()
-        return moved
+        return advanced
 
     async def _next(self, holders: "Holders") -> bool | None:
-        """Fetch the checkpoint after the one here by its deltas; returns whether there is one yet,
-        None if it must be fetched whole, or may be deleted already."""
+        """Build the next checkpoint from its deltas, and return whether it exists yet.
+
+        Returns None if a full download is needed or the next checkpoint may already be deleted.
+        """
         unanswered = ""
         was_refused = False
         for _ in holders:
-            # Another one each time, since one of them may lag behind.
+            # Rotate through the members, because one of them may lag behind.
             self._turn += 1
             name, stub = [*holders.items()][self._turn % len(holders)]
             try:
@@ -245,13 +248,15 @@ class Follower:
             else:
                 return True
         if was_refused:
-            # Perhaps the checkpoint here is damaged.
+            # The local checkpoint may be damaged.
             return None
         raise transfers.FetchFailed(unanswered)
 
     async def _is_far_behind(self, stub: "Stub") -> bool:
-        """Whether all deltas since the last absence are larger than the newest checkpoint, by the
-        size of the last ones here. Raises as `fetch_description`."""
+        """Return whether the missed deltas are likely larger than the newest checkpoint.
+
+        The estimate uses the size of the last local deltas. Raises like `fetch_description`.
+        """
         if self.age_s < NEWEST_EVERY_S:
             return False
         newest = await transfers.fetch_description(stub, self._genesis.mesh_id, 0)
@@ -260,8 +265,11 @@ class Follower:
         return (newest.height - self.height) * size > newest.anchor_bytes
 
     async def _add_deltas(self, stub: "Stub", described: Description) -> bool:
-        """Fetch the deltas of the next cut and write its checkpoint; returns whether the member
-        gives them, and they are worth it. Raises FetchFailed, or one of INVALID."""
+        """Fetch the deltas of the next cut and write its checkpoint.
+
+        Returns False if the member does not provide them or they are larger than the model. Raises
+        FetchFailed or one of INVALID.
+        """
         found = await asyncio.to_thread(self._writer.certifier.check, described)
         count = len(found.cut)
         if self._genesis.rule.cut_bytes(found.terms, count) > described.anchor_bytes:
@@ -279,7 +287,7 @@ class Follower:
         return True
 
     async def _earlier_cut(self, stub: "Stub", height: int) -> Deltas:
-        """From the disk; a checkpoint that was fetched whole has none there."""
+        """Load an earlier cut from disk, or fetch it if its checkpoint was a full download."""
         deltas = await asyncio.to_thread(self._writer.kept_cut, height)
         if deltas is None:
             described = await transfers.fetch_description(stub, self._genesis.mesh_id, height)
@@ -287,12 +295,12 @@ class Follower:
         return deltas
 
     async def _fetch_cut(self, stub: "Stub", described: Description) -> tuple[Deltas, int]:
-        """The deltas of a checkpoint, and their bytes."""
-        place = self._writer.store.directory / ".deltas.new"
+        """Return the deltas of a checkpoint and their size in bytes."""
+        path = self._writer.store.directory / ".deltas.new"
         found = await asyncio.to_thread(self._writer.certifier.check, described)
         item_bytes = 4 + BLOB_OVERHEAD_BYTES + self._writer.frame_bytes_max
         try:
-            with place.open("wb") as file:
+            with path.open("wb") as file:
                 size = await transfers.fetch_delta_log(
                     stub,
                     self._genesis.mesh_id,
@@ -301,12 +309,13 @@ class Follower:
                     limit_bytes=4 + len(found.cut) * item_bytes,
                     invitation=self._invitation,
                 )
-            return await asyncio.to_thread(self._writer.read_cut, described, place), size
+            return await asyncio.to_thread(self._writer.read_cut, described, path), size
         finally:
-            place.unlink(missing_ok=True)
+            path.unlink(missing_ok=True)
 
     async def _newest(self, holders: "Holders") -> bool:
-        """Fetch the newest checkpoint whole; returns whether it is newer than the one here."""
+        """Download the newest checkpoint in full; returns whether it is newer than the local
+        one."""
         directory = self._writer.store.directory
         part = await fetch_newest(holders, self._genesis, self._writer.certifier, directory)
         if part is None:
@@ -322,7 +331,7 @@ class Follower:
         return True
 
     def _remove_old(self) -> None:
-        """Delete all but the newest checkpoints and the best one, unless somebody reads them."""
+        """Delete all checkpoints but the newest and the best, unless they are being read."""
         store = self._writer.store
         for height in set(store.heights()[:-KEPT]) - {best_height(self._directory)}:
             with unread(store.path(height)) as free:

@@ -1,6 +1,6 @@
-"""An operator's decisions about the mesh: leave it, or approve a change of its members.
+"""An operator's decisions about the mesh: leave it, or approve a change of members or parameters.
 
-Operations are signed with the node's own key, so read access to its directory is required. The
+Operations are signed with the node's own key, so they need read access to its directory. The
 running node forwards them to the validators.
 """
 
@@ -36,18 +36,21 @@ from shoal.proto.inspect_pb2 import StatusReply
 from shoal.proto.mesh_pb2 import JoinRequest
 
 ANSWER_TIMEOUT_S = 5.0
-# With fewer validators than this, none may fail.
+# With fewer validators than this, the mesh tolerates no failure.
 FAULT_TOLERANT = 4
 
 
 async def offer(address: str, identity: Identity, operation: bytes) -> str:
-    """Hand an operation to the running node; returns "", or the reason for refusal."""
+    """Submit an operation to the running node; returns "" or the reason for refusal."""
     async with own_channel(address, identity, time.time()) as channel:
         try:
             request = JoinRequest(operation=operation)
             reply = await strict_stub(channel).Join(request, timeout=ANSWER_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            raise UnreachableError(f"{address} did not answer: {error.code().name}") from None
+            raise UnreachableError(
+                f"the node at {address} did not respond ({error.code().name}); check that it is "
+                "running"
+            ) from None
     return "" if reply.accepted else str(reply.reason)
 
 
@@ -57,44 +60,53 @@ async def _submit(address: str, identity: Identity, operation: bytes) -> None:
 
 
 def refuse(reason: str) -> NoReturn:
-    """Raise UserError for the mesh's reason, in words."""
-    raise UserError(f"the mesh refused: {_REASONS.get(reason, reason)}")
+    """Raise UserError that explains the mesh's reason for refusal."""
+    raise UserError(f"the mesh refused the request: {_REASONS.get(reason, reason)}")
 
 
 _REASONS = {
     "not-a-member": "there is no such member; `shoal peers` lists them",
     "not-a-validator": "this node is not a validator, so its approval does not count",
-    "validator-already": "it is already a validator",
-    "no-validator": "it is not a validator",
-    "not-willing": "it was invited only to train, or started with consensus.willing = false",
-    "validators-full": "the mesh has 31 validators, the maximum",
-    "last-validator": "it is the last validator; promote another one first",
-    "stale-time": "this machine's clock is behind the node's last join; set it and try again",
-    "wrong-epoch": "the validators have changed; try again",
-    "parameters-decided": "another change is already decided; try again in the next epoch",
-    "bad-parameters": "the node and this command have different versions; update both",
+    "validator-already": "that member is already a validator",
+    "no-validator": "that member is not a validator",
+    "not-willing": (
+        "that member was not invited as a validator, or runs with consensus.willing = false"
+    ),
+    "validators-full": "the mesh already has the maximum of 31 validators",
+    "last-validator": "the last validator cannot be removed; promote another member first",
+    "stale-time": (
+        "this machine's clock is earlier than the time at which the node joined; correct it and "
+        "try again"
+    ),
+    "wrong-epoch": "the validator set has changed in the meantime; try again",
+    "parameters-decided": (
+        "another parameter change is already decided; try again in the next validator epoch"
+    ),
+    "bad-parameters": "the node and this command run different versions of Shoal; update both",
 }
 
 
 async def own_node(directory: Path) -> tuple[Identity, bytes, str, StatusReply]:
-    """Key, mesh id, members' port and status of this directory's node; raises UserError."""
+    """Return the key, mesh ID, address and status of a directory's node; raises UserError."""
     settings = load_settings(directory, {})
     identity = Identity.load(directory / "identity.key")
     genesis, _, _ = load_genesis(directory / "genesis")
     address = settings.node.listen
     status = await fetch_status(settings.node.inspect_listen)
     if status.node_id != identity.node_id.hex():
-        raise UserError(f"another node runs at {address}; start this one: shoal run {directory}")
+        raise UserError(
+            f"a different node is running at {address}; start this one with: shoal run {directory}"
+        )
     return identity, genesis.mesh_id, address, status
 
 
 def _validators_after(status: StatusReply, change: int) -> str | None:
-    """Why a smaller set of validators needs confirmation; None if it does not."""
+    """Return a warning if the smaller validator set would tolerate no failure, else None."""
     now = status.consensus.validators
     if now >= FAULT_TOLERANT > now + change:
         return (
-            f"with {now} validators {(now - 1) // 3} may fail, with {now + change} none; "
-            "add --force to do it anyway"
+            f"this leaves {now + change} validators, too few to tolerate a failure (the current "
+            f"{now} tolerate {(now - 1) // 3}); add --force to do it anyway"
         )
     return None
 
@@ -106,9 +118,10 @@ def leave(
     limit_s: float,
     report: Callable[[Outstanding], None],
 ) -> str:
-    """Hand over what only this node keeps, then announce that it leaves; raises UserError.
+    """Hand over the chunks that depend on this node, then leave the mesh; raises UserError.
 
-    limit_s: seconds to wait for the handover, 0 to skip it. The node stops once it is not needed.
+    `limit_s` is the time limit for the handover, or 0 to skip it. The node stops by itself once it
+    is no longer needed.
     """
 
     async def work() -> str:
@@ -136,7 +149,7 @@ async def _hand_over(
     report: Callable[[Outstanding], None],
 ) -> None:
     settings = load_settings(directory, {})
-    # The node is running: files that it deletes meanwhile are just missing here.
+    # The node is running, so files that it deletes in the meantime are simply skipped.
     holdings = open_holdings(settings, anchor_bytes=4 * status.training.parameters, meters=Meters())
     estate = await asyncio.to_thread(
         estate_of,
@@ -147,15 +160,15 @@ async def _hand_over(
         },
         validators=status.consensus.validators,
     )
-    left = await hand_over(
+    outstanding = await hand_over(
         estate, identity=identity, mesh_id=mesh_id, limit_s=limit_s, report=report
     )
-    if left.pieces:
-        silent = ", ".join(short(member) for member in sorted(left.silent))
+    if outstanding.pieces:
+        unresponsive = ", ".join(short(member) for member in sorted(outstanding.silent))
         raise UserError(
-            f"this node has not left: after {limit_s:.0f} s {left.pieces} pieces of old "
-            f"checkpoints have fewer than {estate.copies} other copies"
-            + (f" (no answer from {silent})" if silent else "")
+            f"this node has not left: after {limit_s:.0f} s, {outstanding.pieces} chunks of old "
+            f"checkpoints still have fewer than {estate.copies} copies on other members"
+            + (f" (no response from {unresponsive})" if unresponsive else "")
             + "; try again later, or skip the handover with --no-handover"
         )
 
@@ -172,13 +185,16 @@ def approve(directory: Path, kind: ChangeKind, member: str, *, force: bool = Fal
         operation = approval(identity, mesh_id, status.consensus.epoch, change)
         await _submit(address, identity, operation)
         needed = quorum(status.consensus.validators)
-        return f"approved; takes effect once {needed} of {status.consensus.validators} have done so"
+        return (
+            f"approved; the change takes effect once {needed} of {status.consensus.validators} "
+            "validators have approved it"
+        )
 
     return asyncio.run(work())
 
 
 def mesh_parameters(directory: Path) -> MeshAnswer:
-    """The parameters in force, from the running node; raises UserError."""
+    """Return the current mesh parameters from the running node; raises UserError."""
 
     async def work() -> MeshAnswer:
         _, _, _, status = await own_node(directory)
@@ -190,8 +206,8 @@ def mesh_parameters(directory: Path) -> MeshAnswer:
 def approve_parameters(directory: Path, settings: Mapping[str, str]) -> str:
     """Sign a change of parameters with this validator's key and submit it; raises UserError.
 
-    settings: values by name, as typed by the operator. The signature covers all parameters, so
-    what is approved is exactly what takes effect.
+    `settings` has the values by name, as the operator typed them. The signature covers all
+    parameters, so what is approved is exactly what takes effect.
     """
 
     async def work() -> str:
@@ -200,18 +216,19 @@ def approve_parameters(directory: Path, settings: Mapping[str, str]) -> str:
         after = changed(answer.in_force, settings)
         if after.evict_harmful and status.HasField("privacy"):
             raise UserError(
-                "--set evict_harmful: members would vote by their private text, which this mesh "
-                "promises not to do"
+                "--set evict_harmful is not allowed in a mesh with [privacy], because the votes "
+                "would depend on the members' private data"
             )
         what = ", ".join(f"{k} {v}" for k, v in differences(answer.in_force, after).items())
         if after == answer.decided:
-            return f"already decided: {what}; takes effect with the next epoch"
+            return f"already decided: {what}; this takes effect in the next validator epoch"
         operation = approval(identity, mesh_id, answer.epoch, change_to(after))
         await _submit(address, identity, operation)
         validators = status.consensus.validators
         return (
-            f"approved in epoch {answer.epoch}: {what}; takes effect with the next epoch, which "
-            f"begins once {quorum(validators)} of {validators} validators approve the same"
+            f"approved in validator epoch {answer.epoch}: {what}; this takes effect in the next "
+            f"one, which begins once {quorum(validators)} of {validators} validators approve the "
+            "same values"
         )
 
     return asyncio.run(work())
@@ -236,10 +253,13 @@ def _mesh(message: inspect_pb2.MeshParameters) -> MeshParameters:
 
 
 def member_named(text: str, status: StatusReply) -> bytes:
-    """The id of the only peer (or this node) whose id starts with `text`."""
+    """Return the ID of the only node, peer or local, whose ID starts with `text`."""
     known = [status.node_id, *(peer.node_id for peer in status.peers)]
     found = [node_id for node_id in known if node_id.startswith(text.lower())]
     if len(text) < 4 or len(found) != 1:
         what = "several nodes" if len(text) >= 4 and found else "no node"
-        raise UserError(f'"{text}" names {what}; give more of its id, see `shoal peers --json`')
+        raise UserError(
+            f'"{text}" matches {what}; give a longer ID prefix, of at least 4 characters (see '
+            "`shoal peers --json`)"
+        )
     return bytes.fromhex(found[0])

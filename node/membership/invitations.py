@@ -1,7 +1,8 @@
 """Invitations as text, and as a file in the joining node's directory.
 
-The text is `shoal1.` and the record (consensus/ledger/invitations.py) in URL-safe base64. Mail
-clients and terminals wrap long lines, so white space in it is ignored. Whoever has it can use it.
+The text is `shoal1.` followed by the record (consensus/ledger/invitations.py) in URL-safe base64.
+White space in it is ignored, because mail clients and terminals wrap long lines. An invitation is a
+bearer token: anyone who has it can use it.
 """
 
 import base64
@@ -24,25 +25,28 @@ from shoal.node.common.errors import NotAdmittedError, UserError
 from shoal.node.identity.identity import Identity, short, verify
 
 LINE_START = "shoal1."
-# The longest invitation, and as much white space again.
+# The longest invitation, plus an equal amount of white space.
 LINE_BYTES_MAX = 2 * (len(LINE_START) + -(-INVITATION_BYTES_MAX * 4 // 3))
 _ALPHABET = re.compile(r"[A-Za-z0-9_-]*")
 INVITATION_NAME = "invitation"
-ASK_AGAIN = "ask a member for a new one: shoal invite"
+ASK_AGAIN = "ask a member to create a new one with `shoal invite`"
 # Refusals that are final for this invitation.
 REFUSALS = {
     "invitation-spent": f"the invitation has been used up; {ASK_AGAIN}",
     "invitation-void": (
-        f"the invitation is void: its signer has issued newer ones or left; {ASK_AGAIN}"
+        "the invitation is no longer valid, because its signer has issued newer ones or left; "
+        f"{ASK_AGAIN}"
     ),
     "invitation-expired": f"the invitation has expired; {ASK_AGAIN}",
     "inviter-not-a-member": f"the signer of the invitation is no longer a member; {ASK_AGAIN}",
     "inviter-may-not-validate": (
-        "the signer of the invitation may not vote, so it cannot invite validators; "
-        "ask a validator for one"
+        "the signer of the invitation is not eligible to be a validator, so it cannot invite "
+        "validators; ask a validator for an invitation"
     ),
-    "not-invited-to-validate": "the invitation is for a non-voting member; set "
-    "consensus.willing = false, or ask for one with --role validator",
+    "not-invited-to-validate": (
+        "the invitation is for a non-voting member; set consensus.willing = false, or ask for an "
+        "invitation with --role validator"
+    ),
     "not-invited": f"joining needs an invitation; {ASK_AGAIN}",
     "bad-invitation-signature": (
         f"the invitation was not signed by the member that it names; {ASK_AGAIN}"
@@ -58,28 +62,28 @@ def as_line(invitation: Invitation) -> str:
 def parse_line(text: str) -> Invitation:
     """Decode a pasted invitation and check its signature; raises UserError.
 
-    Whether it has expired, is used up or void is checked later.
+    Whether it has expired, been used up or been revoked is checked later.
     """
     if len(text) > LINE_BYTES_MAX:
         raise UserError(
-            "too long for an invitation; paste the line that `shoal invite` printed, "
-            f"which begins with {LINE_START}"
+            "the token is too long to be an invitation; paste the line that `shoal invite` "
+            f"printed, which begins with {LINE_START}"
         )
     line = "".join(text.split())
     if not line.startswith(LINE_START):
         raise UserError(
-            f"not an invitation: one begins with {LINE_START}; paste the whole line that "
-            "`shoal invite` printed"
+            "the token is not an invitation; paste the whole line that `shoal invite` printed, "
+            f"which begins with {LINE_START}"
         )
-    given = line[len(LINE_START) :]
+    encoded = line[len(LINE_START) :]
     try:
         # The library would skip or translate other characters.
-        if not _ALPHABET.fullmatch(given):
+        if not _ALPHABET.fullmatch(encoded):
             raise ConsensusError("not base64")
-        data = base64.urlsafe_b64decode(given + "=" * (-len(given) % 4))
+        data = base64.urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4))
         invitation = parse_invitation(data)
         if as_line(invitation) != line:
-            raise ConsensusError("spare bits")
+            raise ConsensusError("invalid base64 padding")
     except (binascii.Error, ConsensusError) as error:
         why = error.reason if isinstance(error, ConsensusError) else "not base64"
         raise UserError(
@@ -120,8 +124,8 @@ def expiry_text(invitation: Invitation) -> str:
 
 def describe(invitation: Invitation) -> str:
     """Inviter, uses and role, for a log."""
-    votes = "validator" if invitation.role is InvitedRole.VALIDATOR else "member"
-    return f"{short(invitation.inviter)} invites {invitation.uses} as {votes}"
+    role = "validator" if invitation.role is InvitedRole.VALIDATOR else "member"
+    return f"from {short(invitation.inviter)}, role {role}, uses: {invitation.uses}"
 
 
 def keep_invitation(directory: Path, invitation: Invitation) -> None:

@@ -35,7 +35,8 @@ def parse_ttl(text: str) -> int:
     seconds = int(found[1]) * _UNITS_S[found[2]] if found is not None else 0
     if not 0 < seconds <= TTL_DAYS_MAX * _UNITS_S["d"]:
         raise UserError(
-            f'--ttl "{text}": write a duration like 30m, 24h or 7d, at most {TTL_DAYS_MAX} days'
+            f'--ttl "{text}": expected a duration such as 30m, 24h or 7d, of at most '
+            f"{TTL_DAYS_MAX} days"
         )
     return 1000 * seconds
 
@@ -70,16 +71,16 @@ def make_invitation(
     expires_ms: int,
     hint: str,
 ) -> Invitation:
-    """Sign an invitation for the node's mesh and epoch; raises UserError if nobody could use it."""
+    """Sign an invitation for the node's mesh and epoch; raises UserError if it would be invalid."""
     if status.role not in ("member", "validator"):
         raise UserError(
-            "this node is not a member yet, so it cannot invite; wait until "
-            "`shoal status` shows that it is one"
+            "this node is not a member yet, so it cannot invite others; wait until `shoal "
+            "status` shows it as a member"
         )
     if role is InvitedRole.VALIDATOR and not status.consensus.may_validate:
         raise UserError(
-            "this node may not vote, so it cannot invite validators; ask a validator "
-            "to do it, or omit --role validator"
+            "this node is not eligible to be a validator, so it cannot invite validators; ask a "
+            "validator to do it, or omit --role validator"
         )
     unsigned = Invitation(
         mesh_id=bytes.fromhex(status.mesh_id),
@@ -96,11 +97,10 @@ def make_invitation(
 
 
 def first_contact(own: str, status: StatusReply) -> str:
-    """Return the join port that a newcomer asks: this node's own, or ID@host:port of another member
-    if some members cannot reach this node.
+    """Return the join port that a new node should contact.
 
-    Then they reach it through a member that accepts connections, which others may not, although
-    this node has a link to them.
+    This is the node's own port, unless some members can reach this node only through a relay. A new
+    node probably could not connect directly either, so the relay's ID@host:port is returned.
     """
     others = [
         peer
@@ -146,34 +146,42 @@ def invite_from(
 
 
 def explanation(invitation: Invitation) -> list[str]:
-    """What the inviter should know, as lines for a terminal."""
+    """Return lines that explain an invitation to the user who created it."""
     where = "" if invitation.hint else " ADDRESS"
     if invitation.role is InvitedRole.FOLLOWER:
         return [
-            f"anyone with this line can follow the model, until {expiry_text(invitation)}",
-            f"there: shoal follow{where} --token {as_line(invitation)[:12]}... --dir DIR",
+            f"anyone with this invitation can follow the model until {expiry_text(invitation)}",
+            f"on the follower, run: shoal follow{where} --token {as_line(invitation)[:12]}... "
+            "--dir DIR",
             *_warnings(*invitation.hint.rpartition("@")[::2]),
         ]
     count = "one node" if invitation.uses == 1 else f"{invitation.uses} nodes"
-    votes = invitation.role is InvitedRole.VALIDATOR
+    is_validator = invitation.role is InvitedRole.VALIDATOR
     return [
-        f"anyone with this line can join as {'validator' if votes else 'member'}: {count}, until "
-        f"{expiry_text(invitation)}",
-        f"on the new node: shoal join{where} --token {as_line(invitation)[:12]}... --dir DIR",
+        f"anyone with this invitation can join as a {'validator' if is_validator else 'member'}; "
+        f"it is valid for {count} until {expiry_text(invitation)}",
+        f"on the new node, run: shoal join{where} --token {as_line(invitation)[:12]}... --dir DIR",
         *_warnings(*invitation.hint.rpartition("@")[::2]),
     ]
 
 
 def _warnings(other: str, address: str) -> list[str]:
     if not address:
-        return ["this node has no join port: name a member that has one"]
+        return [
+            "this node has no join port; replace ADDRESS with the join address of a member that "
+            "has one"
+        ]
     if is_loopback(address):
         return [
-            f"only on this machine: others cannot reach {address}; set listen and advertise under "
-            "[node] in its node.toml, start it again, and invite again"
+            f"this invitation works only on this machine, because others cannot reach {address}; "
+            "set listen and advertise under [node] in node.toml, restart the node and invite "
+            "again"
         ]
     if other:
-        return [f"it asks {other[:8]} at {address}, since not all members can reach this node"]
+        return [
+            f"the new node will contact {other[:8]} at {address}, because not all members can "
+            "reach this node"
+        ]
     return []
 
 

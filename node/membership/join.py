@@ -1,9 +1,9 @@
-"""Join a mesh: fetch and verify it, write the node's directory, ask to become a member.
+"""Join a mesh: fetch and verify it, write the node's directory and request membership.
 
-The invitation names the mesh and the id of the contact; trusting any contact takes a flag. All data
-is verified: the genesis by its hash (the mesh id), the chain of epochs by its signatures and by the
-epoch in the invitation, the newest checkpoint by its certificate of Q validators' signatures and by
-the Merkle root of its anchor.
+The invitation identifies the mesh and the contact; trusting any contact requires a flag. All data
+is verified: the genesis by its hash (the mesh ID), the chain of epochs by its signatures and by the
+epoch in the invitation, and the newest checkpoint by its certificate of Q validators' signatures
+and by the Merkle root of its anchor.
 """
 
 import asyncio
@@ -49,8 +49,7 @@ BUILTIN_TEXT = "builtin:0/1"
 
 
 class MissingOptionsError(UserError):
-    """The mesh needs more from its members. options: of `shoal join`, which say it, each with its
-    value or ""."""
+    """Joining needs more `shoal join` options. `options` maps each to a suggested value or ""."""
 
     def __init__(self, message: str, options: Mapping[str, str]) -> None:
         super().__init__(message)
@@ -58,27 +57,33 @@ class MissingOptionsError(UserError):
 
 
 def require_options(genesis: Genesis, chosen: Mapping[str, Any]) -> None:
-    """Raise Unsaid unless a member with these settings has what it needs to train."""
+    """Raise MissingOptionsError if a member with these settings could not train."""
     if not chosen.get("train.enabled", True):
         return
-    unsaid, options = [], {}
+    needs, options = [], {}
     has_program = bool(chosen.get("train.program"))
     if genesis.lora is not None and not chosen.get("train.base") and not has_program:
         name = genesis.lora.base
-        unsaid.append(f"tunes the model {name}")
-        # A founder's directory has another name here.
+        needs.append(f"fine-tunes the model {name}")
+        # A local directory on the creator's machine cannot be suggested here.
         options["--base"] = f"{PREFIX}{name}" if "/" in name else ""
     if genesis.task is not None and ":" in genesis.task.name and not chosen.get("train.task"):
-        unsaid.append(f"runs {genesis.task.name}, a program that you need to have and trust")
+        needs.append(
+            f"runs the code of the task {genesis.task.name}, which you must have installed and "
+            "trust"
+        )
         options["--task"] = genesis.task.name
     if not chosen.get("train.data") and (genesis.is_text or genesis.kind) and not has_program:
         if genesis.builtin_text is False:
-            unsaid.append("learns from its members' own text")
+            needs.append("trains on its members' own data")
             options["--data"] = ""
         elif genesis.builtin_text is None:
-            log.warning("join.built-in-text", why="this node has no text of its own; see --data")
+            log.warning(
+                "join.built-in-text",
+                why="this node has no data and will train on the built-in text; see --data",
+            )
     if options:
-        raise MissingOptionsError(f"this mesh {' and '.join(unsaid)}", options)
+        raise MissingOptionsError(f"this mesh {' and '.join(needs)}", options)
 
 
 async def join_mesh(
@@ -93,23 +98,24 @@ async def join_mesh(
     preset: Preset = NO_PRESET,
     flags: Mapping[str, object] | None = None,
 ) -> None:
-    """Fetch a mesh from `address` into `directory`: genesis, newest checkpoint, a key, node.toml.
+    """Fetch a mesh from `address` and write its genesis, newest checkpoint, a key and node.toml.
 
     After an interruption, call it again to resume: the key, complete chunks and checkpoints are
-    kept. node.toml is written last and atomically, so a directory with one is a node.
+    kept. node.toml is written last and atomically, so a directory that has one is a node.
 
-    invitation: names the mesh and an epoch of its history; it is stored for the node.
-    contact: the id required at `address`, which is a join port; None trusts any.
-    data: None for the built-in text.
+    `invitation` identifies the mesh and an epoch of its history, and is stored for the node.
+    `contact` is the ID required at the join port `address`; None trusts any. If `data` is None, the
+    built-in text is used.
 
-    Raises UnreachableError if nobody answers, UserError if the data is invalid, or not from the
-    mesh or history of the invitation or the directory. Then nothing new is left behind but chunks.
-    Raises Unsaid if a setting is missing, and keeps the invitation for the next call.
+    Raises UnreachableError if no member responds, and UserError if the data is invalid or belongs
+    to another mesh or history than the invitation or the directory; only chunks are left behind
+    then. Raises MissingOptionsError if a setting is missing, and keeps the invitation for the next
+    call.
     """
     if invitation.role not in JOINING:
         raise UserError(
-            "the invitation only allows to follow the model: use `shoal follow`, or ask for one "
-            "with --role member"
+            "this invitation only allows following the model; use `shoal follow`, or ask for an "
+            "invitation with --role member"
         )
     training: dict[str, object] = {}
     chosen = with_preset(preset, {} if data is None else {"train.data": data}, flags)
@@ -135,7 +141,7 @@ async def join_mesh(
         accept=accept,
         check=check,
     )
-    report_progress("checking and writing what was fetched")
+    report_progress("verifying and saving the download")
     await asyncio.to_thread(
         _write_directory,
         directory,
@@ -163,8 +169,10 @@ async def join_mesh(
 def _training_settings(
     genesis: Genesis, chosen: Mapping[str, Any], data: Summary | None = None
 ) -> dict[str, object]:
-    """What fits the mesh's model, this machine and the data, once that is read; raises UserError if
-    the model does not work."""
+    """Return settings that suit the mesh's model, this machine and, if given, the data.
+
+    Raises UserError if the model cannot be trained here.
+    """
     if genesis.kind:
         return kind_settings(genesis.model_config, chosen)
     sequence = sequence_of_joiner(genesis, chosen, data)
@@ -186,11 +194,13 @@ def _training_settings(
     }
 
 
-def _fitting_text(
+def _settings_for_data(
     genesis: Genesis, chosen: Mapping[str, Any], directory: Path
 ) -> dict[str, object]:
-    """Settings for the length of this node's conversations; raises UserError if its text cannot be
-    used. directory: has the mesh's tokenizer."""
+    """Return settings that suit the length of this node's conversations.
+
+    `directory` contains the mesh's tokenizer. Raises UserError if the data is unusable.
+    """
     data = str(chosen.get("train.data", BUILTIN_TEXT))
     trains = chosen.get("train.enabled", True) and genesis.is_text and genesis.budget is None
     if not trains or chosen.get("train.program") or SETTING in chosen or data.startswith("builtin"):
@@ -209,7 +219,7 @@ def _fitting_text(
 
 
 def _own_key(path: Path) -> Identity:
-    """The key from an earlier attempt, or a new one."""
+    """Return the key from an earlier attempt, or a new one."""
     if not path.exists():
         return Identity.create(path)
     if path.stat().st_size == 0:
@@ -230,7 +240,7 @@ def _write_directory(
     keep_invitation(directory, invitation)
     identity = _own_key(directory / "identity.key")
     write_mesh(directory, fetched)
-    values = {**values, **_fitting_text(fetched.genesis, chosen, directory)}
+    values = {**values, **_settings_for_data(fetched.genesis, chosen, directory)}
     write_durably(directory / CONFIG_NAME, document_settings(values).encode())
     log.info(
         "mesh.fetched",

@@ -1,10 +1,10 @@
-"""Parse a budget: bytes per parameter and round, or the speed of a link.
+"""Parse a bandwidth budget: bytes per parameter per round, or the speed of a link.
 
-The speed is converted with the time that a round's steps take on this machine:
+A speed is converted using the time that a round's steps take on this machine:
 
     budget = LINK_SHARE * speed / 8 * (steps * seconds per step) / parameters
 
-with the steps of a round, or USUAL_STEPS if the number of steps will follow from the budget.
+Here `steps` is the length of a round, or USUAL_STEPS if that will be derived from the budget.
 """
 
 import re
@@ -30,8 +30,8 @@ from shoal.training.local_steps import LocalTrainer, Schedule
 from shoal.training.lower_layers import LowerLayers
 from shoal.training.remembered_text import remembering
 
-# Half of a link: votes, checkpoints and other traffic need room, and a node could never catch up
-# after a burst that takes longer than a round.
+# Use half of a link: votes, checkpoints and other traffic need the rest, and a node could never
+# catch up after a burst that takes longer than a round.
 LINK_SHARE = 0.5
 WARM_STEPS = 2
 TIMED_STEPS = 5
@@ -39,7 +39,7 @@ _SPEED = re.compile(r"(\d{1,9}(?:\.\d{1,9})?) ?([kMG])bit(?:/s)?")
 _BITS = {"k": 1e3, "M": 1e6, "G": 1e9}
 
 
-# Muon learns as much per step as AdamW in 1.3 to 1.4 steps, measured in three systems
+# One Muon step makes as much progress as 1.3 to 1.4 AdamW steps, measured in three systems
 # (docs/adr/0031).
 MUON_WORTH = 1.4
 
@@ -60,30 +60,30 @@ def with_budget(
     *,
     choose_optimiser: bool = False,
 ) -> MeshParameters:
-    """Return `mesh` with the budget in `text`: "0.06", or "20Mbit" of every member's uplink.
+    """Return `mesh` with the budget in `text`: "0.06", or each member's uplink, as in "20Mbit".
 
-    measure: measures the work with a given muon_scale, called only for a link's speed.
-    choose_optimiser: also decide whether Muon is worth its extra time. Raises UserError.
+    `measure` times training with a given muon_scale, and is called only for a link speed. With
+    `choose_optimiser`, also decide whether Muon is worth its extra time. Raises UserError.
     """
     if speed := _SPEED.fullmatch(text.strip()):
         work = measure(mesh.muon_scale)
         if choose_optimiser and mesh.muon_scale:
-            plain = measure(0.0)
-            if work.step_seconds > MUON_WORTH * plain.step_seconds:
-                mesh, work = replace(mesh, muon_scale=0.0), plain
+            adamw = measure(0.0)
+            if work.step_seconds > MUON_WORTH * adamw.step_seconds:
+                mesh, work = replace(mesh, muon_scale=0.0), adamw
         bytes_per_second = LINK_SHARE * float(speed[1]) * _BITS[speed[2]] / 8
         seconds = (mesh.local_steps or USUAL_STEPS) * work.step_seconds
         budget = bytes_per_second * seconds / work.parameters
     else:
         budget = _number(text)
     after = replace(mesh, budget=budget)
-    least, rounds = budget_for(LEVELS[0][0], members), after.worked_out(members)
-    if rounds.budget < least:
-        longer = "local_steps larger ([mesh] in a preset), or " if mesh.local_steps else ""
+    minimum, rounds = budget_for(LEVELS[0][0], members), after.worked_out(members)
+    if rounds.budget < minimum:
+        longer = "raise mesh.local_steps, " if mesh.local_steps else ""
         raise UserError(
-            f"--budget {text}: {rounds.budget:.2g} bytes per parameter and round of "
-            f"{rounds.local_steps} steps, and with {members} members a delta takes at least "
-            f"{least:.2g}; make {longer}the model smaller"
+            f"--budget {text} allows {rounds.budget:.2g} bytes per parameter in a round of "
+            f"{rounds.local_steps} steps, but with {members} members an update needs at least "
+            f"{minimum:.2g}; {longer}raise the budget or use a smaller model"
         )
     if problems := after.problems():
         raise UserError(f"--budget {text}: {problems[0]}")
@@ -95,29 +95,29 @@ def _number(text: str) -> float:
         return float(text)
     except ValueError:
         raise UserError(
-            f"--budget {text}: write bytes per parameter and round, like 0.06, or the upload speed "
-            "of each member, like 20Mbit"
+            f"--budget {text}: expected bytes per parameter per round, such as 0.06, or each "
+            "member's upload speed, such as 20Mbit"
         ) from None
 
 
 def meaning(mesh: MeshParameters, members: int, parameters: int) -> str:
-    """The effect of a budget, in words."""
+    """Describe what members send under a budget."""
     rounds = mesh.worked_out(members)
     kept = rounds.kept_per_chunk(members)
     sent = parameters * budget_for(kept, members)
     return (
-        f"{kept} of each 4096 values are sent every {rounds.local_steps} steps; each of {members} "
+        f"{kept} of every 4096 values are sent every {rounds.local_steps} steps; each of {members} "
         f"members sends about {sent / 1e6:.2g} MB per round"
-        + ("" if mesh.muon_scale else "; AdamW trains all of it")
+        + ("" if mesh.muon_scale else "; all parameters use AdamW")
     )
 
 
 def meaning_masked(mesh: MeshParameters, members: int, schema: ModelSchema) -> str:
-    """What masked sums send, in words."""
+    """Describe what members send with secure aggregation."""
     values = packed_bytes(schema.layout.total, width_for(min(members, GROUP_MAX)))
     return (
-        f"updates are sent whole every {mesh.local_steps} steps; each of {members} members sends "
-        f"about {values / 1e6:.2g} MB per round"
+        f"dense updates are sent every {mesh.local_steps} steps; each of {members} members "
+        f"sends about {values / 1e6:.2g} MB per round"
     )
 
 
@@ -126,14 +126,14 @@ def measure_work(
 ) -> Work:
     """Time a few steps of this model on this machine, with the settings of a node.
 
-    Raises UserError if the model or the text cannot be used.
+    Raises UserError if the model or the data is unusable.
     """
     threads = torch.get_num_threads()
     torch.set_num_threads(settings.threads)
     try:
         report_progress("timing training steps for the budget")
-        begin = start()
-        model, data = begin.model(seed=0), begin.read(source)
+        initial = start()
+        model, data = initial.model(seed=0), initial.read(source)
         sequence = min(settings.sequence, model.context_length or settings.sequence)
         if isinstance(data, Corpus):
             data.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
@@ -145,7 +145,7 @@ def measure_work(
                         lower,
                         sequence=sequence,
                         at_once=settings.batch,
-                        directory=begin.token_cache,
+                        directory=initial.token_cache,
                     )
         trainer = LocalTrainer(
             model,
@@ -157,7 +157,7 @@ def measure_work(
             muon_scale=muon_scale,
             seed=0,
         )
-        # Always the same text: what can be remembered of a text is known most of the time.
+        # Repeat the same batch, because real training mostly hits the activation cache too.
         for _ in range(WARM_STEPS):
             trainer.step(round=0, step=0, tokens=0)
         began = time.perf_counter()

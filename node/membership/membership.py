@@ -1,7 +1,7 @@
-"""A node's own membership: it asks to join, approves validators, and stops after leaving.
+"""A node's own membership: it requests to join, approves validators, and stops after leaving.
 
 The ledger decides (consensus/ledger/ledger.py). This module acts for the node: it requests
-membership, approves validators up to the number that its operator has set, and ends the node once
+membership, approves validators up to the number that its operator has set, and stops the node once
 the ledger no longer lists it.
 """
 
@@ -41,16 +41,16 @@ LOOK_INTERVAL_S = 0.5
 APPROVE_AGAIN_S = 5.0
 # Seconds before the announcement of a new address is repeated.
 MOVE_AGAIN_S = 30.0
-# Until a node that all members refuse because of another process gives up. Its own process before
-# it may seem to answer for some seconds.
+# Seconds before a node gives up when all members reject it because another process has its key. Its
+# own previous process may appear alive for a few seconds.
 REFUSED_S = 15.0
 # Heights that a member may be behind and still become a validator.
 HEIGHTS_BEHIND_MAX = 1
-# Rounds of requests in a row in which all replies must be final refusals before giving up.
+# The number of consecutive attempts that must get only final refusals before giving up.
 HOPELESS_ROUNDS = 2
 NO_INVITATION = (
-    "this node is not a member and has no invitation; get one with `shoal invite`, then: "
-    "shoal join --token LINE --dir DIR with this directory"
+    "this node is not a member and has no invitation; ask a member to run `shoal invite`, then "
+    "run `shoal join --token LINE --dir DIR` with this directory"
 )
 
 
@@ -66,11 +66,14 @@ def approval(identity: Identity, mesh_id: bytes, epoch: int, change: Change) -> 
 
 
 _WHY_EVICTED = {
-    Eviction.EVIDENCE: "it signed two conflicting statements; look for a second process "
-    "that used the same key",
-    Eviction.PEOPLE: "by decision of a quorum of the validators; ask them",
-    Eviction.HARM: "a quorum of the validators measured that its deltas harm the model; "
-    "check its text and its training",
+    Eviction.EVIDENCE: (
+        "it signed two conflicting messages; check whether a second process used the same key"
+    ),
+    Eviction.PEOPLE: "a quorum of the validators voted to expel it; ask their operators why",
+    Eviction.HARM: (
+        "a quorum of the validators measured that its updates harm the model; check its data and "
+        "training settings"
+    ),
 }
 
 
@@ -96,9 +99,10 @@ class Membership:
         submit: Callable[[bytes], None],
         certain: asyncio.Event,
     ) -> None:
-        """shares_text: whether other members have the same text, so that `shard_tokens` changes
-        with them. certain: set once the others have told what they know of this key's earlier
-        starts."""
+        """`shares_text` says whether members share a dataset, so that `shard_tokens` can change.
+
+        `certain` is set once the peers have reported what they know of this key's earlier runs.
+        """
         self._settings = settings
         self._identity = identity
         self._genesis = genesis
@@ -113,15 +117,18 @@ class Membership:
         self._move_at = 0.0
         # When this node was last known to be the only one with its key.
         self._alone_at = asyncio.get_running_loop().time()
-        self._told_out = set(replica.ledger.evictions())
+        self._reported_evictions = set(replica.ledger.evictions())
 
     async def run(self) -> None:
-        """Join, then watch; raises MembershipEnded, DamagedError for a key that was evicted or is
-        used by another process, and NotAdmittedError if the mesh refuses the node."""
+        """Join, then monitor the membership until it ends with MembershipEnded.
+
+        Raises DamagedError if the key was evicted or is used by another process, and
+        NotAdmittedError if the mesh refuses the node.
+        """
         await self._join()
         log.info("membership.granted")
         while self._belongs():
-            self._require_alone()
+            self._require_unique_key()
             self._report_evictions()
             self._report_changes()
             self._approve_validators()
@@ -131,22 +138,22 @@ class Membership:
         raise MembershipEnded
 
     async def _join(self) -> None:
-        """Ask the known addresses until the ledger lists this node as a member.
+        """Send join requests to the known addresses until the ledger lists this node.
 
         Raises NotAdmittedError if its invitation can never be accepted.
         """
-        me, home = self._identity.node_id, self._settings.node.directory
+        me, directory = self._identity.node_id, self._settings.node.directory
         invitation = None
         if not self._belongs():
             self._require_not_evicted()
-            invitation = kept_invitation(home)
+            invitation = kept_invitation(directory)
             if invitation is None:
                 raise NotAdmittedError(NO_INVITATION)
             await self._await_history(invitation)
-            await self._ask_until_in(invitation)
+            await self._request_until_member(invitation)
             require_same_history(self._replica.epochs, invitation)
         if me in self._replica.ledger.members:
-            forget_invitation(home)
+            forget_invitation(directory)
 
     def _contacts(self) -> list[tuple[bytes, str]]:
         """The configured contacts: the local ledger may be old and has no join ports."""
@@ -164,7 +171,7 @@ class Membership:
                 waited = True
             await asyncio.sleep(JOIN_INTERVAL_S)
 
-    async def _ask_until_in(self, invitation: Invitation) -> None:
+    async def _request_until_member(self, invitation: Invitation) -> None:
         willing = self._settings.consensus.willing
         log.info("join.asking", invitation=describe(invitation))
         operation = self._signed(
@@ -178,18 +185,18 @@ class Membership:
                 invitation=invitation,
             )
         )
-        contacts, hopeless = self._contacts(), 0
+        contacts, final_refusals = self._contacts(), 0
         while self._identity.node_id not in self._replica.ledger.members:
             self._require_not_evicted()
-            said = await ask_to_join(contacts, operation)
-            if "" in said:
+            replies = await ask_to_join(contacts, operation)
+            if "" in replies:
                 # Other members accept its links within moments of ordering the join.
                 self._links.hurry()
             # A member that is behind may not know the inviter yet, so one refusal is not final.
-            hopeless = hopeless + 1 if said and set(said) <= set(REFUSALS) else 0
-            if hopeless >= HOPELESS_ROUNDS:
-                raise NotAdmittedError(REFUSALS[said[0]])
-            if "" not in said:
+            final_refusals = final_refusals + 1 if replies and set(replies) <= set(REFUSALS) else 0
+            if final_refusals >= HOPELESS_ROUNDS:
+                raise NotAdmittedError(REFUSALS[replies[0]])
+            if "" not in replies:
                 # Without a reply it is unknown whether the invitation was used in time.
                 require_current(invitation, now_ms())
             # The member that accepted may not have forwarded it, so ask another one first next
@@ -199,12 +206,12 @@ class Membership:
 
     def _report_evictions(self) -> None:
         evictions = self._replica.ledger.evictions()
-        for member in evictions.keys() - self._told_out:
+        for member in evictions.keys() - self._reported_evictions:
             log.warning("member.evicted", member=short(member), why=why_out(evictions[member]))
-        self._told_out = set(evictions)
+        self._reported_evictions = set(evictions)
 
     def _report_changes(self) -> None:
-        """Announce a new address, or another part of a shared text, if the ledger differs."""
+        """Announce a new address or shard size if it differs from the ledger's."""
         known = self._replica.ledger.members.get(self._identity.node_id)
         if known is None:
             return
@@ -236,80 +243,85 @@ class Membership:
         return operation_bytes(replace(join, signature=signature))
 
     def _belongs(self) -> bool:
-        """Whether this node is a member, or a validator that others still need.
+        """Return whether this node is a member, or a validator that others still need.
 
-        The last votes of a validator that leaves count until the next epoch has started. An evicted
-        one stays only until its own epoch ends, as nobody hears it after that. Where the others can
-        do without it, they may cut it off before it sees that end, so it goes with its last link.
+        The last votes of a departing validator count until the next epoch has started. An evicted
+        one stays only until its own epoch ends, because its messages are ignored afterwards. If the
+        others can do without it, they may disconnect before it sees that end, so it stops with its
+        last link.
         """
         me, replica = self._identity.node_id, self._replica
-        seen = replica.inspect()
+        state = replica.inspect()
         if replica.ledger.is_evicted(me):
-            is_cut_off = seen.faults_tolerated and not self._links.connected
-            return me in seen.validators and not is_cut_off
-        return me in replica.ledger.members or me in seen.validators or not seen.started
+            is_cut_off = state.faults_tolerated and not self._links.connected
+            return me in state.validators and not is_cut_off
+        return me in replica.ledger.members or me in state.validators or not state.started
 
     def _require_not_evicted(self) -> None:
         why = self._replica.ledger.evictions().get(self._identity.node_id)
         if why is not None:
             raise DamagedError(
-                f"the mesh has evicted this node's key for good: {_WHY_EVICTED[why]}; then join "
-                "again with a new directory"
+                f"the mesh has permanently evicted this node: {_WHY_EVICTED[why]}. To take part "
+                "again, join with a new directory"
             )
 
-    def _require_alone(self) -> None:
+    def _require_unique_key(self) -> None:
         if not self._certain.is_set():
             return
         successor = self._links.boots.successor
         if successor is not None:
             raise DamagedError(
-                "another process with this node's key has taken its place (start number "
-                f"{successor.count}); if this directory is a copy or an old backup, add a node "
-                "with `shoal join` and a new directory instead"
+                "another process with this node's key has replaced it (start number "
+                f"{successor.count}); if this directory is a copy or an old backup, run `shoal "
+                "join` with a new directory instead"
             )
         now = asyncio.get_running_loop().time()
         if self._links.boots.rival is None:
             self._alone_at = now
         elif now - self._alone_at > REFUSED_S:
             raise DamagedError(
-                "all members refuse this node: another process runs with its key, or ran with it "
-                "after this directory was copied. The other one keeps its place. If this is a copy "
-                "or an old backup, add a node with `shoal join` and a new directory instead"
+                "all members reject this node, because another process is using its key or has "
+                "used it since this directory was copied. That process remains the member. If "
+                "this directory is a copy or an old backup, run `shoal join` with a new "
+                "directory instead"
             )
 
     def _approve_validators(self) -> None:
-        """As a validator, approve willing, reachable, current members up to the wanted number, and
-        where none may lie those that another validator has approved."""
+        """As a validator, approve eligible members up to `validators_wanted`.
+
+        Eligible members are willing, reachable and up to date. While the mesh tolerates no
+        Byzantine node, also approve those that another validator has approved.
+        """
         replica, me = self._replica, self._identity.node_id
-        seen, ledger = replica.inspect(), replica.ledger
+        state, ledger = replica.inspect(), replica.ledger
         free = self._settings.consensus.validators_wanted - len(ledger.coming_validators())
-        if me not in seen.validators or not seen.started:
+        if me not in state.validators or not state.started:
             return
         now = asyncio.get_running_loop().time()
         for member in self._candidates():
             change = Change(ChangeKind.PROMOTE, member)
             free -= 1
-            if free < 0 and (seen.faults_tolerated or not _is_approved(change, ledger.approvals)):
+            if free < 0 and (state.faults_tolerated or not _is_approved(change, ledger.approvals)):
                 continue
             counted = change.digest in ledger.approvals.get(me, ())
             if counted or now - self._approved.get(member, -APPROVE_AGAIN_S) < APPROVE_AGAIN_S:
                 continue
             self._approved[member] = now
-            log.info("validator.approved", member=short(member), epoch=seen.epoch)
-            self._submit(approval(self._identity, self._genesis.mesh_id, seen.epoch, change))
+            log.info("validator.approved", member=short(member), epoch=state.epoch)
+            self._submit(approval(self._identity, self._genesis.mesh_id, state.epoch, change))
 
     def _candidates(self) -> list[bytes]:
         """Members that could become validators now, in the order in which they joined."""
         ledger, connected = self._replica.ledger, set(self._links.connected)
-        coming = ledger.coming_validators()
-        least = self._height() - HEIGHTS_BEHIND_MAX
+        upcoming = ledger.coming_validators()
+        min_height = self._height() - HEIGHTS_BEHIND_MAX
         found = [
             (known.time_ms, member)
             for member, known in ledger.members.items()
             if known.validates
-            and member not in coming
+            and member not in upcoming
             and member in connected
-            and self._links.record(member).committed_height >= least
+            and self._links.record(member).committed_height >= min_height
         ]
         return [member for _, member in sorted(found)]
 

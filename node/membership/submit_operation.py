@@ -26,9 +26,9 @@ def is_of_another_history(invitation: Invitation, chain: EpochChain) -> bool:
 
 
 def may_follow(data: bytes, ledger: Ledger, chain: EpochChain, now_ms: int) -> bool:
-    """Whether a member of this mesh has invited the bearer, to join or to follow.
+    """Return whether a member of this mesh has invited the bearer, to join or to follow.
 
-    Following takes no use of the invitation, which is no operation of the log.
+    Following is not an operation in the log, so it does not count as a use of the invitation.
     """
     try:
         invitation = parse_invitation(data)

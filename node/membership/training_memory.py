@@ -1,4 +1,4 @@
-"""How a node trains in the memory that it has: the operator's choice, or what fits."""
+"""Choose training settings that fit a node's memory, unless the operator has set them."""
 
 import importlib.util
 import math
@@ -19,7 +19,7 @@ from shoal.training.model_config import is_by_epochs
 from shoal.training.shuffled_epochs import default_step_tokens
 from shoal.training.step_memory import step_bytes
 
-# From the cheapest in time to the dearest; each is tried together with those before it.
+# Ordered from the smallest slowdown to the largest; each is tried together with those before it.
 SAVINGS: tuple[dict[str, object], ...] = (
     {},
     {"train.activation_checkpointing": True},
@@ -27,7 +27,7 @@ SAVINGS: tuple[dict[str, object], ...] = (
     {"train.base_bits": 8},
     {"train.base_bits": 4},
 )
-# Left free for what torch keeps between steps.
+# The fraction left free for what torch caches between steps.
 SPARE = 0.1
 
 
@@ -47,20 +47,20 @@ def fit_sequence(
     nodes: int = 1,
     corpus_tokens: int = 0,
 ) -> tuple[int, Fit]:
-    """Return the length of sequences, up to `sequence`, and settings with which a step fits.
+    """Return a sequence length up to `sequence`, and settings with which a step fits in memory.
 
-    Only what is longer than usual, and not the operator's choice, becomes shorter. Raises as
+    The length is reduced only if it is above the default and not set by the operator. Raises like
     `fit_memory`.
     """
     while True:
-        is_least = SETTING in settings or sequence <= USUAL
-        if is_least and lora is None:
+        is_shortest = SETTING in settings or sequence <= USUAL
+        if is_shortest and lora is None:
             return sequence, Fit({}, 0)
         try:
             fitted = _with_default_batch(settings, config, sequence, corpus_tokens)
             return sequence, fit_memory(fitted, config, lora, sequence=sequence, nodes=nodes)
         except UserError:
-            if is_least:
+            if is_shortest:
                 raise
         sequence = max(USUAL, sequence // 2)
 
@@ -87,43 +87,43 @@ def fit_memory(
     sequence: int,
     nodes: int = 1,
 ) -> Fit:
-    """Choose settings with which a training step fits this machine.
+    """Choose settings with which a training step fits in this machine's memory.
 
-    settings: those set by the operator, by dotted name, which stay. nodes: those that share this
-    machine. Raises UserError if nothing fits.
+    `settings` are the operator's, by dotted name, and are kept. `nodes` is the number of nodes that
+    share this machine. Raises UserError if nothing fits.
     """
-    report_progress("counting what a training step needs")
+    report_progress("estimating the memory of a training step")
     chosen = {name: value for name, value in settings.items() if name.startswith("train.")}
     device = _device(load_settings(None, chosen).train.device)
-    room = int(_memory(device) * (1 - SPARE)) // nodes
+    available = int(_memory(device) * (1 - SPARE)) // nodes
     saved: dict[str, object] = {}
     needed = 0
     for saving in SAVINGS:
-        # Processors need minutes to round a large model.
+        # Quantising a large model takes minutes on a CPU.
         if "train.base_bits" in saving and (
             lora is None or device.type == "cpu" or importlib.util.find_spec("bitsandbytes") is None
         ):
             continue
         saved |= {name: value for name, value in saving.items() if name not in settings}
-        coming = load_settings(None, {**chosen, **saved}).train
+        candidate = load_settings(None, {**chosen, **saved}).train
         try:
             needed = step_bytes(
                 config,
                 lora,
-                sequences=min(coming.batch, coming.micro_batch or coming.batch),
+                sequences=min(candidate.batch, candidate.micro_batch or candidate.batch),
                 tokens=sequence,
-                bits=coming.base_bits,
-                checkpointing=coming.activation_checkpointing,
-                holders=coming.processes if coming.shard_base else 1,
+                bits=candidate.base_bits,
+                checkpointing=candidate.activation_checkpointing,
+                holders=candidate.processes if candidate.shard_base else 1,
             )
         except (RuntimeError, TrainingError):
-            # Its code asks for values, or it cannot save memory so.
+            # The model's code needs real tensor values, or does not support this saving.
             return Fit({}, 0)
-        if needed <= room:
+        if needed <= available:
             return Fit(saved, needed)
     raise UserError(
-        f"a training step needs {gib(needed)} of memory, and this machine has {gib(room)} for it; "
-        "use one with more, a smaller model, or a shorter train.sequence"
+        f"a training step needs {gib(needed)} of memory, but only {gib(available)} is available; "
+        "use a machine with more memory, a smaller model or a shorter train.sequence"
     )
 
 
@@ -131,7 +131,7 @@ def _device(name: str) -> torch.device:
     try:
         return pick_device(name)
     except TrainingError:
-        # Refused when it is used; the node may be meant for another machine.
+        # Reported when the device is used; the node may be meant for another machine.
         return torch.device("cpu")
 
 

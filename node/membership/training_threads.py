@@ -1,4 +1,4 @@
-"""The CPU threads of a node's training: the operator's choice, or all cores for a large model."""
+"""The number of CPU threads for training: the operator's choice, or all cores for a large model."""
 
 import os
 from collections.abc import Mapping
@@ -16,10 +16,10 @@ _QUOTA = Path("/sys/fs/cgroup/cpu.max")
 def threads_setting(
     settings: Mapping[str, Any], parameters: int, nodes: int = 1
 ) -> dict[str, object]:
-    """Return the entry for node.toml; empty for the default, one thread.
+    """Return the entry for node.toml; empty for the default of one thread.
 
-    settings: those set by the operator, by dotted name. parameters: of the whole model, also where
-    adapters are trained. nodes: those that share this machine.
+    `settings` are the operator's, by dotted name. `parameters` counts the whole model, even if only
+    adapters are trained. `nodes` is the number of nodes that share this machine.
     """
     if SETTING in settings or parameters < LARGE_PARAMETERS:
         return {}

@@ -30,19 +30,20 @@ def require_same_history(chain: EpochChain, invitation: Invitation) -> None:
     """Raise NotAdmittedError if the chain has a different epoch under the invitation's number."""
     if is_of_another_history(invitation, chain):
         raise NotAdmittedError(
-            f"another history of this mesh: its epoch {invitation.epoch} is "
-            f"{chain.record(invitation.epoch).digest.hex()[:16]}, and the invitation is from "
-            f"{invitation.epoch_digest.hex()[:16]}; ask the inviter which one is right, "
-            "and do not join before you know"
+            "the mesh's history differs from the invitation's: validator epoch "
+            f"{invitation.epoch} has the digest "
+            f"{chain.record(invitation.epoch).digest.hex()[:16]} in the mesh but "
+            f"{invitation.epoch_digest.hex()[:16]} in the invitation; do not join until the "
+            "inviter has confirmed which one is right"
         )
 
 
 async def is_history_known(
     contacts: Sequence[tuple[bytes, str]], genesis: Genesis, invitation: Invitation
 ) -> bool:
-    """Ask these join ports for the chain of epochs until one includes the invitation's epoch.
+    """Query these join ports until one has a chain that includes the invitation's epoch.
 
-    False: none does yet. Raises NotAdmittedError for another history.
+    Returns False if none has yet. Raises NotAdmittedError for a different history.
     """
     for peer, address in contacts:
         try:

@@ -1,4 +1,4 @@
-"""Which member a machine outside the mesh asks first, and who must answer there."""
+"""Choose which member a joining node contacts first, and which ID it must present."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -12,7 +12,7 @@ from shoal.node.settings.node_settings import CONFIG_NAME
 
 
 class JoinTarget(NamedTuple):
-    """An invitation, the join port to ask, and the id that must answer there; None for any."""
+    """An invitation, the join port to contact, and the ID required there (None for any)."""
 
     invitation: Invitation
     address: str
@@ -28,11 +28,11 @@ def invited_to(
     first_use: bool,
     mesh_id: str | None,
 ) -> JoinTarget:
-    """Check what `shoal join` was given, without asking anybody.
+    """Validate the arguments of `shoal join` without using the network.
 
-    To resume an interrupted join the same token may be given, or none, since it is kept. Raises
-    UserError, also for a mesh other than the named one, and NotAdmittedError for an invitation that
-    has expired.
+    To resume an interrupted join, the token may be repeated or omitted, because it is stored.
+    Raises UserError, also if the invitation is not for `mesh_id`, and NotAdmittedError if it has
+    expired.
     """
     if token is None and (directory / CONFIG_NAME).exists():
         raise UserError(f"{directory} is already a node; start it with: shoal run {directory}")
@@ -40,8 +40,8 @@ def invited_to(
     address, contact = whom_to_ask(invitation, address, trust_id, first_use=first_use)
     if mesh_id is not None and mesh_id.lower() != invitation.mesh_id.hex():
         raise UserError(
-            f"wrong mesh: the invitation is to {invitation.mesh_id.hex()}, not to {mesh_id}; ask "
-            "for one to that mesh"
+            f"wrong mesh: the invitation is for {invitation.mesh_id.hex()}, not for {mesh_id}; "
+            "ask for an invitation to that mesh"
         )
     require_current(invitation, now_ms())
     return JoinTarget(invitation, address, contact)
@@ -50,19 +50,19 @@ def invited_to(
 def whom_to_ask(
     invitation: Invitation, address: str | None, trust_id: str | None, *, first_use: bool
 ) -> tuple[str, bytes | None]:
-    """Return the join port to ask and the id that must answer there, None for any.
+    """Return the join port to contact and the ID required there, or None for any.
 
-    address: the port, by default the one in the invitation; trust_id: the id there, by default the
-    inviter's; first_use: trust whoever answers. Raises UserError.
+    `address` defaults to the one in the invitation, and `trust_id` to the inviter's ID. With
+    `first_use`, any node at the address is trusted. Raises UserError.
     """
-    contact = _who_must_answer(invitation, address, trust_id, first_use=first_use)
-    # A member that newcomers may not reach names another one, as ID@host:port.
+    contact = _required_id(invitation, address, trust_id, first_use=first_use)
+    # A member that new nodes may be unable to reach refers to another one, as ID@host:port.
     other, _, hinted = invitation.hint.rpartition("@")
     if address is None and other and not first_use:
         contact = _node_id(other)
     if address is None and not is_sound_address(hinted):
         raise UserError(
-            "the invitation contains no address; name a member's join port: shoal join "
+            "the invitation contains no address; give a member's join address: shoal join "
             "ADDRESS --token LINE --dir DIR"
         )
     address = address or hinted
@@ -78,13 +78,13 @@ def given_invitation(token: str | None, directory: Path) -> Invitation:
     found = parse_line(token) if token is not None else kept_invitation(directory)
     if found is None:
         raise UserError(
-            "no invitation: ask a member's operator for the line that `shoal invite` "
-            "prints there, then: shoal join --token LINE --dir DIR"
+            "no invitation was given; ask a member to run `shoal invite`, then run: shoal join "
+            "--token LINE --dir DIR"
         )
     return found
 
 
-def _who_must_answer(
+def _required_id(
     invitation: Invitation, address: str | None, trust_id: str | None, *, first_use: bool
 ) -> bytes | None:
     """The contact's required id: the inviter or --trust-id, None for any. Raises UserError."""

@@ -291,7 +291,7 @@ def test_a_node_does_not_ask_before_it_knows_its_invitations_epoch(
                 await here.next_epoch()
                 await until(lambda: joiner.failed() is not None, here.nodes)
                 cause = joiner.cause()
-                assert isinstance(cause, NotAdmittedError) and "another history" in str(cause)
+                assert isinstance(cause, NotAdmittedError) and "history differs" in str(cause)
             finally:
                 await joiner.stop()
 
@@ -320,7 +320,7 @@ def test_what_answers_must_be_the_mesh_and_the_history_of_the_invitation(tmp_pat
             with pytest.raises(UserError, match="wrong mesh"):
                 await fetched(tmp_path / "a", here, invitation=elsewhere)
             forked = here.invite(epoch_digest=bytes(32))
-            with pytest.raises(NotAdmittedError, match="another history of this mesh"):
+            with pytest.raises(NotAdmittedError, match="history differs from the invitation's"):
                 await fetched(tmp_path / "a", here, invitation=forked)
             assert not (tmp_path / "a").exists()
 

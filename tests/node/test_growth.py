@@ -124,13 +124,13 @@ def test_a_quorum_of_operators_promotes_and_demotes(tmp_path: Path) -> None:
         async with running(found_mesh(tmp_path), rounds=0) as nodes:
             await until(lambda: nodes[0].height >= 1, nodes)
             member = nodes[3].node.status().node_id[:12]
-            with pytest.raises(UserError, match="1 may fail, with 3 none"):
+            with pytest.raises(UserError, match=r"leaves 3 validators, too few .* tolerate 1"):
                 await asyncio.to_thread(approve, nodes[0].directory, ChangeKind.DEMOTE, member)
             with pytest.raises(UserError, match="names no node"):
                 await asyncio.to_thread(
                     approve, nodes[0].directory, ChangeKind.PROMOTE, "ffff" * 16
                 )
-            with pytest.raises(UserError, match="it is already a validator"):
+            with pytest.raises(UserError, match="that member is already a validator"):
                 await asyncio.to_thread(approve, nodes[0].directory, ChangeKind.PROMOTE, member)
             for node in nodes[:3]:
                 demote = partial(approve, node.directory, ChangeKind.DEMOTE, member, force=True)

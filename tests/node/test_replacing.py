@@ -49,7 +49,7 @@ def test_a_lost_voter_is_replaced_with_one_command_on_each_side(tmp_path: Path) 
 
             invitations: list[Invitation] = []
             await until(lambda: not voters(nodes[0].node.status()).silent, nodes)
-            with pytest.raises(UserError, match="answers, so it is not lost"):
+            with pytest.raises(UserError, match="is still online"):
                 await replacing(nodes[0])
             await lost.stop()
             gone = lost.id.hex()
@@ -62,7 +62,7 @@ def test_a_lost_voter_is_replaced_with_one_command_on_each_side(tmp_path: Path) 
             nodes.append(newcomer)
             await until(lambda: all(each.done() for each in said), nodes)
             assert {await each for each in said} == {
-                f"{name} is out, and {newcomer.id.hex()[:8]} will vote in its place"
+                f"{name} is expelled, and {newcomer.id.hex()[:8]} will replace it as a validator"
             }
             assert coming(nodes[0]) == {each.id for each in nodes}
 

@@ -120,7 +120,7 @@ def test_people_and_numbers_are_no_text(write) -> None:
     documents = write(("uid", "name", "mail"), [(1, "Ann Lee", "a@b.org"), (2, "Bo", "b@b.org")])
     if documents.path.suffix == ".txt":
         return
-    with pytest.raises(TrainingError, match=r"it has uid, name, mail; data may end with [?]text="):
+    with pytest.raises(TrainingError, match=r"among uid, name, mail; to .* append [?]text="):
         list(documents)
 
 
@@ -130,7 +130,7 @@ def test_a_text_that_repeats_a_pair_is_left_out_and_another_belongs_to_the_quest
     assert learned(write(names, rows)) == ROWS
     passages = write(("text", "question", "answer"), [("Rooms are upstairs.", *ROWS[0])] * 2)
     assert learned(passages)[0] == (f"{ROWS[0][0]}\n\nRooms are upstairs.", ROWS[0][1])
-    assert '"text" belongs to the question' in next(iter(passages.report.notes.values()))
+    assert '"text" is appended to the question' in next(iter(passages.report.notes.values()))
 
 
 def test_an_empty_column_of_text_does_not_hide_the_others(write) -> None:
@@ -183,7 +183,7 @@ def test_a_table_without_rows_says_so(tmp_path: Path, write_table) -> None:
     write_table(path, ("question", "answer"), [])
     documents = FileDocuments(path)
     assert list(documents) == []
-    assert documents.report.left_out == {str(path): "no text in it"}
+    assert documents.report.left_out == {str(path): "it contains no text"}
 
 
 def test_a_table_may_have_no_header(tmp_path: Path) -> None:

@@ -112,8 +112,8 @@ def test_what_belongs_to_a_question_and_the_system_message_are_in_front() -> Non
 @pytest.mark.parametrize(
     ("row", "error", "message"),
     [
-        ({"text": None}, NoDocument, 'no text under "text"'),
-        ({"text": " \n"}, NoDocument, 'no text under "text"'),
+        ({"text": None}, NoDocument, '"text" has no text'),
+        ({"text": " \n"}, NoDocument, '"text" has no text'),
         ({"text": 3}, InvalidRow, '"text" is a number'),
         ({"text": ["a", "b"]}, InvalidRow, '"text" is a list'),
         ({"text": b"\xff"}, InvalidRow, "not UTF-8"),
@@ -121,11 +121,11 @@ def test_what_belongs_to_a_question_and_the_system_message_are_in_front() -> Non
         ({"messages": [ASKED]}, NoDocument, "no answer"),
         ({"messages": [ANSWERED]}, NoDocument, "no question"),
         ({"messages": [ASKED, {**ANSWERED, "weight": 0}]}, NoDocument, "no answer"),
-        ({"messages": "hello"}, InvalidRow, "not a list of messages"),
-        ({"messages": [{"role": "pirate", "content": "x"}]}, InvalidRow, "the role 'pirate'"),
-        ({"messages": [{"role": "user", "content": [{"type": "image"}]}]}, InvalidRow, "than text"),
+        ({"messages": "hello"}, InvalidRow, "must be a list of messages"),
+        ({"messages": [{"role": "pirate", "content": "x"}]}, InvalidRow, "unknown role 'pirate'"),
+        ({"messages": [{"role": "user", "content": [{"type": "image"}]}]}, InvalidRow, "not text"),
         ({"prompt": "Where?", "completion": ""}, NoDocument, "no answer"),
-        ({"score": 3}, NoColumns, "it has score; data may end with [?]text=NAME"),
+        ({"score": 3}, NoColumns, "among score; to select columns, append [?]text=NAME"),
     ],
 )
 def test_a_row_without_a_document_says_why(

@@ -164,13 +164,17 @@ def test_a_long_file_is_cut_between_lines_and_loses_nothing(tmp_path: Path) -> N
             b"caf\xe9 au lait" * 50,
             r"latin\.txt:1: not UTF-8; .*[?]encoding=.*café",
         ),
-        ("bad.jsonl", b'{"text": "fine"}\n{"text": \n', r"bad\.jsonl:2: not JSON, or cut off"),
+        (
+            "bad.jsonl",
+            b'{"text": "fine"}\n{"text": \n',
+            r"bad\.jsonl:2: invalid JSON: the last value is incomplete",
+        ),
         (
             "other.jsonl",
             b'{"size": "x"}\n',
             r"other\.jsonl: no column with text .*has size",
         ),
-        ("list.jsonl", b"[1]\n", r"list\.jsonl:1: not a JSON object"),
+        ("list.jsonl", b"[1]\n", r"list\.jsonl:1: each row must be a JSON object"),
         ("latin.jsonl", b'{"text": "\xe9"}\n', r"latin\.jsonl:1: not UTF-8"),
     ],
 )
@@ -207,7 +211,7 @@ def test_compressed_lines_are_read_and_a_file_that_is_none_is_refused(
     bomb = pack(b'{"text": "' + b"a" * (1 << 25))
     assert len(bomb) < 100_000
     path.write_bytes(bomb)
-    with pytest.raises(TrainingError, match="a row of more than 16,777,216 characters"):
+    with pytest.raises(TrainingError, match="the row has more than 16,777,216 characters"):
         list(FileDocuments(path))
 
 
@@ -269,7 +273,7 @@ def test_parquet_without_pyarrow_says_what_to_install(
 ) -> None:
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     (tmp_path / "data.parquet").write_bytes(json.dumps({}).encode())
-    with pytest.raises(TrainingError, match=r"needs pyarrow; pip install '.\[parquet\]'"):
+    with pytest.raises(TrainingError, match=r"needs pyarrow; run `pip install '.\[parquet\]'"):
         load(str(tmp_path / "data.parquet"), BYTES)
 
 
@@ -282,7 +286,7 @@ def test_what_datasets_saved_is_read_where_it_is_installed(tmp_path: Path) -> No
     splits.save_to_disk(tmp_path / "splits")
     assert list(FileDocuments(tmp_path / "splits")) == ["one", "two"]
     datasets.DatasetDict({"test": rows}).save_to_disk(tmp_path / "no-train")
-    with pytest.raises(TrainingError, match='no-train: no split "train"; name one of test'):
+    with pytest.raises(TrainingError, match=r'no-train has no split "train"; .*: test'):
         list(FileDocuments(tmp_path / "no-train"))
     rows.rename_column("text", "size").save_to_disk(tmp_path / "size")
     with pytest.raises(TrainingError, match=r"no column with text .*; it has size, label"):
@@ -299,5 +303,5 @@ def test_a_dataset_without_datasets_says_what_to_install(
 ) -> None:
     monkeypatch.setitem(sys.modules, "datasets", None)
     (tmp_path / "dataset_dict.json").write_text("{}")
-    with pytest.raises(TrainingError, match=r"needs the library; pip install '.\[datasets\]'"):
+    with pytest.raises(TrainingError, match=r"package datasets; run `pip install '.\[datasets\]'"):
         list(FileDocuments(tmp_path))

@@ -363,5 +363,5 @@ def test_files_that_programs_cannot_open_are_named(tmp_path: Path) -> None:
     documents = FileDocuments(tmp_path)
     assert [each for each in documents if each.strip()] == ["Text."]
     why = {Path(name).name: each for name, each in documents.report.left_out.items()}
-    assert why.pop("scan.pdf") == "no text in it; a scan needs OCR first"
+    assert why.pop("scan.pdf") == "it contains no text; if it is a scan, run OCR on it first"
     assert len(why) == 3 and all(each.startswith("cannot be opened: ") for each in why.values())

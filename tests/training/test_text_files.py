@@ -80,7 +80,7 @@ def test_an_older_encoding_is_named_and_leaves_other_files_alone(
     with pytest.raises(TrainingError, match=r'old\.txt:1: not UTF-8; .*this line has "Käse"$'):
         list(FileDocuments(tmp_path))
     assert list(FileDocuments.of(f"{tmp_path}?encoding=cp1252")) == ["Grüße", "Käse"]
-    with pytest.raises(TrainingError, match='there is no encoding "latin17"'):
+    with pytest.raises(TrainingError, match='unknown encoding "latin17"'):
         FileDocuments.of(f"{tmp_path}?encoding=latin17")
 
 
@@ -125,12 +125,12 @@ def test_everything_in_a_directory_is_read_or_named(tmp_path: Path) -> None:
         return {Path(name).name: why for name, why in reasons.items()}
 
     assert named(documents.report.left_out) == {
-        "nulls.jsonl": '2 rows: no text under "text" (row 2)',
+        "nulls.jsonl": '2 rows: the column "text" has no text (row 2)',
         "photo": "not text",
-        "photo.heic": ".heic files are only read if they are named, like ?files=*.heic",
-        "letter.odt": "an office file; save it as .docx",
-        "numbers.csv": f"no column with text or conversations; it has id, score; {NAME_OTHERS}",
-        "settings.json": f"no column with text or conversations; it has colour; {NAME_OTHERS}",
+        "photo.heic": "to read .heic files, append ?files=*.heic to the data path",
+        "letter.odt": "unsupported document format; save it as .docx",
+        "numbers.csv": f"found no column with text or conversations among id, score; {NAME_OTHERS}",
+        "settings.json": f"found no column with text or conversations among colour; {NAME_OTHERS}",
     }
     assert list(FileDocuments.of(f"{tmp_path}?files=*.heic")) == ["x"]
 
@@ -149,7 +149,7 @@ def test_everything_in_a_directory_is_read_or_named(tmp_path: Path) -> None:
         ("a.csv", "text,n\na,1\nb, too,2\n", r"a\.csv:3: 3 fields, but 2 columns.* quotes"),
         ("a.csv", 'text,n\na,1\n"b,2\n', "a.csv:3: not valid CSV"),
         ("a.xlsx", "PK", "a.xlsx: cannot be opened: .*; save it again"),
-        ("a.doc", "x", "an office file; save it as .docx"),
+        ("a.doc", "x", "unsupported document format; save it as .docx"),
         ("a.csv", "id,score\n1,2\n", "a.csv: no column with text .* it has id, score;"),
     ],
 )
@@ -167,7 +167,7 @@ def test_a_long_row_is_read_once_it_is_complete_and_a_longer_one_refused(tmp_pat
     path.write_text(json.dumps([{"text": "a"}, {"text": long}, {"text": "b"}]))
     assert [len(each) for each in FileDocuments(path)] == [1, len(long), 1]
     path.write_text(json.dumps([{"text": "a"}, {"text": long * 6}]))
-    with pytest.raises(TrainingError, match="a row of more than 16,777,216 characters"):
+    with pytest.raises(TrainingError, match="the row has more than 16,777,216 characters"):
         list(FileDocuments(path))
 
 

@@ -1,7 +1,7 @@
-"""Distillation: a small model learns to predict what a larger one does.
+"""Knowledge distillation: train a small student model to match a larger teacher.
 
-On the same text, the student's distribution of each next token is brought close to the teacher's.
-The loss is the Kullback-Leibler divergence between the two, in nats per token.
+The loss is the Kullback-Leibler divergence between their next-token distributions on the same text,
+in nats per token.
 
 Source: Hinton et al., Distilling the Knowledge in a Neural Network (2015).
 """
@@ -20,21 +20,21 @@ from shoal.training.flat_model import FlatModel
 from shoal.training.local_steps import LocalTrainer, Schedule
 from shoal.training.packing import Packed
 
-# For models of this width; one of twice the width takes steps of a quarter.
+# The learning rate at this hidden size; twice the width gets a quarter of the rate.
 LEARNING_RATE, WIDTH = 1e-3, 128
 MUON_SCALE = 4.0
 WARMUP_SHARE = 0.05
-# Steps that are timed to see how many fit; the first one is slower.
+# The number of steps timed to fit the time limit, after a slower first step.
 TIMED = 4
 # Steps over which the reported loss is averaged.
 REPORTED = 20
 
-# Steps done, steps in all, loss, seconds left.
+# A progress callback: steps done, total steps, loss and seconds left.
 Told = Callable[[int, int, float, float], None]
 
 
 class Distilled(NamedTuple):
-    """What was done. loss: nats per token between student and teacher, over the last steps."""
+    """The result. `loss` is the divergence in nats per token, averaged over the last steps."""
 
     steps: int
     loss: float
@@ -58,9 +58,9 @@ def divergence(
 
 
 def _predictions(model: FlatModel, *batch: Any) -> torch.Tensor:
-    """The logarithms of a model's probabilities, [tokens, vocabulary]."""
+    """Return a model's log-probabilities, [tokens, vocabulary]."""
     logits: list[torch.Tensor] = []
-    # The model's own loss knows how to read every kind of batch, but returns one number.
+    # FlatModel.loss handles every batch format but returns a scalar, so a hook captures the logits.
     hook = model.module.register_forward_hook(
         lambda module, given, output: logits.append(output.logits)
     )
@@ -68,7 +68,7 @@ def _predictions(model: FlatModel, *batch: Any) -> torch.Tensor:
         model.loss(*batch)
     finally:
         hook.remove()
-    # The last ones: at first it also finds out whether it separates documents.
+    # Take the last output, because the first call also probes whether documents can be masked.
     return logits[-1].flatten(0, -2).float().log_softmax(-1)
 
 
@@ -84,9 +84,9 @@ def distil(
     seed: int,
     told: Told,
 ) -> Distilled:
-    """Train the student in place. steps: None for as many as fit into `seconds`.
+    """Train the student in place. If `steps` is None, train for `seconds`.
 
-    Ctrl-C ends it early, and what was learned stays.
+    Ctrl-C stops early and keeps the progress so far.
     """
 
     width = int(getattr(student.module.config, "hidden_size", WIDTH))

@@ -1,4 +1,4 @@
-"""The linear layers of a language model between its two ends, and what reaches them."""
+"""The hidden linear layers of a language model, and statistics of their inputs."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
@@ -12,7 +12,7 @@ from shoal.training.optimiser import hidden_matrices
 
 
 def hidden_layers(module: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Linear]]:
-    """Yield the name and the module of each."""
+    """Yield the name and module of each hidden linear layer."""
     hidden = {id(each) for each in hidden_matrices(module)}
     for name, each in module.named_modules():
         if isinstance(each, torch.nn.Linear) and id(each.weight) in hidden:

@@ -1,12 +1,13 @@
-"""Low-rank factors: a matrix of m x n values becomes two, of m x r and r x n.
+"""Low-rank factorisation: replace an m x n matrix by two, of m x r and r x n.
 
-A matrix W is split so that its output on real text changes least, not W itself: with C the second
-moments of its input and C = S Sᵀ, the squared singular values of W S are what each rank adds to the
-output. The ranks of all matrices follow from one threshold, the share of its output that a rank
-must carry for each value that it costs. A matrix whose factors would be no smaller stays whole.
+The factors minimise the error of the layer's output on real text, not the error of W itself. With C
+= S Sᵀ the second moments of the input, the squared singular values of W S are each rank's
+contribution to the output. One threshold determines the ranks of all matrices: the fraction of its
+output that a rank must explain per parameter. A matrix is left as it is if its factors would not be
+smaller.
 
-transformers has no such models, so the configuration has a type of its own, which it refuses, and
-`build` makes the module.
+Transformers has no such architecture, so the configuration gets its own model type, which
+Transformers rejects, and `build` constructs the module.
 
 Source: Wang et al., SVD-LLM (2024).
 """
@@ -22,16 +23,16 @@ from shoal.training.errors import TrainingError
 from shoal.training.flat_model import FlatModel
 from shoal.training.model import build_model
 
-# The model_type of such a configuration, and its key for the original one and the ranks.
+# The model_type of such a configuration, and the key that holds the original type and the ranks.
 TYPE, KEY = "shoal_low_rank", "low_rank"
 # Added to the diagonal of the moments, relative to its mean, since some inputs are always 0.
 DAMPING = 1e-4
 
 
 class Parts(NamedTuple):
-    """W = left @ diag(values) @ right, the most important ranks first.
+    """W = left @ diag(values) @ right, with the most important ranks first.
 
-    shares: of the output's variance, by rank.
+    `shares` is each rank's fraction of the output variance.
     """
 
     left: torch.Tensor
@@ -41,9 +42,9 @@ class Parts(NamedTuple):
 
 
 def factorise(model: FlatModel, parameters: int, batches: Iterable[Any]) -> dict[str, int]:
-    """Replace matrices of `model.module` by factors, until about `parameters` are left.
+    """Factorise matrices of `model.module` until about `parameters` remain.
 
-    batches: of text. Returns the ranks by layer. The FlatModel is useless afterwards.
+    `batches` is calibration text. Returns the ranks by layer. The FlatModel is invalid afterwards.
     """
     moments = input_moments(model, batches)
     layers = dict(hidden_layers(model.module))
@@ -56,7 +57,7 @@ def factorise(model: FlatModel, parameters: int, batches: Iterable[Any]) -> dict
     for name, rank in ranks.items():
         left, values, right, _ = parts[name]
         first, second = model.module.get_submodule(name).children()
-        # Shared evenly, so that both learn at the same pace.
+        # Split the singular values evenly, so that both factors train at the same rate.
         root = values[:rank].sqrt()
         first.weight.data = root[:, None] * right[:rank]
         second.weight.data = left[:, :rank] * root
@@ -92,7 +93,9 @@ def choose_ranks(
     thresholds = torch.cat(list(worth.values())).sort().values.tolist()
     at = bisect_left(thresholds, True, key=lambda least: size(least) <= parameters)
     if at == len(thresholds):
-        raise TrainingError(f"{parameters:,} parameters are too few for factors of rank 1")
+        raise TrainingError(
+            f"{parameters:,} parameters are too few even for rank 1; choose a larger size"
+        )
     return {name: rank for name, rank in ranks(thresholds[at]).items() if is_smaller(name, rank)}
 
 
@@ -109,11 +112,14 @@ def build(config: Mapping[str, Any]) -> torch.nn.Module:
 
 
 def original(config: Mapping[str, Any]) -> dict[str, Any]:
-    """The configuration of the model whose layers were made smaller; raises TrainingError."""
+    """Return the configuration before factorisation; raises TrainingError."""
     try:
         of, _ = config[KEY]["of"], dict(config[KEY]["ranks"])
     except (KeyError, TypeError, ValueError):
-        raise TrainingError(f"a configuration of type {TYPE} needs {KEY}") from None
+        raise TrainingError(
+            f'the configuration has model_type {TYPE} but no valid "{KEY}" entry; compress the '
+            "model again"
+        ) from None
     return {**{name: value for name, value in config.items() if name != KEY}, "model_type": of}
 
 
@@ -123,7 +129,10 @@ def replace(module: torch.nn.Module, ranks: Mapping[str, int]) -> None:
     for name, rank in ranks.items():
         layer = layers.get(name)
         if layer is None or type(rank) is not int or not 1 <= rank <= min(layer.weight.shape):
-            raise TrainingError(f"the model has no layer {name:.100} of a rank of {rank!r:.20}")
+            raise TrainingError(
+                f"the configuration gives the layer {name:.100} the rank {rank!r:.20}, but the "
+                "model has no such layer or the rank is out of range"
+            )
         pair = torch.nn.Sequential(
             torch.nn.Linear(layer.in_features, rank, bias=False),
             torch.nn.Linear(rank, layer.out_features, bias=layer.bias is not None),
@@ -132,7 +141,7 @@ def replace(module: torch.nn.Module, ranks: Mapping[str, int]) -> None:
 
 
 def _split(matrix: torch.Tensor, moments: torch.Tensor) -> Parts:
-    """matrix: [outputs, inputs]; moments: of the inputs."""
+    """Decompose a matrix [outputs, inputs], given the second moments of its inputs."""
     moments = moments.double()
     moments.diagonal().add_(DAMPING * moments.diagonal().mean() + torch.finfo(torch.float32).tiny)
     root = torch.linalg.cholesky(moments)

@@ -1,9 +1,9 @@
-"""Structured pruning: hidden values, neurons and heads leave a model of Llama's form.
+"""Structured pruning of hidden dimensions, MLP neurons and heads in Llama-style models.
 
-What remains is a smaller model of the same type, which opens and runs like any other. A unit's
-importance is how much the loss would change without it, by the first term of its Taylor series:
-(sum of weight * gradient over the unit's weights) squared, over several batches of text. The
-matrices that read pruned units are fitted again to those that are left.
+The result is a smaller model of the same type, which loads and runs like any other. A unit's
+importance is the first-order Taylor estimate of the change in loss without it: (sum of weight *
+gradient over the unit's weights) squared, summed over several batches. Matrices whose inputs were
+pruned are refitted to the remaining inputs.
 
 Source: Molchanov et al., Importance Estimation for Neural Network Pruning (2019).
 """
@@ -20,10 +20,10 @@ from shoal.training.compress.layers import input_moments
 from shoal.training.errors import TrainingError
 from shoal.training.flat_model import FlatModel
 
-# Llama's form, by transformers' model_type.
+# The Transformers model types with Llama's architecture.
 TYPES = ("llama", "mistral", "qwen2", "qwen3")
-# What each dimension of a tensor counts, by the name of its module. The heads of queries that share
-# keys and values are one unit.
+# The unit along each dimension of a tensor, by module name. Query heads that share keys and values
+# form one unit.
 KINDS = HIDDEN, NEURONS, GROUPS = "hidden", "neurons", "groups"
 DIMENSIONS = {
     "embed_tokens": ("", HIDDEN),
@@ -39,15 +39,15 @@ DIMENSIONS = {
     "post_attention_layernorm": (HIDDEN,),
     "norm": (HIDDEN,),
 }
-# Processors and quantised formats want multiples of this.
+# CPU kernels and quantised formats need multiples of this.
 MULTIPLE = 32
-# How much refitted weights are held back, relative to the mean square of their inputs.
+# The ridge penalty of refitting, relative to the mean square of the inputs.
 RIDGE = 0.01
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How many units of each kind a layer has. heads: of queries in each group."""
+    """The number of units of each type in a layer. `heads` is query heads per group."""
 
     hidden: int
     neurons: int
@@ -56,11 +56,11 @@ class Sizes:
 
     @classmethod
     def of(cls, config: Mapping[str, Any]) -> "Sizes":
-        """Read a configuration; raises TrainingError for a model of another form."""
+        """Read a configuration; raises TrainingError for an unsupported architecture."""
         if not is_known(config):
             raise TrainingError(
-                f"models of type {config.get('model_type')} cannot be pruned to a smaller one; "
-                f"{', '.join(TYPES)} can"
+                f"structured pruning does not support models of type {config.get('model_type')}; "
+                f"the supported types are {', '.join(TYPES)}"
             )
         heads = int(config["num_attention_heads"])
         groups = int(config.get("num_key_value_heads") or heads)
@@ -68,9 +68,9 @@ class Sizes:
         return cls(hidden, neurons, groups, heads // groups)
 
     def smaller(self) -> Iterator["Sizes"]:
-        """Yield all sizes up to these that run well."""
+        """Yield all sizes up to these that run efficiently."""
         for groups in range(1, self.groups + 1):
-            # transformers wants a whole number of hidden values for each head.
+            # Transformers requires the hidden size to be divisible by the number of heads.
             step = math.lcm(MULTIPLE, groups * self.heads)
             for hidden in range(step, self.hidden + 1, step):
                 for neurons in range(MULTIPLE, self.neurons + 1, MULTIPLE):
@@ -85,19 +85,21 @@ class Sizes:
             "intermediate_size": self.neurons,
             "num_attention_heads": self.heads * self.groups,
             "num_key_value_heads": self.groups,
-            # Otherwise it would follow from the two above.
+            # Otherwise it would be derived from the hidden size and the number of heads.
             "head_dim": int(config.get("head_dim") or before),
         }
 
 
 def is_known(config: Mapping[str, Any]) -> bool:
-    """Whether a model has units of these kinds."""
+    """Return whether a model's architecture is supported."""
     return config.get("model_type") in TYPES
 
 
 def fitting(model: FlatModel, config: Mapping[str, Any], parameters: int) -> Sizes:
-    """Return the sizes with at most this many parameters whose most pruned kind keeps the most;
-    raises TrainingError if there are none."""
+    """Return sizes with at most this many parameters, pruning all unit types most evenly.
+
+    Raises TrainingError if there are none.
+    """
     whole = Sizes.of(config)
     shapes = Counter((_kinds(name, len(shape)), shape) for name, shape in model.names_and_shapes())
 
@@ -114,7 +116,9 @@ def fitting(model: FlatModel, config: Mapping[str, Any], parameters: int) -> Siz
     counts = {sizes: count(sizes) for sizes in whole.smaller()}
     found = [sizes for sizes, size in counts.items() if round(size) <= parameters]
     if not found:
-        raise TrainingError(f"{parameters:,} parameters are too few for a model of this form")
+        raise TrainingError(
+            f"{parameters:,} parameters are too few for this architecture; choose a larger size"
+        )
     return max(found, key=lambda sizes: (min(left(sizes).values()), counts[sizes]))
 
 
@@ -123,8 +127,8 @@ def prune(
 ) -> dict[str, torch.Tensor]:
     """Return the tensors of the pruned model, by name.
 
-    batches: of text, to see what matters. Without any text no unit matters more than another, which
-    is enough to see how large a file will be.
+    `batches` is calibration text. If it is empty, all units are equally important, which is enough
+    to estimate the file size.
     """
     before = Sizes.of(config)
     scores = importance(model, before, batches)
@@ -148,9 +152,9 @@ def prune(
 
 
 def _refitted(matrix: torch.Tensor, left: torch.Tensor, moments: torch.Tensor) -> torch.Tensor:
-    """Return the columns that are left, changed to make up for the others on such text.
+    """Return the remaining columns, adjusted to compensate for the pruned ones.
 
-    That is a ridge regression of the matrix's output on the inputs that are left.
+    This is a ridge regression of the matrix's output on the remaining inputs.
     """
     moments = moments.double()
     ridge = RIDGE * moments.diagonal().mean()
@@ -164,7 +168,7 @@ def _refitted(matrix: torch.Tensor, left: torch.Tensor, moments: torch.Tensor) -
 def importance(
     model: FlatModel, sizes: Sizes, batches: Iterable[Any]
 ) -> dict[tuple[str, str], torch.Tensor]:
-    """Return the importance of each unit, by kind and layer; hidden values belong to no layer."""
+    """Return each unit's importance, by type and layer. Hidden dimensions span all layers."""
     total: dict[tuple[str, str], torch.Tensor] = {}
     for batch in batches:
         model.loss(batch).backward()  # type: ignore[no-untyped-call]
@@ -184,7 +188,7 @@ def importance(
 
 
 def _kinds(name: str, dimensions: int) -> tuple[str, ...]:
-    """What each dimension of a tensor counts; "" for what is not pruned."""
+    """Return the unit along each dimension of a tensor; "" for one that is not pruned."""
     return DIMENSIONS.get(name.split(".")[-2], ("", ""))[:dimensions]
 
 

@@ -1,8 +1,8 @@
-"""Unstructured pruning: the least important values of each matrix become zeros, and stay so.
+"""Unstructured pruning: set the least important weights of each matrix to zero permanently.
 
-A value's importance is its size times that of its input on real text, as in Sun et al., A Simple
-and Effective Pruning Approach for Large Language Models (2023). torch.nn.utils.prune holds the
-masks while the rest of the model goes on learning.
+A weight's importance is its magnitude times the norm of its input on real text, as in Sun et al., A
+Simple and Effective Pruning Approach for Large Language Models (2023). torch.nn.utils.prune applies
+the masks while the remaining weights are trained further.
 """
 
 from collections.abc import Iterable
@@ -14,14 +14,14 @@ from torch.nn.utils import prune
 from shoal.training.compress.layers import hidden_layers, input_moments
 from shoal.training.flat_model import FlatModel
 
-# Its functions have no types.
+# Its functions have no type annotations.
 torch_prune: Any = prune
 
 
 def set_zeros(model: FlatModel, share: float, batches: Iterable[Any]) -> None:
-    """Set this share of the values in each hidden matrix of `model.module` to zero, for good.
+    """Prune this fraction of the weights in each hidden matrix of `model.module`.
 
-    batches: of text. The FlatModel is useless afterwards, since torch adds parameters.
+    `batches` is calibration text. The FlatModel is invalid afterwards, as torch adds parameters.
     """
     moments = input_moments(model, batches)
     for name, layer in list(hidden_layers(model.module)):

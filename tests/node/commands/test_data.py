@@ -31,8 +31,8 @@ def test_it_shows_what_is_learned_and_what_is_left_out(
     assert main(["data", str(chats), "--sequence", "30"]) == 0
     said = capsys.readouterr().out
     assert "documents: 2, of which 2 are conversations" in said
-    assert "left out:" in said and "b.odt: an office file; save it as .docx" in said
-    assert "1 row: no answer to learn (row 3)" in said
+    assert "skipped:" in said and "b.odt: unsupported document format; save it as .docx" in said
+    assert "1 row: the row has no answer to train on (row 3)" in said
     # What people wrote stays text.
     assert "user: Open on [bold]Sundays[/bold]?\nassistant: Yes 🐟␀" in said
 

@@ -149,7 +149,7 @@ def test_one_of_five_that_turns_its_deltas_around_is_put_out(tmp_path: Path) -> 
                 assert [(each.node_id, each.why) for each in told] == [(liar.id.hex(), "harm")]
             await until(lambda: liar.failed() is not None, honest)
             assert isinstance(liar.cause(), DamagedError)
-            assert "measured that its deltas harm the model" in str(liar.cause())
+            assert "measured that its updates harm the model" in str(liar.cause())
             await until_rebuilt(honest, honest[0].height + 2)
         finally:
             await asyncio.gather(*(node.stop() for node in nodes))

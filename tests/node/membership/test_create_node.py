@@ -99,7 +99,7 @@ def test_a_newcomer_says_what_the_mesh_cannot_know(tmp_path: Path) -> None:
     for mesh in (builtin, replace(builtin, builtin_text=None)):
         require_options(mesh, {})
     with pytest.raises(
-        MissingOptionsError, match="me/model and learns from its members' own text"
+        MissingOptionsError, match="me/model and trains on its members' own data"
     ) as caught:
         require_options(tuning, {})
     assert caught.value.options == {"--base": "hub:me/model", "--data": ""}
@@ -207,14 +207,14 @@ def test_a_node_does_not_join_twice(tmp_path: Path) -> None:
         ({"trust_id": "ab"}, "64 hexadecimal digits"),
         ({"trust_id": "ab" * 32, "first_use": True}, "not both"),
         ({"trust_id": "ab" * 32, "address": None}, "--trust-id needs an address"),
-        ({"token": None}, "no invitation: ask a member"),
+        ({"token": None}, "no invitation was given; ask a member"),
         ({"token": as_line(invitation_of_nobody(hint="")), "address": None}, "contains no address"),
         ({"token": as_line(invitation_of_nobody(hint="a,b:1")), "address": None}, "no address"),
         ({"token": "shoal2.abc"}, "begins with shoal1"),
         ({"token": as_line(invitation_of_nobody(expires_ms=1))}, "expired at 1970-01-01"),
         ({"advertise": "me"}, "not host:port"),
         ({"flags": {"train.bach": 4}}, "did you mean train.batch?"),
-        ({"mesh_id": "abc"}, "wrong mesh: the invitation is to 0000"),
+        ({"mesh_id": "abc"}, "wrong mesh: the invitation is for 0000"),
     ],
 )
 def test_wrong_input_is_refused_before_anything_is_written(

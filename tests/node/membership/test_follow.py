@@ -164,7 +164,7 @@ def test_nobody_joins_as_a_follower(tmp_path: Path) -> None:
         async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
             await until(lambda: nodes[0].node.holdings.whole_heights() != [], nodes)
             invitation = invitation_by(nodes[0], role=InvitedRole.FOLLOWER)
-            with pytest.raises(UserError, match="only allows to follow"):
+            with pytest.raises(UserError, match="only allows following"):
                 await join(tmp_path / "new", nodes[0], invitation=invitation)
 
     asyncio.run(story())

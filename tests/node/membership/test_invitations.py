@@ -174,7 +174,7 @@ def test_a_member_signs_for_the_epoch_that_it_is_in() -> None:
     plain = as_plain(made)
     assert plain["invitation"] == as_line(made) and plain["role"] == "validator"
     nowhere = sign_invitation(identity, replace(made, hint=""))
-    assert "name a member that has one" in explanation(nowhere)[-1]
+    assert "address of a member that has one" in explanation(nowhere)[-1]
 
 
 def test_a_member_that_not_all_can_reach_names_one_that_they_can() -> None:
@@ -201,7 +201,7 @@ def test_a_member_that_not_all_can_reach_names_one_that_they_can() -> None:
         expires_ms=86_400_000,
         hint=first_contact("fish:7500", seen),
     )
-    assert "it asks 02020202 at 10.0.0.2:7500" in explanation(hinted)[-1]
+    assert "will contact 02020202 at 10.0.0.2:7500" in explanation(hinted)[-1]
 
 
 @pytest.mark.parametrize(

@@ -205,7 +205,7 @@ def test_what_was_begun_for_another_mesh_is_not_mixed_with_this_one(tmp_path: Pa
             directory = tmp_path / "second"
             await join(directory, nodes[0])
             (directory / "node.toml").unlink()
-            with pytest.raises(UserError, match="contains an incomplete node of mesh"):
+            with pytest.raises(UserError, match="contains an unfinished join of mesh"):
                 await join(directory, nodes[1])
             await join(directory, nodes[0])
             require_a_node(directory, nodes[0])

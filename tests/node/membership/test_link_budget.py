@@ -40,7 +40,7 @@ def test_a_links_speed_is_what_it_carries_while_the_steps_are_made(text: str) ->
     """Half of 2 MB a second for ten steps of 0.2 s, on ten million parameters."""
     mesh = with_budget(MESH, text, 4, lambda _: Work(parameters=10_000_000, step_seconds=0.2))
     assert mesh.budget == pytest.approx(0.2)
-    assert meaning(mesh, 4, 10_000_000).startswith("256 of each 4096 values are sent every 10 ")
+    assert meaning(mesh, 4, 10_000_000).startswith("256 of every 4096 values are sent every 10 ")
     assert "1.5 MB per round" in meaning(mesh, 4, 10_000_000)
 
 
@@ -49,7 +49,7 @@ def test_where_the_budget_says_how_often_a_links_speed_is_what_it_carries_in_fiv
         MeshParameters(), "640kbit", 4, lambda _: Work(parameters=10_000_000, step_seconds=0.2)
     )
     assert mesh.budget == pytest.approx(0.004)
-    assert meaning(mesh, 4, 10_000_000).startswith("16 of each 4096 values are sent every 20 ")
+    assert meaning(mesh, 4, 10_000_000).startswith("16 of every 4096 values are sent every 20 ")
     assert "0.16 MB per round" in meaning(mesh, 4, 10_000_000)
     with pytest.raises(
         UserError, match=r"round of 640 steps.* at least .*; make the model smaller"
@@ -69,7 +69,7 @@ def test_muon_is_left_to_those_whose_steps_are_long_enough_for_it() -> None:
         found[tokens_s] = mesh.muon_scale
         took_s = tokens_s + (0.24 if mesh.muon_scale else 0.0)
         assert mesh.budget == pytest.approx(0.5 * 10e6 / 8 * 5 * took_s / 10_000_000)
-        assert ("AdamW trains all of it" in meaning(mesh, 4, 10_000_000)) == (not mesh.muon_scale)
+        assert ("all parameters use AdamW" in meaning(mesh, 4, 10_000_000)) == (not mesh.muon_scale)
     assert found == {0.69: MeshParameters().muon_scale, 0.11: 0.0}
     # Chosen by somebody, or without a measurement, it stays.
     assert with_budget(MeshParameters(), "10Mbit", 4, work).muon_scale
@@ -79,13 +79,13 @@ def test_muon_is_left_to_those_whose_steps_are_long_enough_for_it() -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("fast", "write bytes per parameter and round, like 0.06, or"),
-        ("20MB", "like 20Mbit"),
+        ("fast", "expected bytes per parameter per round, such as 0.06, or"),
+        ("20MB", "such as 20Mbit"),
         ("nan", "must be from"),
         ("inf", "must be from"),
         ("-1", "at least"),
-        ("0.0003", "make local_steps larger"),
-        ("1kbit", "make local_steps larger"),
+        ("0.0003", "raise mesh.local_steps"),
+        ("1kbit", "raise mesh.local_steps"),
     ],
 )
 def test_a_budget_that_buys_nothing_is_refused_in_one_line(text: str, complaint: str) -> None:
@@ -111,7 +111,7 @@ def test_a_mesh_is_made_for_a_budget_and_says_what_it_comes_to(
     words = ["init", str(tmp_path / "mesh"), "--model", str(model), "--nodes", "3"]
     assert main.main([*words, "--budget", "0.2"]) == 0
     said = capsys.readouterr().out
-    assert "budget: 512 of each 4096 values are sent every 5 steps; each of 3 members" in said
+    assert "budget: 512 of every 4096 values are sent every 5 steps; each of 3 members" in said
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node2" / "genesis")
     assert genesis.parameters.budget == 0.2
     assert genesis.first_terms().kept_per_chunk == 512

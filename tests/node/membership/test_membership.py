@@ -40,7 +40,7 @@ def run_evicted(*, faults_tolerated, connected):
 
 
 def test_it_ends_once_the_others_have_gone_on_without_it():
-    with pytest.raises(DamagedError, match="measured that its deltas harm the model"):
+    with pytest.raises(DamagedError, match="measured that its updates harm the model"):
         run_evicted(faults_tolerated=1, connected=[])
 
 

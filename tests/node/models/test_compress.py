@@ -145,7 +145,7 @@ def test_a_model_whose_sizes_must_stay_gets_fewer_bits(tmp_path, text, capsys) -
         (["--to", "5x", "--prune", "0.5"], "omit --prune"),
         (["--low-rank", "0.5", "--quantize", "q8_0"], "have no low-rank factors"),
         (["--quantize", "q3"], "there is no precision q3; use f32, bf16, q8_0"),
-        (["--to", "1000x", "--quantize", "bf16"], "too few for a model of this form"),
+        (["--to", "1000x", "--quantize", "bf16"], "too few for this architecture"),
         (["--quantize", "bf16", "--steps", "5"], "nothing to distil"),
         (["--trust", "ab" * 32], "no certificate"),
     ],

@@ -119,7 +119,7 @@ def test_it_stays_while_others_cannot_take_over_and_is_counted_again_after_a_whi
                     leaver.directory, force=False, limit_s=3, report=lambda left: None
                 )
 
-            with pytest.raises(UserError, match=r"has not left.*no answer from.*--no-handover"):
+            with pytest.raises(UserError, match=r"has not left.*no response from.*--no-handover"):
                 await asyncio.to_thread(leave)
             assert leaver.id in leaver.node.member.replica.ledger.members
             links = others[0].node.links

@@ -37,5 +37,5 @@ def test_what_cannot_be_pruned_is_refused() -> None:
     model = make()
     with pytest.raises(TrainingError, match="1,000 parameters are too few"):
         fitting(model, CONFIG, 1000)
-    with pytest.raises(TrainingError, match="gpt2 cannot be pruned"):
+    with pytest.raises(TrainingError, match="does not support models of type gpt2"):
         Sizes.of({"model_type": "gpt2"})
