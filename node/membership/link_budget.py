@@ -79,11 +79,11 @@ def with_budget(
     after = replace(mesh, budget=budget)
     minimum, rounds = budget_for(LEVELS[0][0], members), after.worked_out(members)
     if rounds.budget < minimum:
-        longer = "raise mesh.local_steps, " if mesh.local_steps else ""
+        longer = "raise mesh.local_steps or " if mesh.local_steps else ""
         raise UserError(
             f"--budget {text} allows {rounds.budget:.2g} bytes per parameter in a round of "
             f"{rounds.local_steps} steps, but with {members} members an update needs at least "
-            f"{minimum:.2g}; {longer}raise the budget or use a smaller model"
+            f"{minimum:.2g}; {longer}use a smaller model"
         )
     if problems := after.problems():
         raise UserError(f"--budget {text}: {problems[0]}")

@@ -303,7 +303,7 @@ def test_who_answers_must_be_the_inviter_or_whom_one_named(tmp_path: Path) -> No
         async with town(tmp_path / "mesh") as here:
             evil, inviter = here.nodes[0].id, here.nodes[1].id
             invitation = here.invite(1)
-            with pytest.raises(UserError, match=f"{evil.hex()[:8]} answers at .*, not"):
+            with pytest.raises(UserError, match=f"has the ID {evil.hex()[:8]}, not"):
                 await fetched(tmp_path / "a", here, invitation=invitation, contact=inviter)
             assert not (tmp_path / "a").exists()
             await fetched(tmp_path / "a", here, invitation=invitation, contact=evil)

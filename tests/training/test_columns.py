@@ -148,7 +148,7 @@ def test_the_preferred_answer_is_learned_and_the_other_named(write) -> None:
     rows = [(question, answer, "Go away.") for question, answer in ROWS]
     documents = write(("prompt", "chosen", "rejected"), rows)
     assert learned(documents) == ROWS
-    assert list(documents.report.notes.values()) == ['"chosen" is learned, "rejected" is not']
+    assert list(documents.report.notes.values()) == ['training on "chosen" and ignoring "rejected"']
 
 
 def test_preferences_may_be_messages_or_transcripts(tmp_path: Path) -> None:

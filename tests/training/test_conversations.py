@@ -93,7 +93,9 @@ def test_columns_can_be_named() -> None:
     assert Columns({"text": "doc.body"}).read(row) == "In."
     named = Columns({"prompt": "text", "completion": "completion"}).read(row)
     assert isinstance(named, Conversation) and named.messages[0]["content"] == "All of it."
-    with pytest.raises(NoColumns, match='no column "title"; it has text, prompt, completion, doc'):
+    with pytest.raises(
+        NoColumns, match='no column "title"; the columns are text, prompt, completion, doc'
+    ):
         Columns({"text": "title"}).read(row)
 
 
@@ -114,8 +116,8 @@ def test_what_belongs_to_a_question_and_the_system_message_are_in_front() -> Non
     [
         ({"text": None}, NoDocument, '"text" has no text'),
         ({"text": " \n"}, NoDocument, '"text" has no text'),
-        ({"text": 3}, InvalidRow, '"text" is a number'),
-        ({"text": ["a", "b"]}, InvalidRow, '"text" is a list'),
+        ({"text": 3}, InvalidRow, '"text" contains a number'),
+        ({"text": ["a", "b"]}, InvalidRow, '"text" contains a list'),
         ({"text": b"\xff"}, InvalidRow, "not UTF-8"),
         ({"messages": None}, NoDocument, "no messages"),
         ({"messages": [ASKED]}, NoDocument, "no answer"),

@@ -172,7 +172,7 @@ def test_a_long_file_is_cut_between_lines_and_loses_nothing(tmp_path: Path) -> N
         (
             "other.jsonl",
             b'{"size": "x"}\n',
-            r"other\.jsonl: no column with text .*has size",
+            r"other\.jsonl: found no column with text .*among size",
         ),
         ("list.jsonl", b"[1]\n", r"list\.jsonl:1: each row must be a JSON object"),
         ("latin.jsonl", b'{"text": "\xe9"}\n', r"latin\.jsonl:1: not UTF-8"),
@@ -202,10 +202,10 @@ def test_compressed_lines_are_read_and_a_file_that_is_none_is_refused(
     path.write_bytes(pack(ROWS) + pack(ROWS))
     assert list(FileDocuments(tmp_path)) == ["one", "two"] * 2
     path.write_bytes(pack(ROWS * 10_000)[:-30])
-    with pytest.raises(TrainingError, match=r"cannot be decompressed.*new copy|cut off"):
+    with pytest.raises(TrainingError, match=r"cannot be decompressed.*new copy|truncated"):
         list(FileDocuments(path))
     path.write_bytes(b"not packed")
-    with pytest.raises(TrainingError, match=r"data\.jsonl.*:1: not JSON"):
+    with pytest.raises(TrainingError, match=r"data\.jsonl.*:1: invalid JSON"):
         list(FileDocuments(path))
     # A few hundred bytes that would be a line of 32 MB.
     bomb = pack(b'{"text": "' + b"a" * (1 << 25))
@@ -226,9 +226,11 @@ def test_a_source_may_say_which_column_and_which_files(tmp_path: Path) -> None:
     assert len(documents("")) == 7
     assert documents("?files=data/train-*,*.md&text=body") == [ROWS.decode(), "1", "2", "1", "2"]
     assert documents("/data/test-0.jsonl?text=body") == ["1", "2"]
-    with pytest.raises(TrainingError, match=r'no column "title"; it has text, body'):
+    with pytest.raises(TrainingError, match=r'no column "title"; the columns are text, body'):
         documents("/data?text=title")
-    with pytest.raises(TrainingError, match=r"holds no text in files like \*.csv; .txt"):
+    with pytest.raises(
+        TrainingError, match=r"contains no text in files that match \*.csv; .*\.txt"
+    ):
         documents("?files=*.csv")
     with pytest.raises(TrainingError, match="does not exist"):
         documents("?lines=3")
@@ -236,7 +238,7 @@ def test_a_source_may_say_which_column_and_which_files(tmp_path: Path) -> None:
 
 def test_a_directory_without_text_says_what_is_read(tmp_path: Path) -> None:
     (tmp_path / "picture.png").write_bytes(b"\xff")
-    with pytest.raises(TrainingError, match=r"holds no text; \.txt.*\.jsonl.*and \.pdf"):
+    with pytest.raises(TrainingError, match=r"contains no text; .*\.txt.*\.jsonl.*and \.pdf"):
         load(str(tmp_path), BYTES)
 
 
@@ -261,7 +263,7 @@ def test_parquet_is_read_where_pyarrow_is_installed(tmp_path: Path) -> None:
     corpus = load(str(path), BYTES)
     assert {bytes(corpus.train), bytes(corpus.held_out)} == {b"one\0", b"two\0"}
     parquet.write_table(pyarrow.table({"size": ["one"]}), path)
-    with pytest.raises(TrainingError, match=r"no column with text .*; it has size"):
+    with pytest.raises(TrainingError, match=r"no column with text .* among size"):
         load(str(path), BYTES)
     path.write_bytes(b"PAR1 no")
     with pytest.raises(TrainingError, match="not a readable Parquet file"):
@@ -289,7 +291,7 @@ def test_what_datasets_saved_is_read_where_it_is_installed(tmp_path: Path) -> No
     with pytest.raises(TrainingError, match=r'no-train has no split "train"; .*: test'):
         list(FileDocuments(tmp_path / "no-train"))
     rows.rename_column("text", "size").save_to_disk(tmp_path / "size")
-    with pytest.raises(TrainingError, match=r"no column with text .*; it has size, label"):
+    with pytest.raises(TrainingError, match=r"no column with text .* among size, label"):
         list(FileDocuments(tmp_path / "size"))
     (arrow,) = (tmp_path / "rows").glob("*.arrow")
     arrow.unlink()

@@ -77,7 +77,7 @@ def test_an_older_encoding_is_named_and_leaves_other_files_alone(
 ) -> None:
     (tmp_path / "new.txt").write_text("Grüße", encoding="utf-8")
     (tmp_path / "old.txt").write_bytes("Käse".encode("cp1252"))
-    with pytest.raises(TrainingError, match=r'old\.txt:1: not UTF-8; .*this line has "Käse"$'):
+    with pytest.raises(TrainingError, match=r'old\.txt:1: not UTF-8; .*this line reads "Käse"$'):
         list(FileDocuments(tmp_path))
     assert list(FileDocuments.of(f"{tmp_path}?encoding=cp1252")) == ["Grüße", "Käse"]
     with pytest.raises(TrainingError, match='unknown encoding "latin17"'):
@@ -126,7 +126,7 @@ def test_everything_in_a_directory_is_read_or_named(tmp_path: Path) -> None:
 
     assert named(documents.report.left_out) == {
         "nulls.jsonl": '2 rows: the column "text" has no text (row 2)',
-        "photo": "not text",
+        "photo": "not a text file",
         "photo.heic": "to read .heic files, append ?files=*.heic to the data path",
         "letter.odt": "unsupported document format; save it as .docx",
         "numbers.csv": f"found no column with text or conversations among id, score; {NAME_OTHERS}",
@@ -138,19 +138,27 @@ def test_everything_in_a_directory_is_read_or_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("a.jsonl", '{"text": "a"}\n{"text": "b"\n{"text": "c"}\n' * 9, r"a\.jsonl:3: not JSON"),
+        (
+            "a.jsonl",
+            '{"text": "a"}\n{"text": "b"\n{"text": "c"}\n' * 9,
+            r"a\.jsonl:3: invalid JSON",
+        ),
         (
             "a.jsonl",
             '{"text": "a"}\n{"text": "b"}, oops {"x":1}{"x":1}{"x":1}',
-            "a.jsonl:2: not JSON",
+            "a.jsonl:2: invalid JSON",
         ),
-        ("a.jsonl", '[{"text": "a"}, {"text": "b"}', "cut off"),
-        ("a.jsonl", '{"text": 3}', 'a.jsonl:1: "text" is a number'),
-        ("a.csv", "text,n\na,1\nb, too,2\n", r"a\.csv:3: 3 fields, but 2 columns.* quotes"),
+        ("a.jsonl", '[{"text": "a"}, {"text": "b"}', "may be truncated"),
+        ("a.jsonl", '{"text": 3}', 'a.jsonl:1: the column "text" contains a number'),
+        (
+            "a.csv",
+            "text,n\na,1\nb, too,2\n",
+            r"a\.csv:3: the row has 3 fields, but the table has 2 columns.* quotes",
+        ),
         ("a.csv", 'text,n\na,1\n"b,2\n', "a.csv:3: not valid CSV"),
         ("a.xlsx", "PK", "a.xlsx: cannot be opened: .*; save it again"),
         ("a.doc", "x", "unsupported document format; save it as .docx"),
-        ("a.csv", "id,score\n1,2\n", "a.csv: no column with text .* it has id, score;"),
+        ("a.csv", "id,score\n1,2\n", "a.csv: found no column with text .* among id, score;"),
     ],
 )
 def test_a_broken_file_is_refused_with_the_row_and_the_cause(
@@ -178,7 +186,7 @@ def test_columns_of_parquet_may_be_binary_nested_or_lists_of_messages(tmp_path: 
     parquet.write_table(pyarrow.table({"text": [each.encode() for each in TEXTS]}), path)
     assert list(FileDocuments(path)) == TEXTS
     parquet.write_table(pyarrow.table({"doc": [{"text": each, "n": 1} for each in TEXTS]}), path)
-    with pytest.raises(TrainingError, match=r"no column with text .*it has doc"):
+    with pytest.raises(TrainingError, match=r"no column with text .*among doc"):
         list(FileDocuments(path))
     assert list(FileDocuments.of(f"{path}?text=doc.text")) == TEXTS
     messages = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Ho"}]

@@ -186,9 +186,7 @@ def test_a_joiner_takes_nobody_else_for_its_contact_unless_it_is_told_to(tmp_pat
         async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
             await until(lambda: nodes[0].node.holdings.whole_heights() != [], nodes)
             directory = tmp_path / "second"
-            with pytest.raises(
-                UserError, match=f"{short(nodes[0].id)} answers at .*, not abababab"
-            ):
+            with pytest.raises(UserError, match=f"has the ID {short(nodes[0].id)}, not abababab"):
                 await join(directory, nodes[0], contact=b"\xab" * 32)
             assert not directory.exists()
             await join(directory, nodes[0], contact=None)

@@ -51,9 +51,7 @@ def test_where_the_budget_says_how_often_a_links_speed_is_what_it_carries_in_fiv
     assert mesh.budget == pytest.approx(0.004)
     assert meaning(mesh, 4, 10_000_000).startswith("16 of every 4096 values are sent every 20 ")
     assert "0.16 MB per round" in meaning(mesh, 4, 10_000_000)
-    with pytest.raises(
-        UserError, match=r"round of 640 steps.* at least .*; make the model smaller"
-    ):
+    with pytest.raises(UserError, match=r"round of 640 steps.* at least .*; use a smaller model"):
         with_budget(MeshParameters(), "0.0001", 1000, nobody_asks)
 
 

@@ -55,5 +55,5 @@ def test_a_configuration_brings_the_factors_back_and_only_here() -> None:
 )
 def test_ranks_that_cannot_be_are_refused(ranks: object) -> None:
     config = {**CONFIG, "model_type": low_rank.TYPE, "low_rank": {"of": "llama", "ranks": ranks}}
-    with pytest.raises(TrainingError, match=r"no layer|needs low_rank"):
+    with pytest.raises(TrainingError, match=r"no such layer|no valid .low_rank. entry"):
         low_rank.build(config)
