@@ -1,15 +1,17 @@
 #!/bin/sh
-# Makes the virtual environment $1 with Shoal (editable) and its development tools; further words are
-# for pip, instead of those. SHOAL_INSTALLER=uv is quicker, but knows nothing of pip's settings.
+# Install Shoal (editable) into a virtual environment: install.sh [DIRECTORY [EXTRA,EXTRA...]]
 #
-# The trap this script avoids: on Linux a plain `pip install torch` brings gigabytes of CUDA,
-# also where there is no GPU. So torch is installed first and alone, as a CPU build unless there is
-# an NVIDIA GPU. What torch needs comes with everything else from the ordinary index: that of the
-# CPU builds has few versions of it, and seldom those of constraints.txt.
+# Packages are installed with uv, which is much faster than pip. If uv cannot be installed or fails,
+# pip takes over. SHOAL_INSTALLER=pip or SHOAL_INSTALLER=uv allows only that installer.
+#
+# On Linux a plain `pip install torch` downloads gigabytes of CUDA libraries, even without a GPU.
+# So torch is installed first and alone, as a CPU build unless there is an NVIDIA GPU. Its
+# dependencies come from the default index, because the index of CPU builds rarely has the versions
+# in constraints.txt.
 set -eu
 venv=${1:-.venv}
-[ $# -eq 0 ] || shift
-[ $# -ne 0 ] || set -- --editable '.[dev,plots,lora,bitsandbytes,docs]'
+project=".${2:+[$2]}"
+installer=${SHOAL_INSTALLER:-auto}
 python=${PYTHON:-python3}
 torch_cpu_index=${SHOAL_TORCH_CPU_INDEX:-https://download.pytorch.org/whl/cpu}
 torch=$(sed -n 's/^torch==//p' constraints.txt)
@@ -19,20 +21,32 @@ fail() {
     exit 1
 }
 
+case $installer in
+    auto | uv | pip) ;;
+    *) fail "SHOAL_INSTALLER is $installer; set it to uv or pip, or leave it unset" ;;
+esac
 "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
     fail "shoal needs Python 3.11 or newer; $("$python" --version 2>&1) was found." \
         "Try: make install PYTHON=python3.12"
 if [ ! -x "$venv/bin/pip" ]; then
     "$python" -m venv "$venv" ||
-        fail "making a virtual environment failed; on Debian and Ubuntu: apt-get install python3-venv"
+        fail "could not create $venv; on Debian and Ubuntu, run: apt-get install python3-venv"
 fi
 
+# Most modules are never imported, so compiling all of them would waste time and disk space.
 pip() {
-    "$venv/bin/python" -m pip --disable-pip-version-check install --quiet \
+    "$venv/bin/python" -m pip --disable-pip-version-check install --quiet --no-compile \
         --constraint constraints.txt "$@"
 }
-uv() {
-    "$venv/bin/uv" pip install --quiet --python "$venv/bin/python" --constraint constraints.txt "$@"
+with_uv() {
+    uv=$(command -v uv) || { pip uv 2>/dev/null && uv=$venv/bin/uv; } || return 1
+    # uv does not read pip's configuration, and must not bypass an index that is set there.
+    index=$("$venv/bin/python" -m pip config list | sed -n "s/^[^=]*\.index-url='\(.*\)'$/\1/p")
+    if [ -n "$index" ] && [ -z "${UV_DEFAULT_INDEX:-}${UV_INDEX_URL:-}" ]; then
+        UV_DEFAULT_INDEX=$(echo "$index" | head -n 1)
+        export UV_DEFAULT_INDEX
+    fi
+    "$uv" pip install --quiet --python "$venv/bin/python" --constraint constraints.txt "$@"
 }
 has_torch() {
     "$venv/bin/python" -c '
@@ -41,10 +55,9 @@ sys.exit(importlib.metadata.version("torch").split("+")[0] != sys.argv[1])' "$to
 }
 has_gpu() { command -v nvidia-smi >/dev/null 2>&1 && nvidia-smi -L >/dev/null 2>&1; }
 
-# pip draws bars on a terminal alone, and one for each of the packages. What it has fetched lies in
-# TMPDIR until all of it is unpacked.
+# Report progress in one line at a time. pip keeps its downloads in TMPDIR until it unpacks them.
 megabytes() { awk '{ kilobytes += $1 } END { printf "%d MB", kilobytes / 1000 }'; }
-tell() {
+report_progress() {
     pause=5
     while sleep $pause >/dev/null 2>&1 && kill -0 $$ 2>/dev/null; do
         fetched=$(find "$TMPDIR" -name '*.whl' -exec du -k {} + 2>/dev/null | megabytes)
@@ -56,29 +69,29 @@ tell() {
 }
 TMPDIR=$(mktemp -d)
 export TMPDIR
-tell &
-teller=$!
-trap 'kill $teller 2>/dev/null; rm -rf "$TMPDIR"' EXIT
+report_progress &
+reporter=$!
+trap 'kill $reporter 2>/dev/null; rm -rf "$TMPDIR"' EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
 if has_torch; then
-    echo "1/2 torch $torch is there"
+    echo "1/2 torch $torch is already installed"
 elif has_gpu || [ "$(uname -s)" != Linux ]; then
-    echo "1/2 torch $torch (the ordinary build: on Linux it needs gigabytes of CUDA)"
-    pip --no-deps torch || fail "torch was not installed, for the reason above; then try again"
+    echo "1/2 torch $torch (default build; on Linux it needs several GB of CUDA libraries)"
+    pip --no-deps torch || fail "could not install torch; fix the error above and try again"
 else
     echo "1/2 torch $torch (CPU build, about 200 MB)"
-    # Where pip is set up with an index or a folder of its own, that may have the build too.
+    # An index or folder in pip's configuration may have the CPU build too.
     pip --no-deps "torch==$torch+cpu" 2>/dev/null ||
         pip --no-deps --index-url "$torch_cpu_index" torch ||
-        fail "no CPU build of torch $torch could be had from $torch_cpu_index; try again, or set" \
+        fail "could not download a CPU build of torch $torch from $torch_cpu_index; try again, or set" \
             "SHOAL_TORCH_CPU_INDEX to an index that has one"
 fi
-echo "2/2 Shoal and what it needs (about 150 packages)"
-installer=pip
-if [ "${SHOAL_INSTALLER:-pip}" = uv ]; then
-    pip uv || fail "uv was not installed, for the reason above"
-    installer=uv
+echo "2/2 Shoal and its dependencies"
+if [ "$installer" != pip ]; then
+    with_uv --editable "$project" && exit
+    [ "$installer" = auto ] || fail "could not install with uv; set SHOAL_INSTALLER=pip to use pip"
+    echo "    could not install with uv; using pip, which is slower"
 fi
-$installer "$@" || fail "not everything was installed, for the reason above; mend it and try again"
+pip --editable "$project" || fail "could not install Shoal; fix the error above and try again"

@@ -35,8 +35,7 @@ def wheel(folder: Path, name: str, version: str, needs: Iterable[str] = ()) -> N
     record = f"{name.replace('-', '_')}-{version}"
     metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
     metadata += "".join(f"Requires-Dist: {need}\n" for need in needs)
-    for extra in ("dev", "plots", "lora", "docs"):
-        metadata += f"Provides-Extra: {extra}\n"
+    metadata += "Provides-Extra: lora\n"
     with zipfile.ZipFile(folder / f"{record}-py3-none-any.whl", "w") as archive:
         archive.writestr(f"{record}.dist-info/METADATA", metadata)
         tags = "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
@@ -72,22 +71,27 @@ class Clone:
         shutil.copytree(empty, place / ".venv", symlinks=True)
         (place / "pyproject.toml").write_text(PROJECT)
         (place / "backend.py").write_text(BACKEND)
-        wheel(place, "shoal", "1", ["torch>=2", "numpy"])
+        wheel(place, "shoal", "1", ["torch>=2", "numpy", "peft; extra == 'lora'"])
         pins = "".join(f"{name}=={version}\n" for name, version in PINS.items())
         (place / "constraints.txt").write_text(pins)
         no_gpu = place / "bin" / "nvidia-smi"
         no_gpu.parent.mkdir()
         no_gpu.write_text("#!/bin/sh\nexit 9\n")
         no_gpu.chmod(0o755)
+        # A uv that fails, whether or not this machine has one.
+        shutil.copy(no_gpu, no_gpu.parent / "uv")
         # Of torch it has the build that needs CUDA.
         ordinary: dict[str, dict[str, list[str]]] = {
             "torch": {"2.13.0": [CUDA, "filelock"], "2.14.0": [CUDA, "filelock"]},
             "filelock": {"4.2.12": [], "5.0": []},
             "numpy": {"2.4.6": [], "3.0": []},
+            "peft": {"1.0": []},
             CUDA: {"13.0": []},
         }
         self.environment = {
             "PATH": f"{no_gpu.parent}:{os.environ['PATH']}",
+            "UV_NO_CACHE": "1",
+            "UV_NO_CONFIG": "1",
             "PYTHON": sys.executable,
             "PIP_CONFIG_FILE": os.devnull,
             "PIP_NO_CACHE_DIR": "1",
@@ -95,9 +99,9 @@ class Clone:
             "SHOAL_TORCH_CPU_INDEX": (place / "none").as_uri(),
         }
 
-    def install(self) -> subprocess.CompletedProcess[str]:
+    def install(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            ["sh", str(SCRIPT)],
+            ["sh", str(SCRIPT), *arguments],
             cwd=self.place,
             env=self.environment,
             capture_output=True,
@@ -137,7 +141,9 @@ def test_torch_alone_comes_from_the_index_of_cpu_builds(clone: Clone) -> None:
     assert second.startswith("2/2 Shoal")
 
     again = clone.install()
-    assert again.returncode == 0 and again.stdout.startswith("1/2 torch 2.13.0 is there\n")
+    assert again.returncode == 0 and again.stdout.startswith(
+        "1/2 torch 2.13.0 is already installed\n"
+    )
     assert clone.installed() == WANTED
 
 
@@ -146,7 +152,20 @@ def test_a_cpu_build_that_pip_finds_anyway_needs_no_other_index(clone: Clone) ->
     clone.environment["PIP_FIND_LINKS"] = str(clone.place / "wheels")
     done = clone.install()
     assert done.returncode == 0, done.stderr
+    assert "using pip" in done.stdout
     assert clone.installed() == WANTED
+
+
+def test_uv_installs_the_extras_from_the_index_of_pip(clone: Clone) -> None:
+    (clone.place / "bin" / "uv").unlink()
+    (clone.place / "bin" / "uv").symlink_to(pytest.importorskip("uv").find_uv_bin())
+    wheel(clone.place / "wheels", "torch", "2.13.0+cpu", ["filelock"])
+    clone.environment["PIP_FIND_LINKS"] = str(clone.place / "wheels")
+    done = clone.install(".venv", "lora")
+    assert done.returncode == 0, done.stderr
+    assert clone.installed() == {**WANTED, "peft": "1.0"}
+    (installer,) = clone.place.glob(".venv/lib/python3*/site-packages/peft-*/INSTALLER")
+    assert installer.read_text().strip() == "uv"
 
 
 def test_without_a_cpu_build_it_says_what_to_do_and_brings_no_cuda(clone: Clone) -> None:

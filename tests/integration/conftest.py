@@ -13,8 +13,8 @@ def browser() -> Iterator[Browser]:
     """Headless Chromium as the system has it; Playwright downloads none."""
     chromium = shutil.which("chromium")
     if chromium is None:
-        assert not os.environ.get("CI"), ".ci/run installs chromium, and it is not here"
-        pytest.skip("THE PAGE WAS NOT TESTED: there is no chromium; apt-get install chromium")
+        assert "SHOAL_TESTS_REQUIRE_BROWSER" not in os.environ, "chromium is not installed"
+        pytest.skip("the web pages are tested with chromium, which is not installed")
     sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []
     with sync_playwright() as playwright:
         launched = playwright.chromium.launch(executable_path=chromium, args=sandbox)

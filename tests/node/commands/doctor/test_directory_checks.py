@@ -173,6 +173,8 @@ print(judge_directory(facts).what, "|", judge_file_system(facts).what)
 
 
 def test_a_disk_that_is_full(tmp_path: Path) -> None:
+    if not (shutil.which("unshare") and shutil.which("mount")):
+        pytest.skip("needs unshare and mount of util-linux")
     unshared = ["unshare", "--user", "--map-root-user", "--mount"]
     if subprocess.run([*unshared, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this machine gives its users no mounts of their own")
