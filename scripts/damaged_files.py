@@ -17,12 +17,12 @@ PAGE = Path(__file__).parent.parent / "docs" / "operate.md"
 MARKED = re.compile(r"(<!-- damaged files -->\n).*?(<!-- end -->)", re.DOTALL)
 # What a start does, by the words of its warning or refusal.
 RESULTS = {
-    "checkpoint.set-aside": "starts, and makes or fetches the checkpoint again",
-    "archive.damaged": "starts, and fetches the piece again from other members",
-    "cp ": "ends; `cp node.toml.last node.toml`",
-    "identity import": "ends; `shoal identity import`, or replace the node",
-    "copy this directory": "ends; copy `genesis/` from another member, or found a new mesh",
-    "shoal replace": "ends; replace the node, or found a new mesh",
+    "checkpoint.set-aside": "starts and rebuilds or downloads the checkpoint",
+    "archive.damaged": "starts and downloads the chunk again",
+    "cp ": "exits (run `cp node.toml.last node.toml`)",
+    "identity import": "exits (run `shoal identity import`, or replace the node)",
+    "copy this directory": "exits (copy `genesis/` from another member, or create a new mesh)",
+    "shoal replace": "exits (replace the node, or create a new mesh)",
 }
 
 
@@ -45,7 +45,7 @@ def table(found: Iterable[tuple[str, str, Outcome]]) -> str:
             same[" or ".join(sorted(by_damage[damage]))].append(damage)
         words = [f"{', '.join(damages)}: {text}" for text, damages in same.items()]
         rows["; ".join(words) if len(same) > 1 else next(iter(same))].append(top)
-    lines = ["| damaged | `shoal run` |", "|---|---|"]
+    lines = ["| Damaged file | `shoal run` |", "|---|---|"]
     lines += [
         f"| {', '.join(f'`{top}`' for top in tops)} | {what} |" for what, tops in rows.items()
     ]
