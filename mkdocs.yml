@@ -1,7 +1,7 @@
 # The documentation as a site: make docs, then open site/index.html, or serve site/ to search in it.
 # Nothing in it comes from another host; tests/docs/test_site.py looks.
 site_name: Shoal
-site_description: Train one language model together on many machines, with no server in the middle
+site_description: Peer-to-peer federated learning for PyTorch
 site_url: ""
 use_directory_urls: false
 docs_dir: docs
@@ -66,45 +66,57 @@ validation:
   links: {anchors: warn, absolute_links: warn, unrecognized_links: warn, not_found: warn}
   nav: {omitted_files: warn, not_found: warn}
 
-# A page that is not there yet, or not any more, is left out of it (scripts/site_hooks.py).
+# Decision records are built and linked, but stay out of the navigation.
+not_in_nav: |
+  /adr/
+
 nav:
-  - Shoal: index.md
-  - Use it:
-      - Quick start: quickstart.md
-      - Join a friend's mesh: join.md
-      - Your own text and conversations: data.md
-      - Your own models: models.md
-      - Sort, find, translate, hear, see: tasks.md
-      - Your own training program: your-program.md
-      - Privacy for each record: privacy.md
-      - Which architectures go through whole: architectures.md
-      - Look at it: dashboard.md
-      - Runs, trackers and traces: tracking.md
-      - What is wrong with it: doctor.md
-      - Serve a checkpoint: serving.md
-      - In a notebook: notebook.md
-      - Follow with a small machine: follow.md
-      - Make a model smaller: compress.md
-      - Prove a checkpoint: verify.md
+  - Overview: index.md
+  - README: introduction.md
+  - Tutorial: quickstart.md
+  - Guides:
+      - Prepare data: data.md
+      - Train language models: models.md
+      - Train other tasks: tasks.md
+      - Use your own training loop: your-program.md
+      - Protect privacy: privacy.md
+      - Join a mesh: join.md
+      - Serve and export: serving.md
+      - Load a model in Python: notebook.md
+      - Compress a model: compress.md
+      - Run on edge devices: follow.md
+      - Monitor: dashboard.md
       - Operate: operate.md
-      - Run it for good: deploy.md
-      - Questions: faq.md
-  - How it works:
-      - From a gradient to a certificate: how.md
-      - Architecture: architecture.md
+      - Deploy: deploy.md
+      - Troubleshoot: faq.md
+  - Concepts:
+      - Training algorithm: how.md
+      - Consensus and checkpoints: consensus.md
       - Threat model: security.md
-      - Limits: limits.md
-      - Change Shoal: contributing.md
-      - A delta and its bytes: parts/compression.md
-      - Deltas in the mesh: parts/gossip.md
+      - Glossary: glossary.md
+  - Benchmarks:
+      - Results: benchmarks/results.md
+      - Model compression: reference/compression-results.md
+  - Reference:
+      - Command line: reference/commands.md
+      - Configuration: configuration.md
+      - Python API: reference/python.md
+      - gRPC API: reference/grpc.md
+      - Data formats: reference/data.md
+      - Inference: reference/inference.md
+      - Tested architectures: architectures.md
+      - Run logs and trackers: tracking.md
+      - Diagnostics: doctor.md
+      - Checkpoint format: verify.md
+      - Signed messages: reference/signatures.md
+      - Protocol limits: limits.md
+      - Changelog: changelog.md
+  - Development:
+      - Architecture: architecture.md
+      - Contributing: contributing.md
+      - Compression: parts/compression.md
+      - Gossip: parts/gossip.md
       - Consensus: parts/consensus.md
       - Training: parts/training.md
-      - The daemon: parts/node.md
-      - The wire: parts/proto.md
-      - Decisions: adr/
-  - Reference:
-      - Configuration: configuration.md
-      - Commands: reference/commands.md
-      - gRPC: reference/grpc.md
-      - Python: reference/python.md
-      - Changes: changelog.md
+      - Node: parts/node.md
+      - Network protocol: parts/proto.md

@@ -26,42 +26,26 @@ ELSEWHERE = {
     "security.md": "SECURITY.md",
     "architecture.md": "ARCHITECTURE.md",
     "changelog.md": "CHANGELOG.md",
+    "introduction.md": "README.md",
+    "benchmarks/results.md": "benchmarks/RESULTS.md",
     **{f"parts/{folder}.md": f"{folder}/README.md" for folder in FOLDERS},
 }
-PAGE_OF = {
-    **{origin: page for page, origin in ELSEWHERE.items()},
-    "README.md": "index.md",
-}
+PAGE_OF = {origin: page for page, origin in ELSEWHERE.items()}
 _LINK = re.compile(r"(?<!!)\[((?:[^\[\]`]|`[^`]*`)+)\]\(([^)\s]+)\)")
 _MATHS = re.compile(
     r'<(?P<tag>span|div) class="arithmatex">\\[(\[](?P<tex>.*?)\\[)\]]</(?P=tag)>', re.DOTALL
 )
 
 
-def on_config(config: MkDocsConfig) -> MkDocsConfig:
-    """Put the decisions into the navigation, and leave out pages that are not there."""
-    docs = Path(config.docs_dir)
-    made = {*ELSEWHERE, "reference/commands.md", "reference/grpc.md"}
-
-    def kept(entries: list[Any]) -> Iterator[Any]:
-        for entry in entries:
-            ((title, target),) = entry.items()
-            if target == "adr/":
-                yield {title: sorted(f"adr/{path.name}" for path in (docs / "adr").glob("*.md"))}
-            elif isinstance(target, list):
-                yield {title: [*kept(target)]}
-            elif target in made or (docs / target).exists():
-                yield entry
-
-    config.nav = [*kept(config.nav or [])]
-    return config
-
-
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the pages that do not lie in docs/."""
     for page, origin in ELSEWHERE.items():
         text = (ROOT / origin).read_text(encoding="utf-8")
-        files.append(File.generated(config, page, content=text))
+        files.append(
+            File.generated(config, page, content=text.replace("](docs/images", "](images"))
+        )
+    for plot in (ROOT / "benchmarks" / "plots").glob("*.png"):
+        files.append(File.generated(config, f"benchmarks/plots/{plot.name}", abs_src_path=plot))
     files.append(File.generated(config, "reference/commands.md", content=commands_page()))
     files.append(File.generated(config, "reference/grpc.md", content=grpc_page()))
     return files
@@ -145,10 +129,9 @@ def grpc_page() -> str:
     lines = [
         "# gRPC",
         "",
-        "`Inspect` answers people and programs of the node's own machine, in the clear on loopback",
-        "(port 7600), with reflection and the standard health service. `Text` is what",
-        "`shoal serve --grpc` offers. `Mesh` and `Look` are what",
-        "members say to each other over mutual TLS; [the wire](../parts/proto.md) has the limits.",
+        "`Inspect` serves local clients without encryption on loopback port 7600. It supports",
+        "reflection and the standard health service. `shoal serve --grpc` offers `Text`.",
+        "The other services connect nodes over TLS; see [the protocol](../parts/proto.md).",
     ]
     for file in described.file:
         lines += ["", f"## {file.name}", *_services(file), *_messages(file)]
@@ -168,7 +151,7 @@ def _services(file: Any) -> Iterator[str]:
     said = _comments(file)
     for index, service in enumerate(file.service):
         yield from ("", f"### service {service.name}", "", said.get((6, index), ""), "")
-        yield from ("| call | asks with | answers with | |", "|---|---|---|---|")
+        yield from ("| Method | Request | Response | Description |", "|---|---|---|---|")
         for number, method in enumerate(service.method):
             asks = ("stream of " if method.client_streaming else "") + _name(method.input_type)
             answers = ("stream of " if method.server_streaming else "") + _name(method.output_type)
@@ -185,7 +168,7 @@ def _messages(file: Any) -> Iterator[str]:
         if not message.field:
             yield "No fields."
             continue
-        yield from ("| field | number | type | |", "|---|---|---|---|")
+        yield from ("| Field | Number | Type | Description |", "|---|---|---|---|")
         maps = {nested.name: nested for nested in message.nested_type}
         for number, field in enumerate(message.field):
             what = _cell(said.get((4, index, 2, number), ""))

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-# README first: the other pages go on where it ends. The last one puts a founder out.
+# README first: the other pages go on where it ends. The last one changes the validators.
 FIRST, LAST = "README.md", "docs/operate.md"
 PAGES = (
     FIRST,

@@ -113,7 +113,7 @@ class Reader:
         line = without_comment(command)
         if line.startswith("#") or line in self._elsewhere:
             return
-        nodes = 4 if "four terminals" in command else 3 if "a quorum has to" in command else 1
+        nodes = 4 if "four terminals" in command else 3 if "needs a quorum" in command else 1
         for wait in [self._type(line.replace("node0", f"node{each}")) for each in range(nodes)]:
             wait()
         if line.startswith("shoal promote") and nodes > 1:
@@ -123,7 +123,8 @@ class Reader:
         """Type it; what stays open is returned, to be waited for."""
         done = line in self.typed and not AGAIN.match(line)
         running = any(each.command == line and each.alive for each in self._terminals)
-        if running or (done and not line.startswith("shoal run ")):
+        restarts = line.startswith("shoal run ") and "--until-done" not in line
+        if running or (done and not restarts):
             self._output = self.typed.get(line, "")
             return _nothing
         self._wait_for_what_it_names(line)
@@ -135,7 +136,7 @@ class Reader:
         self._run(["bash", "-euo", "pipefail", "-c", command])
         self.typed[line] = self._output
         if line.startswith("shoal invite"):
-            self.place.told["LINE"] = self._output.splitlines()[0]
+            self.place.told["TOKEN"] = self._output.splitlines()[0]
         if line.startswith("shoal init runs/mesh "):
             words = self._output.split()
             self.place.told["MESH_ID"] = words[1]
@@ -213,7 +214,7 @@ class Reader:
 
     def _node_joined(self, line: str, terminal: Terminal) -> None:
         """`shoal join`: it is a member, and trains."""
-        directory = self._newcomer = self.home / re.findall(r"--dir (\S+)", line)[0]
+        directory = self.home / re.findall(r"--dir (\S+)", line)[0]
 
         def member() -> bool:
             if not (directory / "node.toml").exists():
@@ -222,7 +223,9 @@ class Reader:
             return reply is not None and reply.role == "member" and reply.training.round >= 1
 
         terminal.until(member)
-        self.place.told["3f2a"] = Identity.load(directory / "identity.key").node_id.hex()[:16]
+        if directory.name == "fifth":
+            self._newcomer = directory
+            self.place.told["3f2a"] = Identity.load(directory / "identity.key").node_id.hex()[:16]
 
     def _page_opens(self, line: str, terminal: Terminal) -> None:
         """`shoal serve`, `shoal follow`, `shoal dashboard`: what it says to open, opens."""

@@ -35,11 +35,11 @@ ELSEWHERE = {
         (
             "shoal promote runs/mesh/node0",
             "shoal replace runs/mesh/node0 7c1e",
-            "shoal join --token LINE --dir runs/new",
+            "shoal join --token TOKEN --dir runs/new",
         ),
         "needs a lost node; tests/node/test_replacing.py",
     ),
-    "docker compose up --build": "needs a container engine; make compose-test",
+    "docker compose up --build --detach": "needs a container engine; make compose-test",
     "docker compose exec node0 shoal status": "needs a container engine; make compose-test",
     'with shoal.join_training("runs/lab/node0", model) as mesh:': (
         "needs a program around it; tests/integration/test_own_programs.py"

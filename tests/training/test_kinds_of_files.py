@@ -1,4 +1,4 @@
-"""Each row of the table in docs/data.md, by files as the named programs write them."""
+"""Each row of the table in docs/reference/data.md, by files as the named programs write them."""
 
 import csv
 import ctypes
@@ -299,8 +299,8 @@ TEXTS = {
 
 
 def test_each_row_of_the_manual_has_its_files_here() -> None:
-    manual = (Path(__file__).parents[2] / "docs" / "data.md").read_text()
-    (rows,) = re.findall(r"\n\| what you have .*\n\|[-| ]+\n((?:\|.*\n)+)", manual)
+    manual = (Path(__file__).parents[2] / "docs/reference/data.md").read_text()
+    (rows,) = re.findall(r"\n\| Format .*\n\|[-| ]+\n((?:\|.*\n)+)", manual)
     cells = [[cell.strip() for cell in row.split("|")[1:3]] for row in rows.splitlines()]
     assert {kind: re.findall("`(.+?)`", files) or [""] for kind, files in cells} == {
         kind: [*files] for kind, files in KINDS.items()
