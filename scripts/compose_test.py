@@ -1,9 +1,9 @@
-"""Run docker-compose.yml for real: four containers commit, one dies and returns, a fifth joins.
+"""Run docker-compose.yml: four containers commit, one is killed and returns, and a fifth joins.
 
-The compose file and the Dockerfile are used as they are committed. An override file made here
-only says where this machine keeps what they need: the base image, the package index, free ports.
-container_engine.py finds or makes the engine and the base image; where it cannot, one loud line
-says so and the test counts as skipped. Needs nothing but the standard library.
+The compose file and the Dockerfile are used as committed. A generated override file only adapts
+them to this machine: the base image, the package index and free ports. container_engine.py finds or
+sets up the engine and the base image; if it cannot, the test prints a prominent line and counts as
+skipped. Needs only the standard library.
 """
 
 import json
@@ -27,15 +27,15 @@ from container_engine import (
     find_base,
     find_compose,
     find_engine,
+    report,
     run,
-    say,
 )
 
 NODES = ("node0", "node1", "node2", "node3")
-# Joins by address in a container of its own, which compose knows nothing of.
+# Joins by address from a separate container that compose does not manage.
 FIFTH = "fifth"
 QUORUM = 3
-# What adapters, privacy, people's files and llama.cpp need: EXTRAS in the Dockerfile.
+# The libraries for LoRA, privacy, file formats and llama.cpp: EXTRAS in the Dockerfile.
 LIBRARIES = (
     "PIL, av, datasets, dp_accounting, gguf, mammoth, peft, pyarrow, pypdfium2, python_calamine, "
     "xllamacpp"
@@ -48,13 +48,13 @@ Checkpoints = dict[int, tuple[str, int]]
 
 
 def wait_until(what: str, ready: Callable[[], bool], *, timeout_s: float) -> None:
-    """Ask every two seconds; raises Failed when the time is up."""
+    """Poll every two seconds; raises Failed on timeout."""
     begun = time.monotonic()
     while not ready():
         if time.monotonic() - begun > timeout_s:
             raise Failed(f"{what}: not within {timeout_s:.0f} s")
         time.sleep(2)
-    say(f"{what}: after {time.monotonic() - begun:.1f} s")
+    report(f"{what}: after {time.monotonic() - begun:.1f} s")
 
 
 def override(arguments: Mapping[str, str]) -> str:
@@ -65,7 +65,7 @@ def override(arguments: Mapping[str, str]) -> str:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports of loopback that nobody listens on at this moment."""
+    """Return loopback ports that are currently free."""
     with ExitStack() as stack:
         listeners = [stack.enter_context(socket.socket()) for _ in range(count)]
         for listener in listeners:
@@ -74,7 +74,7 @@ def free_ports(count: int) -> list[int]:
 
 
 class Mesh:
-    """The containers of docker-compose.yml, and what is asked of them."""
+    """Controls and queries the containers of docker-compose.yml."""
 
     def __init__(self, compose: Sequence[str], override_file: Path) -> None:
         files = ("--file", "docker-compose.yml", "--file", str(override_file))
@@ -94,7 +94,7 @@ class Mesh:
         self.containers = {name: self.compose("ps", "--quiet", name).strip() for name in NODES}
 
     def join_fifth(self) -> None:
-        """Start a newcomer with what a person would give it: a member's line and address."""
+        """Start a new node with what a user would give it: an invitation and an address."""
         line = self.inside(NODES[0], "shoal", "invite", "/data").splitlines()[0]
         place = ("--network", f"{PROJECT}_default", "--network-alias", FIFTH)
         words = ("join", f"{NODES[0]}:7500", "--token", line, "--dir", "/data")
@@ -103,12 +103,12 @@ class Mesh:
         self.containers[FIFTH] = started.strip()
 
     def remove_fifth(self) -> None:
-        """Take its container away, if there is one."""
+        """Remove its container, if there is one."""
         if container := self.containers.pop(FIFTH, ""):
             run("docker", "rm", "--force", "--volumes", container)
 
     def seen_from_fifth(self, name: str) -> dict[str, Any]:
-        """Ask a node over its members' port, from another container, by what makes one a member."""
+        """Query a node's members' port from the fifth container, using that member's key."""
         node_id = json.loads(self.inside(name, "shoal", "status", "--json"))["node_id"]
         target = f"{node_id}@{name}:7400"
         reply = self.inside(FIFTH, "shoal", "status", target, "--as", "/data", "--json")
@@ -132,10 +132,7 @@ class Mesh:
         return all(self.state(name, "Health.Status") == "healthy" for name in names)
 
     def checkpoints(self, name: str) -> Checkpoints:
-        """Ask a node, in its container, for the checkpoints whose anchor it has rebuilt itself.
-
-        A node that does not answer has none.
-        """
+        """Return the checkpoints whose anchor a node has rebuilt; empty if it does not respond."""
         try:
             reply = json.loads(self.inside(name, "shoal", "status", "--json"))
         except (Failed, ValueError):
@@ -147,9 +144,9 @@ class Mesh:
         }
 
     def common(self, names: Sequence[str], *, above: int = 0) -> int:
-        """Return the newest height above `above` that all nodes certified alike, or 0.
+        """Return the newest height above `above` that all nodes certified identically, or 0.
 
-        Raises Failed where two nodes have different roots, or a certificate has too few signatures.
+        Raises Failed if two nodes have different roots, or a certificate has too few signatures.
         """
         held = [self.checkpoints(name) for name in names]
         for height in sorted(set.intersection(*(set(one) for one in held)), reverse=True):
@@ -162,9 +159,9 @@ class Mesh:
 
 
 def serves_http2(port: int) -> bool:
-    """Whether a server of HTTP/2 over TLS 1.3 answers behind a published port.
+    """Return whether an HTTP/2 server with TLS 1.3 responds on a published port.
 
-    It would hang up on this client afterwards, which shows no certificate.
+    The server would then close the connection, because this client presents no certificate.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -177,7 +174,7 @@ def serves_http2(port: int) -> bool:
 
 
 def exercise(mesh: Mesh) -> None:
-    """Bring the mesh up and see that it commits, also with one node killed, who then catches up."""
+    """Start the mesh and check that it commits, also while one node is killed and catches up."""
     mesh.start()
     wait_until("four health checks pass", mesh.healthy, timeout_s=600)
     for name, port in mesh.ports.items():
@@ -186,47 +183,47 @@ def exercise(mesh: Mesh) -> None:
     if mesh.inside("node0", "id", "-u").strip() == "0":
         raise Failed("the nodes run as root")
     mesh.inside("node0", "python", "-c", f"import {LIBRARIES}")
-    alike = "four nodes certify two anchors alike"
+    alike = "four nodes certify two identical checkpoints"
     wait_until(alike, lambda: mesh.common(NODES, above=1) > 0, timeout_s=600)
 
     killed, others = NODES[3], NODES[:3]
     before = mesh.common(others)
     run("docker", "kill", "--signal", "SIGKILL", mesh.containers[killed])
-    say(f"killed {killed} at height {before}")
-    # One checkpoint may have been under way; the second one is the three's own work.
+    report(f"killed {killed} at height {before}")
+    # One checkpoint may have been in progress; the second is certainly made by the three alone.
     onwards = "the other three commit two more"
     wait_until(onwards, lambda: mesh.common(others, above=before + 1) > 0, timeout_s=600)
     if mesh.state(killed, "Running") == "true":
-        raise Failed(f"{killed} runs though it was killed")
+        raise Failed(f"{killed} is still running although it was killed")
 
     after = mesh.common(others)
     run("docker", "start", mesh.containers[killed])
-    again = f"{killed} is back and has what was committed without it"
+    again = f"{killed} has restarted and caught up"
     wait_until(again, lambda: mesh.common(NODES, above=after - 1) > 0, timeout_s=600)
     wait_until("four health checks pass again", mesh.healthy, timeout_s=600)
 
     mesh.join_fifth()
     five = (*NODES, FIFTH)
-    joined = "a fifth has joined by address and has what the four certify"
+    joined = "a fifth node has joined by address and has the certified checkpoint"
     wait_until(joined, lambda: mesh.common(five, above=after) > 0, timeout_s=600)
     seen = mesh.seen_from_fifth(NODES[0])
     if seen["node"] != NODES[0] or seen["consensus"]["members"] != len(five):
-        raise Failed(f"what a member sees of {NODES[0]} over gRPC is not its state: {seen}")
-    say(f"{NODES[0]} answers the fifth over gRPC: {len(five)} members")
+        raise Failed(f"{NODES[0]} reports a wrong status over gRPC: {seen}")
+    report(f"{NODES[0]} answers the fifth over gRPC: {len(five)} members")
     mesh.remove_fifth()
 
     mesh.compose("stop", timeout_s=200)
     codes = {name: mesh.state(name, "ExitCode") for name in NODES}
     if set(codes.values()) != {"0"}:
-        raise Failed(f"nodes that were told to stop did not end well: {codes}")
-    say("all four ended cleanly when told to stop")
+        raise Failed(f"some nodes did not exit cleanly when stopped: {codes}")
+    report("all four nodes exited cleanly when stopped")
     mesh.start()
-    kept = "up again, it is the same mesh with the checkpoints it had"
+    kept = "after a restart, the mesh still has its checkpoints"
     wait_until(kept, lambda: mesh.common(NODES, above=after - 1) > 0, timeout_s=600)
 
 
 def test(stack: ExitStack) -> None:
-    """Find or make what is missing, then run the mesh; raises Skipped or Failed."""
+    """Set up what is missing, then run the mesh; raises Skipped or Failed."""
     find_engine(stack)
     compose = find_compose()
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shoal-compose-")))
@@ -235,9 +232,9 @@ def test(stack: ExitStack) -> None:
     mesh = Mesh(compose, override_file)
     mesh.compose("build", "genesis", timeout_s=1800, show=True)
     size = int(run("docker", "image", "inspect", "--format={{.Size}}", IMAGE))
-    say(f"built the image: {size / 1e6:.0f} MB")
+    report(f"built the image: {size / 1e6:.0f} MB")
     stack.callback(mesh.compose, "down", "--volumes", "--timeout", "20", timeout_s=200)
-    # Before the network that it hangs on.
+    # Removed before the network that it is attached to.
     stack.callback(mesh.remove_fifth)
     try:
         exercise(mesh)
@@ -247,7 +244,7 @@ def test(stack: ExitStack) -> None:
 
 
 def stop_on_signal(number: int, _frame: FrameType | None) -> None:
-    """Leave through the same door as always, so that nothing is left running."""
+    """Exit through the normal cleanup path, so that nothing is left running."""
     sys.exit(128 + number)
 
 
@@ -263,7 +260,7 @@ def main() -> int:
     except Failed as reason:
         print(f"FAILED: {reason}", file=sys.stderr, flush=True)
         return 1
-    say("PASS: four containers committed, lost one, went on, it caught up, and a fifth joined")
+    report("PASS: four containers committed, one was killed and caught up, and a fifth joined")
     return 0
 
 

@@ -1,12 +1,12 @@
-"""A container engine and a base image, also where there are none: what compose_test.py stands on.
+"""Provide a container engine and a base image for compose_test.py, even if there are none.
 
-Where no engine answers, root gets one of its own for the time of the test, from the distribution's
-packages, with its storage in a folder that is removed afterwards and the machine's network rules
-put back. Where the public base image cannot be pulled, a minimal Debian made by debootstrap stands
-for it. Where not even that can be done, Skipped says why.
+If no engine is running and the user is root, a temporary one is installed from the distribution's
+packages. Its storage is removed and the machine's network rules are restored afterwards. If the
+public base image cannot be pulled, a minimal Debian built with debootstrap replaces it. If that
+fails too, Skipped gives the reason.
 
-SHOAL_COMPOSE_TEST_DIR keeps the engine's storage (gigabytes) and the stand-in between runs;
-without it, only the stand-in is kept, in ~/.cache. Needs nothing but the standard library.
+SHOAL_COMPOSE_TEST_DIR keeps the engine's storage (gigabytes) and the substitute image between runs.
+Without it, only the substitute is kept, in ~/.cache. Needs only the standard library.
 """
 
 import os
@@ -28,14 +28,14 @@ STARTED = time.monotonic()
 
 
 class Skipped(Exception):
-    """This machine cannot run containers; the text says why."""
+    """This machine cannot run containers; the message gives the reason."""
 
 
 class Failed(Exception):
-    """The mesh did not do what it promises; the text says what."""
+    """The mesh did not behave as expected; the message says how."""
 
 
-def say(text: str) -> None:
+def report(text: str) -> None:
     """Print one line with the seconds since the start."""
     print(f"[{time.monotonic() - STARTED:6.1f} s] {text}", flush=True)
 
@@ -54,7 +54,7 @@ def run(*command: str, timeout_s: float = 120, show: bool = False) -> str:
             timeout=timeout_s,
         )
     except subprocess.TimeoutExpired:
-        raise Failed(f"`{' '.join(command)}` did not end within {timeout_s:.0f} s") from None
+        raise Failed(f"`{' '.join(command)}` did not finish within {timeout_s:.0f} s") from None
     except OSError as error:
         raise Failed(f"`{command[0]}` cannot be run: {error.strerror}") from None
     if done.returncode:
@@ -83,7 +83,7 @@ def need_program(program: str, package: str) -> None:
         return
     if not shutil.which("apt-get"):
         raise Skipped(f"{program} is not installed, and there is no apt-get to install it with")
-    say(f"installing the distribution's {package}")
+    report(f"installing the distribution's {package}")
     os.environ.setdefault("DEBIAN_FRONTEND", "noninteractive")
     try:
         run("apt-get", "update", timeout_s=300)
@@ -94,11 +94,11 @@ def need_program(program: str, package: str) -> None:
 
 @contextmanager
 def network_rules_kept() -> Iterator[None]:
-    """Put the packet filter and the forwarding switch back; an engine that ends leaves its own."""
+    """Restore the packet filter and IP forwarding, which an engine leaves changed on exit."""
     forwarding = Path("/proc/sys/net/ipv4/ip_forward")
     switch = forwarding.read_text()
     for table in ("filter", "nat"):
-        # To list a table makes it exist, and only a table that exists is saved, also when empty.
+        # Listing a table creates it, and only existing tables are saved, even if they are empty.
         works("iptables", f"--table={table}", "--list-rules")
     rules = run("iptables-save") if works("iptables-save") else None
     try:
@@ -125,14 +125,17 @@ def own_engine(folder: Path) -> Iterator[None]:
         )
         log = folder / f"dockerd-{driver}.log"
         with log.open("wb") as output:
-            # A session of its own: an interrupt from the keyboard must not end it before the mesh.
+            # A separate session, so that Ctrl-C does not stop the engine before the mesh.
             server = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)
         os.environ["DOCKER_HOST"] = address
         try:
             deadline = time.monotonic() + 60
             while server.poll() is None and time.monotonic() < deadline:
                 if engine_answers():
-                    say(f"started an engine of our own, process {server.pid}, storage {driver}")
+                    report(
+                        f"started a temporary container engine, process {server.pid}, storage "
+                        f"{driver}"
+                    )
                     yield
                     return
                 time.sleep(0.5)
@@ -149,15 +152,15 @@ def own_engine(folder: Path) -> Iterator[None]:
 
 
 def find_engine(stack: ExitStack) -> None:
-    """Use the engine that answers, or start one until `stack` is closed; raises Skipped."""
+    """Use the running engine, or start one until `stack` is closed; raises Skipped."""
     if engine_answers():
-        say("using the container engine that answers here")
+        report("using the running container engine")
         return
     if os.geteuid() != 0:
-        raise Skipped("no container engine answers, and only root can start one")
+        raise Skipped("no container engine is running, and only root can start one")
     need_program("dockerd", "docker.io")
     if engine_answers():
-        say("the installation started a container engine")
+        report("the installation started a container engine")
         return
     kept = os.environ.get("SHOAL_COMPOSE_TEST_DIR")
     folder = Path(kept).resolve() / "engine" if kept else Path(tempfile.mkdtemp(prefix="shoal-"))
@@ -169,7 +172,7 @@ def find_engine(stack: ExitStack) -> None:
 
 
 def find_compose() -> tuple[str, ...]:
-    """Return the command that compose is called by; raises Skipped."""
+    """Return the command that runs compose; raises Skipped."""
     if works("docker", "compose", "version"):
         return ("docker", "compose")
     need_program("docker-compose", "docker-compose")
@@ -177,12 +180,12 @@ def find_compose() -> tuple[str, ...]:
 
 
 def find_base() -> str:
-    """Return the public base image, or the name of the stand-in where it cannot be had."""
+    """Return the public base image, or the substitute if it is unavailable."""
     if works("docker", "image", "inspect", PUBLIC_BASE):
         return PUBLIC_BASE
     if works("docker", "pull", PUBLIC_BASE, timeout_s=300):
         return PUBLIC_BASE
-    say(f"*** {PUBLIC_BASE} CANNOT BE PULLED HERE: a debootstrap of Debian stands for it ***")
+    report(f"*** {PUBLIC_BASE} CANNOT BE PULLED HERE: using a Debian debootstrap image instead ***")
     if not works("docker", "image", "inspect", STAND_IN):
         archive = make_stand_in()
         run("docker", "import", f"--change=ENV PATH={SEARCH_PATH}", str(archive), STAND_IN)
@@ -197,7 +200,7 @@ def make_stand_in() -> Path:
     if archive.exists():
         return archive
     if os.geteuid() != 0:
-        raise Skipped(f"{PUBLIC_BASE} cannot be pulled, and only root can make a stand-in for it")
+        raise Skipped(f"{PUBLIC_BASE} cannot be pulled, and only root can build a substitute")
     need_program("debootstrap", "debootstrap")
     cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="shoal-base-") as folder:
@@ -205,7 +208,8 @@ def make_stand_in() -> Path:
         try:
             run("debootstrap", "--variant=minbase", packages, "bookworm", folder, timeout_s=1800)
         finally:
-            # One that was interrupted leaves them mounted, and what removes the folder would go in.
+            # An interrupted debootstrap leaves these mounted, and removing the folder would descend
+            # into them.
             for place in ("proc", "sys"):
                 works("umount", "--recursive", f"{folder}/{place}")
         for leftover in ("var/cache/apt", "var/lib/apt/lists"):
@@ -217,7 +221,7 @@ def make_stand_in() -> Path:
 
 
 def pip_settings() -> dict[str, str]:
-    """Return what this machine tells pip: "cert", "index-url", "find-links" and so on."""
+    """Return this machine's pip configuration: "cert", "index-url", "find-links" and so on."""
     settings = {}
     for line in run(sys.executable, "-m", "pip", "config", "list").splitlines():
         key, _, value = line.partition("=")
@@ -226,10 +230,11 @@ def pip_settings() -> dict[str, str]:
 
 
 def build_arguments(base: str) -> dict[str, str]:
-    """Return the build arguments for this machine, having made the builder's base for it.
+    """Build the builder stage's base image for this machine, and return the build arguments.
 
-    What pip is told here (a certificate authority, an index, a folder with a torch wheel) goes into
-    a variant of the base that only the builder stage stands on, so the image gets none of it.
+    The local pip configuration (a certificate authority, an index, a folder with a torch wheel)
+    goes into a variant of the base that only the builder stage uses, so the final image has none of
+    it.
     """
     settings = pip_settings()
     arguments = {"BASE": base}
@@ -245,7 +250,7 @@ def build_arguments(base: str) -> dict[str, str]:
         found = [Path(link) for link in settings.get("find-links", "").split()]
         wheels = [wheel for link in found for wheel in link.glob("torch-*.whl")]
         if wheels:
-            say("torch comes from a wheel on this machine, not from the index of its CPU builds")
+            report("torch comes from a wheel on this machine, not from the index of its CPU builds")
             arguments["TORCH_INDEX"] = index or "https://pypi.org/simple"
             for wheel in wheels:
                 shutil.copy(wheel, folder)

@@ -1,7 +1,7 @@
 """Test Shoal with the lowest versions that pyproject.toml allows: `make lowest`.
 
-They are installed over those of .venv, which has all that is not named, so that this takes minutes.
-torch stays as it is there, since each further build of it is as large as all else together.
+They are installed on top of .venv, which provides all other packages, so this takes only minutes.
+torch keeps its version, because each further build is as large as everything else together.
 """
 
 import re
@@ -14,10 +14,10 @@ from pathlib import Path
 
 HOME = Path(__file__).parents[1]
 PLACE = HOME / ".venv-lowest"
-# These are for developers, and have one version.
+# These extras are for developers and are pinned to one version.
 NOT_FOR_USERS = ("dev", "docs", "fuzz")
-# Together they use every library: a mesh is founded, trains and is served; adapters are merged and
-# exported; and all kinds of files, privacy and trackers.
+# Together these tests use every library: creating, training and serving a mesh, merging and
+# exporting adapters, all file formats, privacy and trackers.
 TESTS = (
     "tests/integration/test_serving.py",
     "tests/kinds/test_kinds.py::test_adapters_open_in_peft_and_answer_as_their_users_expect",
@@ -47,9 +47,9 @@ def uv_pip(*words: str | Path, given: str = "") -> set[str]:
 
 
 def other_versions() -> set[str]:
-    """Return NAME==VERSION for the lowest ones and all that they need, where .venv has another."""
+    """Return NAME==VERSION for the lowest versions and their dependencies that differ in .venv."""
     present = uv_pip("freeze", "--exclude-editable")
-    # Versions that stand in the file of results are kept where they can be.
+    # uv keeps the versions that are already in the output file where it can.
     results, torch = PLACE / "versions.txt", PLACE / "torch.txt"
     results.write_text("\n".join(present))
     torch.write_text("torch")
@@ -64,10 +64,10 @@ def main() -> int:
     python = PLACE / "bin" / "python"
     here = sysconfig.get_path("purelib")
     own = sysconfig.get_path("purelib", vars={"base": str(PLACE), "platbase": str(PLACE)})
-    # Also reads the .pth files there, one of which has Shoal itself.
+    # This also reads the .pth files there, one of which provides Shoal itself.
     (Path(own) / "all_else.pth").write_text(f"import site; site.addsitedir({here!r})\n")
     uv_pip("install", "--quiet", "--python", python, "--no-deps", *other_versions())
-    # Older libraries warn of what newer ones have mended.
+    # Older libraries emit warnings that newer ones have fixed.
     how = ("-q", "--durations", "10", "-W", "default")
     tested = subprocess.run([python, "-m", "pytest", *how, *TESTS], cwd=HOME)
     # wandb 0.26 leaves an empty file where it runs.

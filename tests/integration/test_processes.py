@@ -176,5 +176,5 @@ def test_silence_and_kills_are_noticed_by_members_and_by_the_doctor(tmp_path: Pa
         code, found, seconds = doctor(mesh.directories[0])
         assert code == PROBLEMS
         assert found["quorum"]["verdict"] == found["peers"]["verdict"] == "problem"
-        assert "nothing listens there" in found["peers"]["what"]
+        assert "the connection is refused" in found["peers"]["what"]
         assert seconds < 15

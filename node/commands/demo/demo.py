@@ -51,11 +51,12 @@ ROUNDS = 16
 LOCAL_STEPS = 6
 # With few rounds every value should be sent at least twice.
 KEPT_PER_CHUNK = 512
-# Early in training, more steps help more than less noisy ones.
+# Early in training, more steps help more than larger batches.
 BATCH = 4
-# Well below a third of the rounds: nodes are not in step, so the last cut may never be created.
+# Well below a third of the rounds, because nodes are not synchronised and the last cut may never be
+# created.
 ROUNDS_PER_CHECKPOINT = 4
-# Ends a demo that hangs, not one on a busy machine. All nodes load torch at the same time.
+# Generous, so that only a hung demo times out. All nodes import torch at the same time.
 START_SECONDS = 180.0
 # Likewise, until every round is committed.
 TRAIN_SECONDS = 900.0
@@ -90,7 +91,7 @@ class Run:
 
     seconds_by_phase: dict[str, float] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
-    # State of the founders before one more node joined: newest checkpoint and anchor digests.
+    # The initial members' newest checkpoint and anchor digests, before another node joined.
     checkpoint: Path | None = None
     anchor_files: tuple[str, ...] = ()
     join_seconds: float | None = None
@@ -143,7 +144,9 @@ async def run_demo(plan: DemoPlan) -> int:
 def stop_demo(directory: Path) -> int:
     """Stop the processes of a demo that was kept running; returns how many there were."""
     if not (directory / MARKER).is_file():
-        raise UserError(f"{directory} is not a demo; name it with --directory")
+        raise UserError(
+            f"{directory} does not contain a demo; pass the demo's directory with --directory"
+        )
     return stop_nodes(directory.glob("node*"))
 
 
@@ -201,7 +204,7 @@ async def _train(
                         show=show,
                         what="training",
                     )
-            _look_at_disks(plan, run)
+            _save_final_state(plan, run)
             if not problem:
                 with run.phase("join"):
                     problem = await _join(plan, console, run)
@@ -211,18 +214,18 @@ async def _train(
         if each.death or each.training_failed or each.reply is None:
             how = each.death and f"died with {each.death}"
             failed = each.reply is not None and f"training {each.reply.training.state}"
-            run.problems.append(f"{each.node.name}: {how or failed or 'never answered'}")
-            _show_last_words(each.node.directory, console)
+            run.problems.append(f"{each.node.name}: {how or failed or 'never responded'}")
+            _show_log_tail(each.node.directory, console)
     return watched
 
 
-def _show_last_words(node: Path, console: Console) -> None:
+def _show_log_tail(node: Path, console: Console) -> None:
     console.print(f"the last lines of {node}/node.log:")
     for line in log_tail(node, lines=LOG_LINES_SHOWN):
         console.print(f"  {line}", markup=False)
 
 
-def _look_at_disks(plan: DemoPlan, run: Run) -> None:
+def _save_final_state(plan: DemoPlan, run: Run) -> None:
     """Copy the last checkpoint: the mesh continues with one more node and deletes old ones."""
     kept = [checkpoint_directories(node) for node in plan.node_directories]
     newest = max(kept, key=lambda found: max(found, default=0))
@@ -235,12 +238,12 @@ def _look_at_disks(plan: DemoPlan, run: Run) -> None:
 
 
 async def _join(plan: DemoPlan, console: Console, run: Run) -> str:
-    """Let one more node join; returns an error, or ""."""
+    """Add one more node to the mesh; returns an error message, or ""."""
     directory = plan.directory / NAME
     try:
         run.join_seconds = await join_one_more(plan.node_directories[0], directory)
     except UserError as error:
-        _show_last_words(directory, console)
+        _show_log_tail(directory, console)
         return str(error)
     return ""
 
@@ -267,7 +270,7 @@ async def _measure(plan: DemoPlan, console: Console, run: Run) -> tuple[Losses |
         run.problems.append("no checkpoint was committed")
         return None, ""
     scratch = plan.directory / SCRATCH
-    title = "each shard alone, to compare"
+    title = "training a baseline on each shard alone"
     following = asyncio.create_task(
         follow(console, title, lambda: evaluation_progress(scratch)), name="follow"
     )

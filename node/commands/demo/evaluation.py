@@ -1,9 +1,9 @@
-"""The loss of the demo's model next to that of each shard trained alone.
+"""Compare the loss of the demo's model with baselines trained on each shard alone.
 
-`python -m shoal.training.solo` measures everything: the mesh's checkpoint and the initial weights
-without a step, and each shard trained from the initial weights with the same steps, order of text
-and learning rates as its node had, so that the mesh is the only difference. One process runs per
-core, since each spends seconds on loading torch.
+`python -m shoal.training.solo` evaluates the mesh's checkpoint and the initial weights, and trains
+each baseline from the initial weights with the same steps, data order and learning rates as its
+node, so that the mesh is the only difference. One process runs per core, because each spends
+seconds importing torch.
 """
 
 import asyncio
@@ -37,9 +37,8 @@ async def evaluate(
 ) -> tuple[Losses, str]:
     """Return the losses on the held-out text of all shards, and a sample of the mesh's model.
 
-    nodes: the nodes' directories, in the order of their shards. checkpoint: the certified one.
-    scratch: for the initial weights and the programs' logs.
-    Raises UserError with the program's last line if one fails.
+    `nodes` are the node directories in shard order, and `checkpoint` is the certified one.
+    `scratch` receives the initial weights and the logs. Raises UserError if a run fails.
     """
     genesis, start = await asyncio.to_thread(_prepare, nodes[0], scratch)
     settings = [load_settings(node) for node in nodes]
@@ -126,14 +125,14 @@ async def _run_all(
 ) -> dict[str, dict[str, Any]]:
     """Distribute the runs over processes; the first failure stops them all."""
     names = sorted(runs, key=lambda name: "steps" in runs[name], reverse=True)
-    hands = [names[first::processes] for first in range(min(processes, len(names)))]
+    groups = [names[first::processes] for first in range(min(processes, len(names)))]
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [
                 group.create_task(
-                    _run({name: runs[name] for name in hand}, scratch / f"{index}.log")
+                    _run({name: runs[name] for name in names_of_group}, scratch / f"{index}.log")
                 )
-                for index, hand in enumerate(hands)
+                for index, names_of_group in enumerate(groups)
             ]
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None

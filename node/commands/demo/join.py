@@ -1,7 +1,7 @@
-"""The node that joins the demo's mesh, with `shoal invite` and `shoal join` as a user would.
+"""The node that joins the demo's mesh, using `shoal invite` and `shoal join` as a user would.
 
-It joins after the others have finished their rounds, so that the time measured is that of joining
-and not of sharing two cores with four trainings.
+It joins after the others have finished their rounds, so that the measured time is that of joining
+and not of sharing two cores with four training processes.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from shoal.node.commands.demo.processes import LOG_NAME, clean_environment
 from shoal.node.common.errors import UserError
 
 NAME = "newcomer"
-# Ends a demo that hangs, not one on a busy machine.
+# Generous, so that only a hung demo times out.
 JOIN_SECONDS = 120.0
 LOOK_SECONDS = 0.05
 # Logged by a node after its first delta (node/daemon/round.py).
@@ -57,25 +57,25 @@ def _make_log(directory: Path) -> IO[bytes]:
 
 
 def _invitation(contact: Path) -> str:
-    made = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "shoal.node", "invite", str(contact)],
         env=clean_environment(),
         capture_output=True,
         text=True,
         check=False,
     )
-    if made.returncode:
-        raise UserError(f"{contact.name} issued no invitation: {made.stderr.strip()}")
-    return made.stdout.strip()
+    if result.returncode:
+        raise UserError(f"{contact.name} could not create an invitation: {result.stderr.strip()}")
+    return result.stdout.strip()
 
 
 async def _first_delta(process: asyncio.subprocess.Process, log: Path, began: float) -> float:
     while time.monotonic() - began < JOIN_SECONDS:
         ended = process.returncode is not None
-        said = await asyncio.to_thread(log.read_text, errors="replace")
-        if FIRST_DELTA in said:
+        output = await asyncio.to_thread(log.read_text, errors="replace")
+        if FIRST_DELTA in output:
             return time.monotonic() - began
         if ended:
-            raise UserError(f"the new node stopped: {said.strip().rpartition(chr(10))[2]}")
+            raise UserError(f"the new node stopped: {output.strip().rpartition(chr(10))[2]}")
         await asyncio.sleep(LOOK_SECONDS)
-    raise UserError(f"the new node made no delta within {JOIN_SECONDS:.0f} s")
+    raise UserError(f"the new node sent no update within {JOIN_SECONDS:.0f} s; see {log}")

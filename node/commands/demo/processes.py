@@ -108,15 +108,18 @@ def clean_environment() -> dict[str, str]:
 
 
 def claim_directory(directory: Path, *, marker: str, ours: Iterable[str]) -> None:
-    """Make `directory` an empty demo: create it, or stop and delete the demo in it.
+    """Prepare `directory` for a new demo: create it, or stop and delete the demo in it.
 
-    marker: the file that identifies a demo. ours: glob patterns of files to delete; others stay.
-    Raises UserError if the directory contains something else.
+    `marker` is the file that identifies a demo. Only files that match the glob patterns in `ours`
+    are deleted. Raises UserError if the directory contains something other than a demo.
     """
     if directory.exists() and not directory.is_dir():
-        raise UserError(f"{directory} is a file; name a directory with --directory")
+        raise UserError(f"{directory} is a file; pass a directory with --directory")
     if directory.is_dir() and any(directory.iterdir()) and not (directory / marker).is_file():
-        raise UserError(f"{directory} is not empty and is not a demo; use another with --directory")
+        raise UserError(
+            f"{directory} is not empty and does not contain a demo; choose another directory with "
+            "--directory"
+        )
     stop_nodes(directory.glob("node*"))
     for pattern in ours:
         for path in sorted(directory.glob(pattern)):

@@ -14,7 +14,7 @@ from shoal.node.telemetry.status_client import StatusReply
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One node: its last reply and its cause of death, if any."""
+    """One node: its last reply and, if it died, its exit status."""
 
     name: str
     reply: StatusReply | None
@@ -63,8 +63,8 @@ def mesh_facts(rows: Sequence[Row], *, elapsed_s: float) -> str:
         duration(elapsed_s),
         f"mesh {newest.mesh_id[:12]}",
         f"{newest.training.parameters:,} parameters",
-        f"quorum {consensus.quorum} of {consensus.validators}, "
-        f"tolerates {consensus.byzantine_tolerance}",
+        f"quorum {consensus.quorum} of {consensus.validators}, tolerates "
+        f"{consensus.byzantine_tolerance} faulty",
         f"view {consensus.view}",
     ]
     if bits:

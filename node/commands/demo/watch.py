@@ -19,9 +19,10 @@ from shoal.node.telemetry.status_client import StatusReply, ask_status
 
 POLL_SECONDS = 0.5
 POLL_DEADLINE_S = 3.0
-# Between two lines if there is no terminal for a table.
+# Seconds between progress lines if there is no terminal.
 LINE_SECONDS = 5.0
-# Deltas after the last full cut may stay uncommitted: without news for SETTLE_SECONDS it is over.
+# Deltas after the last full cut may stay uncommitted, so the run is considered finished after this
+# many seconds without a change.
 SETTLE_SECONDS = 6.0
 # Restarts of a node that was killed with -9.
 RESTARTS_MAX = 3
@@ -37,7 +38,7 @@ class Watched:
     restart: Callable[[], NodeProcess]
     reply: StatusReply | None = None
     restarts: int = 0
-    # Cause of death, if it was not restarted.
+    # Its exit status, if it died and was not restarted.
     death: str = ""
 
     @property
@@ -80,9 +81,9 @@ async def watch_until(
     show: Callable[[Sequence[Watched]], None],
     what: str,
 ) -> str:
-    """Poll and show until the condition holds; returns "", or one line on why it will not.
+    """Poll and display until the condition holds; returns "", or a line on why it will not.
 
-    condition: called with the nodes and the monotonic time in seconds.
+    `condition` is called with the nodes and the monotonic time in seconds.
     """
     deadline = time.monotonic() + seconds
     while True:
@@ -122,8 +123,8 @@ class Settled:
             return False
         if len({each.height for each in last}) != 1 or not all(each.materialised for each in last):
             return False
-        everything_in = all(reply.gossip.pending_deltas == 0 for reply in replies)
-        complete = everything_in and last[0].round >= self._rounds
+        nothing_pending = all(reply.gossip.pending_deltas == 0 for reply in replies)
+        complete = nothing_pending and last[0].round >= self._rounds
         return complete or now - self._since >= SETTLE_SECONDS
 
 
@@ -132,7 +133,10 @@ def hopeless(watched: Sequence[Watched]) -> str:
     alive = [each for each in watched if not each.death]
     quorum = max((each.reply.consensus.quorum for each in watched if each.reply), default=1)
     if len(alive) < quorum:
-        return f"only {len(alive)} of {len(watched)} nodes live, {quorum} are needed to commit"
+        return (
+            f"only {len(alive)} of {len(watched)} nodes are running, but {quorum} are needed to "
+            "commit a checkpoint"
+        )
     return ""
 
 
@@ -170,11 +174,11 @@ class Display:
 async def follow(console: Console, title: str, progress: Callable[[], str]) -> None:
     """Show progress until cancelled: a spinner on a terminal, else a line every LINE_SECONDS."""
     if not console.is_terminal:
-        said = ""
+        shown = ""
         while True:
-            if progress() != said:
-                said = progress()
-                console.print(f"{title}: {said}")
+            if progress() != shown:
+                shown = progress()
+                console.print(f"{title}: {shown}")
             await asyncio.sleep(LINE_SECONDS)
     with console.status(title) as status:
         while True:

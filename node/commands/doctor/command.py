@@ -16,23 +16,29 @@ from shoal.node.settings.node_settings import CONFIG_NAME
 def doctor(
     directory: Annotated[
         Path | None,
-        typer.Argument(help="a node's directory; default: this one if it has a node.toml"),
+        typer.Argument(
+            help="node directory to check; default: the current one if it has a node.toml"
+        ),
     ] = None,
-    strict: Annotated[bool, typer.Option("--strict", help="exit code 5 for warnings")] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="exit with code 5 if there are warnings")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Check a node, its machine and its connection to the mesh.
 
-    Changes nothing, needs no root, and takes less than 15 seconds. Without a directory it only
-    checks the machine. While the node runs, other members are asked whether they can reach it.
+    The check changes nothing, does not need root, and takes less than 15 seconds. Without a
+    directory, it checks only the machine. If the node is running, it also asks other members
+    whether they can reach the node.
 
-    Exit codes: 0 no problem, 5 warnings with --strict, 6 problems; others: the command failed.
+    Exit codes: 0 if there is no problem, 5 for warnings with --strict, 6 for problems. Any other
+    code means that the command itself failed.
 
     Example: shoal doctor runs/mesh/node0
     """
     if directory is None and Path(CONFIG_NAME).is_file():
         directory = Path()
-    with progress_bar("looking"):
+    with progress_bar("checking"):
         report = _examine(directory)
     if as_json:
         print(json.dumps(report.as_plain(strict=strict), indent=2, allow_nan=False))
@@ -63,7 +69,7 @@ def _examine(directory: Path | None) -> Report:
 def _broken(error: ImportError) -> Finding:
     from shoal.node.commands.doctor.machine_checks import INSTALL
 
-    return problem("libraries", f"{error.name or 'a library'} does not load: {error}", INSTALL)
+    return problem("libraries", f"{error.name or 'a library'} cannot be imported: {error}", INSTALL)
 
 
 def register(app: typer.Typer) -> None:

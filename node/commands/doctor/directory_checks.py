@@ -34,7 +34,7 @@ TEXT_S_MAX = 3.0
 
 @dataclass(frozen=True, slots=True)
 class KeyFacts:
-    """The key file: mode and owner, None if it is missing; the error from loading it."""
+    """The key file's mode (None if it is missing), its owner, and any error from loading it."""
 
     path: str
     mode: int | None
@@ -48,15 +48,15 @@ def key_facts(directory: Path) -> tuple[KeyFacts, Identity | None]:
     """Inspect a node's key, and load it if possible."""
     path = directory / KEY_NAME
     try:
-        seen = path.stat()
+        info = path.stat()
     except OSError:
         return KeyFacts(str(path), None), None
-    mode, me = stat.S_IMODE(seen.st_mode), os.geteuid()
+    mode, me = stat.S_IMODE(info.st_mode), os.geteuid()
     try:
         identity = Identity.load(path)
     except UserError as error:
-        return KeyFacts(str(path), mode, seen.st_uid, me, error), None
-    return KeyFacts(str(path), mode, seen.st_uid, me, None, identity.node_id), identity
+        return KeyFacts(str(path), mode, info.st_uid, me, error), None
+    return KeyFacts(str(path), mode, info.st_uid, me, None, identity.node_id), identity
 
 
 def judge_key(facts: KeyFacts) -> Finding:
@@ -64,19 +64,19 @@ def judge_key(facts: KeyFacts) -> Finding:
     if facts.mode is None:
         return problem(
             "key",
-            f"there is no {facts.path}",
+            f"the key file {facts.path} is missing",
             "restore it with `shoal identity import FILE DIR`, or create a node with `shoal init` "
             "or `shoal join`",
         )
     if facts.owner != facts.me:
-        who = f"{facts.path} belongs to user {facts.owner}, and this is user {facts.me}"
+        who = f"{facts.path} belongs to user {facts.owner}, but you are user {facts.me}"
         fix = f"run the node and this command as user {facts.owner}, or chown {facts.path}"
         # Root can read it anyway, so the node may well run as its owner.
         return (warning if facts.me == 0 else problem)("key", who, fix)
     if facts.mode & 0o077:
         return problem(
             "key",
-            f"others can read {facts.path} (mode {facts.mode:04o})",
+            f"other users can read {facts.path} (mode {facts.mode:04o})",
             f"chmod 600 {facts.path}",
         )
     if facts.error is not None:
@@ -87,33 +87,35 @@ def judge_key(facts: KeyFacts) -> Finding:
 def judge_backup(directory: Path, node_id: bytes) -> Finding:
     """Whether a backup of the key is recorded."""
     if found := backup_warnings(directory, node_id):
-        return warning("key-backup", *_halves(found[0]))
+        return warning("key-backup", *_split_advice(found[0]))
     return fine("key-backup", "this key has a backup")
 
 
-def _halves(line: str) -> tuple[str, str]:
+def _split_advice(line: str) -> tuple[str, str]:
     what, _, fix = line.partition("; ")
     return what, fix
 
 
 @dataclass(frozen=True, slots=True)
 class TextFacts:
-    """The node's text: bytes read, whether that was all, and the error from reading it."""
+    """The node's data: the bytes read, whether that was all of it, and any read error."""
 
     source: str
     bytes_seen: int = 0
     all_seen: bool = False
     error: str = ""
-    # Whether it still has to be fetched from the hub.
+    # Whether it still has to be downloaded from the Hugging Face Hub.
     away: bool = False
 
 
 def text_facts(source: str) -> TextFacts:
-    """Read the beginning of a node's text, without network access."""
+    """Read the beginning of a node's data, without network access."""
     if source.startswith("builtin"):
         shard = re.fullmatch(r"builtin:(\d{1,4})/(\d{1,4})", source)
         if shard is None or int(shard[1]) >= int(shard[2]):
-            return TextFacts(source, error=f"there is no shard {source}; write builtin:I/N, I < N")
+            return TextFacts(
+                source, error=f"{source} is not a valid shard; write builtin:I/N with I < N"
+            )
         return TextFacts(source, TEXT_BYTES_MAX)
     seen, until = 0, time.monotonic() + TEXT_S_MAX
     try:
@@ -133,22 +135,24 @@ def judge_text(facts: TextFacts, *, sequence: int, enabled: bool) -> Finding:
     if not enabled:
         return not_checked("data", "this node does not train (train.enabled = false)")
     if facts.error:
-        return from_error("data", UserError(facts.error), "set another data under [train]")
+        return from_error(
+            "data", UserError(facts.error), "set train.data to readable training data"
+        )
     if facts.away:
         return warning(
             "data",
-            f"{facts.source} has not been fetched to this machine",
-            "`shoal run` fetches it and needs network access",
+            f"{facts.source} has not been downloaded yet",
+            "`shoal run` downloads it, which needs network access",
         )
-    least = 2 * (sequence + 1)
-    if facts.all_seen and facts.bytes_seen < least:
+    minimum = 2 * (sequence + 1)
+    if facts.all_seen and facts.bytes_seen < minimum:
         return problem(
             "data",
-            f"{facts.source} holds {facts.bytes_seen} bytes of text, and {least} tokens are needed "
-            "for a training and a held-out part",
-            "give it more text, or make sequence under [train] smaller",
+            f"{facts.source} has only {facts.bytes_seen} bytes of text, but a training and a "
+            f"held-out sequence need {minimum} tokens",
+            "add more data, or lower train.sequence",
         )
     if facts.source.startswith("builtin"):
         return fine("data", facts.source)
     size = f"{facts.bytes_seen / 1024:,.0f} KiB"
-    return fine("data", f"{facts.source}: {size}" + ("" if facts.all_seen else " and more"))
+    return fine("data", f"{facts.source}: {size}" + ("" if facts.all_seen else " or more"))

@@ -29,10 +29,10 @@ _MEMORY = {"tmpfs", "ramfs"}
 
 @dataclass(frozen=True, slots=True)
 class DiskFacts:
-    """directory: an existing one; write_error: why writing failed, "" if it worked.
+    """Measurements of the disk under a directory.
 
-    free, total, used: bytes, `used` by the node's own files; kind: the file system type, "" if
-    unknown; fsync_ms: each measurement.
+    `write_error` is why writing failed, or "". `free`, `total` and `used` are in bytes, where
+    `used` counts the node's own files. `kind` is the file system type, or "" if unknown.
     """
 
     directory: str
@@ -48,7 +48,7 @@ class DiskFacts:
 def disk_facts(directory: Path, *, count: bool = True) -> DiskFacts:
     """Measure the disk; blocks for a few seconds at most, unless the disk hangs.
 
-    count: whether to add up the files below, which are then a node's.
+    With `count`, also add up the sizes of the files in the directory, which must be a node's.
     """
     if not directory.is_dir():
         return DiskFacts(str(directory), is_directory=False)
@@ -120,18 +120,18 @@ def judge_directory(facts: DiskFacts) -> Finding:
     if not facts.is_directory:
         return problem(
             "directory",
-            f"there is no directory {facts.directory}",
-            "name a node's directory; `shoal init` and `shoal join` make one",
+            f"the directory {facts.directory} does not exist",
+            "pass a node directory; `shoal init` and `shoal join` create one",
         )
     if facts.write_error == "full":
         return problem("directory", f"{facts.directory}: the disk is full", "free some space on it")
     if facts.write_error:
         return problem(
             "directory",
-            f"{facts.directory} cannot be written to: {facts.write_error}",
+            f"{facts.directory} is not writable: {facts.write_error}",
             "run the node as the owner of the directory, on a writable file system",
         )
-    return fine("directory", f"{facts.directory} can be written to")
+    return fine("directory", f"{facts.directory} is writable")
 
 
 def space_needed(anchor_bytes: int, retention: RetentionSettings) -> int:
@@ -146,23 +146,25 @@ def space_needed(anchor_bytes: int, retention: RetentionSettings) -> int:
 
 
 def judge_space(facts: DiskFacts, anchor_bytes: int, retention: RetentionSettings) -> Finding:
-    """Whether there is room for the next checkpoint, and for everything that retention keeps."""
+    """Whether there is space for the next checkpoint, and for everything that retention keeps."""
     free = _mib(facts.free)
-    next_one = 2 * anchor_bytes + (32 << 20)
-    if facts.free < next_one:
+    next_checkpoint = 2 * anchor_bytes + (32 << 20)
+    if facts.free < next_checkpoint:
         return problem(
             "disk-space",
-            f"{free} free at {facts.directory}, and the next checkpoint needs {_mib(next_one)}",
+            f"only {free} is free at {facts.directory}, but the next checkpoint needs "
+            f"{_mib(next_checkpoint)}",
             "free some space, or move the directory to a larger disk",
         )
-    further = max(0, space_needed(anchor_bytes, retention) - facts.used)
-    if facts.free < further:
+    growth = max(0, space_needed(anchor_bytes, retention) - facts.used)
+    if facts.free < growth:
         return warning(
             "disk-space",
-            f"{free} free at {facts.directory}, and checkpoints may need {_mib(further)} more",
-            "free some space, or lower archived_max under [retention] (the same on all nodes)",
+            f"only {free} is free at {facts.directory}, but checkpoints may need {_mib(growth)} "
+            "more",
+            "free some space, or lower retention.archived_max on all nodes",
         )
-    return fine("disk-space", f"{free} free; at most {_mib(further)} more is needed")
+    return fine("disk-space", f"{free} free; at most {_mib(growth)} more is needed")
 
 
 def judge_file_system(facts: DiskFacts) -> Finding:
@@ -174,14 +176,15 @@ def judge_file_system(facts: DiskFacts) -> Finding:
     if kind in _MEMORY:
         return warning(
             "file-system",
-            f"{facts.directory} is in memory ({kind}): a restart of the machine loses the votes, "
-            "and with them the membership",
+            f"{facts.directory} is in memory ({kind}), so a reboot erases the node's record of "
+            "its votes, and with it the node's membership",
             move,
         )
     if kind == "overlay":
         return warning(
             "file-system",
-            f"{facts.directory} is in a container's own layer (overlay), which is deleted with it",
+            f"{facts.directory} is in the container's writable layer (overlay), which is deleted "
+            "with the container",
             "mount a volume there",
         )
     if kind in _NETWORK or kind.startswith("fuse"):
@@ -197,15 +200,15 @@ def judge_fsync(facts: DiskFacts) -> Finding:
     """Whether fsync works, and fast enough for votes to wait for it."""
     if facts.write_error or not facts.fsync_ms:
         return not_checked("fsync", "nothing could be written")
-    middle = median(facts.fsync_ms)
-    if middle > FSYNC_WARNING_MS:
+    median_ms = median(facts.fsync_ms)
+    if median_ms > FSYNC_WARNING_MS:
         return warning(
             "fsync",
-            f"an fsync takes {middle:.0f} ms at {facts.directory} (median of "
-            f"{len(facts.fsync_ms)}), and every vote waits for one",
-            "move the directory to a faster disk, ideally an SSD, or stop what keeps this one busy",
+            f"an fsync takes {median_ms:.0f} ms at {facts.directory} (median of "
+            f"{len(facts.fsync_ms)}), which delays every consensus vote",
+            "move the directory to a faster disk, ideally an SSD, or reduce the load on this disk",
         )
-    return fine("fsync", f"{middle:.1f} ms, median of {len(facts.fsync_ms)}")
+    return fine("fsync", f"{median_ms:.1f} ms, median of {len(facts.fsync_ms)}")
 
 
 def _mib(count: int) -> str:

@@ -48,7 +48,7 @@ from shoal.node.storage.genesis import Genesis, load_document
 PLACE_S_MAX = 3.0
 CHECKS_S_MAX = 9.0
 _PLACE = ("directory", "key", "key-backup")
-# The checks of a start.
+# The checks that a node also makes at startup.
 _START = ("votes", "genesis", "checkpoints")
 _DISK = ("disk-space", "file-system", "fsync")
 _HERE = ("node", "listen", "join", "inspect", "metrics", "commits", "training")
@@ -63,13 +63,13 @@ _MACHINE = (
     "memory",
     "shared-memory",
 )
-_NO_DIRECTORY = "no directory was named (shoal doctor DIR)"
+_NO_DIRECTORY = "no node directory was given (shoal doctor DIR)"
 _SLOW_DISK = "check the system log for disk errors, or whether the network file system is mounted"
 
 
 @dataclass
-class Patient:
-    """What is known of the node under examination; without a directory, only its machine."""
+class Target:
+    """What is known about the node being checked; without a directory, only its machine."""
 
     directory: Path | None
     settings: Settings = field(default_factory=Settings)
@@ -84,7 +84,7 @@ class Patient:
 
     @property
     def trains_task(self) -> bool:
-        """Whether it trains a task instead of text."""
+        """Whether it trains a custom or built-in task rather than a language model."""
         return self.genesis is not None and bool(self.genesis.task or self.genesis.kind)
 
     @property
@@ -103,30 +103,30 @@ async def examine(
     *,
     clock: Callable[[], float] = time.time,
 ) -> Report:
-    """Run all checks, in less than 15 s unless the machine is busy. clock: seconds since 1970."""
+    """Run all checks, in less than 15 s unless the machine is busy. `clock` returns Unix time."""
     began = time.monotonic()
-    patient, findings = await _places(directory)
+    target, findings = await _load_directory(directory)
     here: asyncio.Future[network_facts.Here] = asyncio.get_running_loop().create_future()
     limit_s = stretched(CHECKS_S_MAX)
     parts: list[Awaitable[list[Finding]]] = [
-        _within(_of_disk(patient), limit_s, _disk(patient)),
-        *(_within((each,), limit_s, _start(patient, here, each)) for each in _START),
-        _within(("torch", "device"), limit_s + 1.0, _torch(patient, limit_s)),
-        _within(_HERE, limit_s, _here(patient, clock, here)),
-        _within(_MEMBERS, limit_s, _members(patient, clock, here)),
-        _within(_MACHINE, limit_s + 1.0, _machine(patient, here, limit_s)),
+        _within(_disk_check_names(target), limit_s, _disk(target)),
+        *(_within((each,), limit_s, _start(target, here, each)) for each in _START),
+        _within(("torch", "device"), limit_s + 1.0, _torch(target, limit_s)),
+        _within(_HERE, limit_s, _here(target, clock, here)),
+        _within(_MEMBERS, limit_s, _members(target, clock, here)),
+        _within(_MACHINE, limit_s + 1.0, _machine(target, here, limit_s)),
     ]
     for found in await asyncio.gather(*parts):
         findings += found
-    if not patient.configured:
-        patient.running = None
+    if not target.configured:
+        target.running = None
         findings = [_without_settings(each) for each in findings]
-    genesis = patient.genesis
+    genesis = target.genesis
     return Report(
         directory=str(directory) if directory is not None else "",
-        node_id=patient.identity.node_id.hex() if patient.identity is not None else "",
+        node_id=target.identity.node_id.hex() if target.identity is not None else "",
         mesh_id=genesis.mesh_id.hex() if genesis is not None else "",
-        running=patient.running,
+        running=target.running,
         seconds=time.monotonic() - began,
         findings=tuple(findings),
     )
@@ -135,14 +135,14 @@ async def examine(
 def _without_settings(finding: Finding) -> Finding:
     """Drop findings that were based on defaults because the settings did not load."""
     if finding.check in (*_HERE, *_MEMBERS, "data", "disk-space", "device"):
-        return not_checked(finding.check, "the settings do not load")
+        return not_checked(finding.check, "the settings could not be loaded")
     return finding
 
 
 async def _within(
     checks: Sequence[str], seconds: float, work: Awaitable[list[Finding]]
 ) -> list[Finding]:
-    """The findings of some checks, or that they timed out."""
+    """Return the findings of some checks, or findings that report their timeout."""
     try:
         async with asyncio.timeout(seconds):
             return await work
@@ -155,107 +155,109 @@ async def _within(
         ]
 
 
-async def _places(directory: Path | None) -> tuple[Patient, list[Finding]]:
+async def _load_directory(directory: Path | None) -> tuple[Target, list[Finding]]:
     """Read the directory and the settings."""
     if directory is None:
-        patient = Patient(None, unknown=_NO_DIRECTORY)
-        return patient, [not_checked(each, _NO_DIRECTORY) for each in ("configuration", *_PLACE)]
-    patient = Patient(directory)
+        target = Target(None, unknown=_NO_DIRECTORY)
+        return target, [not_checked(each, _NO_DIRECTORY) for each in ("configuration", *_PLACE)]
+    target = Target(directory)
     limit_s = stretched(PLACE_S_MAX)
     try:
-        findings = await aside(lambda: _read_places(patient, directory), limit_s)
+        findings = await aside(lambda: _read_directory(target, directory), limit_s)
     except TimeoutError:
         why = f"{directory} did not respond within {limit_s:.0f} s"
         checks = ("configuration", *_PLACE[1:])
-        return Patient(None, unknown=why), [
+        return Target(None, unknown=why), [
             *(not_checked(each, why) for each in checks),
             problem("directory", why, _SLOW_DISK),
         ]
-    return patient, findings
+    return target, findings
 
 
-def _read_places(patient: Patient, directory: Path) -> list[Finding]:
+def _read_directory(target: Target, directory: Path) -> list[Finding]:
     findings = []
     try:
         # The path of the file, so that a missing one is reported as such.
-        patient.settings = load_settings(directory / CONFIG_NAME)
-        findings.append(fine("configuration", f"{directory / CONFIG_NAME} loads"))
+        target.settings = load_settings(directory / CONFIG_NAME)
+        findings.append(fine("configuration", f"{directory / CONFIG_NAME} is valid"))
     except UserError as error:
-        patient.configured = False
+        target.configured = False
         findings.append(from_error("configuration", error, "correct that setting"))
-    home = patient.settings.node.directory if _has_own(patient.settings) else directory
-    patient.directory = home
+    home = target.settings.node.directory if _sets_directory(target.settings) else directory
+    target.directory = home
     if not home.is_dir():
-        why = f"there is no directory {home}"
+        why = f"the directory {home} does not exist"
         return [*findings, *(not_checked(each, why) for each in _PLACE[1:])]
-    key, patient.identity = directory_checks.key_facts(home)
+    key, target.identity = directory_checks.key_facts(home)
     findings.append(directory_checks.judge_key(key))
     with suppress(UserError):
-        patient.genesis, patient.tokenizer = load_document(home / "genesis")
-    if patient.identity is None:
+        target.genesis, target.tokenizer = load_document(home / "genesis")
+    if target.identity is None:
         findings.append(not_checked("key-backup", "the key cannot be read"))
     else:
-        findings.append(directory_checks.judge_backup(home, patient.identity.node_id))
+        findings.append(directory_checks.judge_backup(home, target.identity.node_id))
     return findings
 
 
-def _has_own(settings: Settings) -> bool:
+def _sets_directory(settings: Settings) -> bool:
     # The directory in a file is made absolute when loaded; the default is the empty path.
     return settings.node.directory != Path()
 
 
 async def _start(
-    patient: Patient, here: "asyncio.Future[network_facts.Here]", check: str
+    target: Target, here: "asyncio.Future[network_facts.Here]", check: str
 ) -> list[Finding]:
-    """Make one of the checks of a start, unless the node runs and has made it."""
-    if patient.directory is not None and (await asyncio.shield(here)).running:
+    """Run one startup check, unless the running node has already passed it."""
+    if target.directory is not None and (await asyncio.shield(here)).running:
         return [fine(check, "checked by the running node when it started")]
-    return [await aside(lambda: _check_of_start(patient, check), None)]
+    return [await aside(lambda: _startup_check(target, check), None)]
 
 
-def _check_of_start(patient: Patient, check: str) -> Finding:
-    home, genesis = patient.directory, patient.genesis
+def _startup_check(target: Target, check: str) -> Finding:
+    home, genesis = target.directory, target.genesis
     if home is None or not home.is_dir():
-        return not_checked(check, patient.unknown or f"there is no directory {home}")
+        return not_checked(check, target.unknown or f"the directory {home} does not exist")
     if check == "votes":
         return start_checks.judge_votes(home)
     if check == "genesis":
         return start_checks.judge_genesis(home)
     if genesis is None:
         return not_checked(check, "the genesis cannot be read")
-    return start_checks.judge_checkpoints(home, genesis, patient.tokenizer)
+    return start_checks.judge_checkpoints(home, genesis, target.tokenizer)
 
 
 def examine_files(directory: Path) -> list[Finding]:
-    """Make only the checks that read the files of a node that is off; blocks."""
-    patient = Patient(directory)
-    found = _read_places(patient, directory)
-    return [*found, *(_check_of_start(patient, each) for each in _START)]
+    """Run only the checks that read a stopped node's files; blocks."""
+    target = Target(directory)
+    found = _read_directory(target, directory)
+    return [*found, *(_startup_check(target, each) for each in _START)]
 
 
-def _of_disk(patient: Patient) -> tuple[str, ...]:
+def _disk_check_names(target: Target) -> tuple[str, ...]:
     """The names of the checks that _disk makes."""
-    return ("data", *_DISK, *(("directory",) if patient.directory is not None else ()))
+    return ("data", *_DISK, *(("directory",) if target.directory is not None else ()))
 
 
-async def _disk(patient: Patient) -> list[Finding]:
-    home, settings = patient.directory, patient.settings
+async def _disk(target: Target) -> list[Finding]:
+    home, settings = target.directory, target.settings
     text = aside(lambda: directory_checks.text_facts(settings.train.data), None)
     place = home or Path.cwd()
     disk = aside(lambda: disk_checks.disk_facts(place, count=home is not None), None)
-    facts, words = await asyncio.gather(disk, text)
+    facts, data_facts = await asyncio.gather(disk, text)
     findings = [
         directory_checks.judge_text(
-            words, sequence=settings.train.sequence, enabled=settings.train.enabled
+            data_facts, sequence=settings.train.sequence, enabled=settings.train.enabled
         )
-        if home is not None and not patient.trains_task and not settings.train.program
-        else not_checked("data", patient.unknown or "a task or a program reads it, not the doctor")
+        if home is not None and not target.trains_task and not settings.train.program
+        else not_checked(
+            "data", target.unknown or "the data is read by a task or a training program"
+        )
     ]
     if home is not None:
         findings.append(disk_checks.judge_directory(facts))
     if not facts.is_directory:
-        return [*findings, *(not_checked(each, "there is no directory") for each in _DISK)]
-    anchor_bytes = 4 * patient.parameters
+        return [*findings, *(not_checked(each, "the directory does not exist") for each in _DISK)]
+    anchor_bytes = 4 * target.parameters
     return [
         *findings,
         disk_checks.judge_space(facts, anchor_bytes, settings.retention),
@@ -264,24 +266,24 @@ async def _disk(patient: Patient) -> list[Finding]:
     ]
 
 
-async def _torch(patient: Patient, limit_s: float) -> list[Finding]:
+async def _torch(target: Target, limit_s: float) -> list[Finding]:
     facts = await aside(lambda: torch_checks.torch_facts(limit_s), None)
-    device = patient.settings.train.device
+    device = target.settings.train.device
     return [
         torch_checks.judge_torch(facts),
-        torch_checks.judge_device(facts, device, patient.parameters, trains=patient.trains),
+        torch_checks.judge_device(facts, device, target.parameters, trains=target.trains),
     ]
 
 
 async def _machine(
-    patient: Patient, here: "asyncio.Future[network_facts.Here]", limit_s: float
+    target: Target, here: "asyncio.Future[network_facts.Here]", limit_s: float
 ) -> list[Finding]:
     findings = await aside(machine_findings, None)
     # The memory check depends on whether the node already runs.
     await asyncio.wait((here,), timeout=limit_s)
     running = here.result().running if here.done() and not here.cancelled() else None
     memory = memory_facts()
-    parameters, trains = patient.parameters, patient.trains
+    parameters, trains = target.parameters, target.trains
     return [
         *findings,
         machine_checks.judge_memory(memory, parameters, trains=trains, running=running),
@@ -311,84 +313,90 @@ def machine_findings() -> list[Finding]:
 
 
 async def _here(
-    patient: Patient,
+    target: Target,
     clock: Callable[[], float],
     here: "asyncio.Future[network_facts.Here]",
 ) -> list[Finding]:
     """Check the ports, and the status of the node if it runs."""
-    identity, settings = patient.identity, patient.settings
-    seen = await network_facts.look_here(settings.node, identity, clock())
-    patient.running = seen.running
-    here.set_result(seen)
+    identity, settings = target.identity, target.settings
+    local = await network_facts.look_here(settings.node, identity, clock())
+    target.running = local.running
+    here.set_result(local)
     me = identity.node_id if identity is not None else b""
-    findings = [port_checks.judge_port(each, me, running=seen.running) for each in seen.ports]
-    findings.append(_node(patient, seen))
-    if seen.status is None:
-        why = _no_status(patient, seen)
+    findings = [port_checks.judge_port(each, me, running=local.running) for each in local.ports]
+    findings.append(_node(target, local))
+    if local.status is None:
+        why = _no_status(target, local)
         return [*findings, *(not_checked(each, why) for each in ("commits", "training"))]
     return [
         *findings,
-        mesh_checks.judge_commits(seen.status),
-        mesh_checks.judge_training(seen.status),
+        mesh_checks.judge_commits(local.status),
+        mesh_checks.judge_training(local.status),
     ]
 
 
-def _no_status(patient: Patient, seen: network_facts.Here) -> str:
-    if patient.unknown:
-        return patient.unknown
-    return "this node is not running" if seen.running is False else "its status is not known"
+def _no_status(target: Target, local: network_facts.Here) -> str:
+    if target.unknown:
+        return target.unknown
+    return (
+        "this node is not running"
+        if local.running is False
+        else ("the node's status is unavailable")
+    )
 
 
-def _node(patient: Patient, seen: network_facts.Here) -> Finding:
-    if patient.running is None:
-        why = "its key cannot be read, so it is unknown whether it runs"
-        return not_checked("node", patient.unknown or why)
-    left = last_refusal(patient.directory) if patient.directory is not None else ""
-    return port_checks.judge_node(seen.ports, running=patient.running, left=left)
+def _node(target: Target, local: network_facts.Here) -> Finding:
+    if target.running is None:
+        why = "the key cannot be read, so it is unknown whether the node is running"
+        return not_checked("node", target.unknown or why)
+    last_error = last_refusal(target.directory) if target.directory is not None else ""
+    return port_checks.judge_node(local.ports, running=target.running, left=last_error)
 
 
 async def _members(
-    patient: Patient,
+    target: Target,
     clock: Callable[[], float],
     here: "asyncio.Future[network_facts.Here]",
 ) -> list[Finding]:
     """Query other members, at the addresses that the running node knows if there is one."""
-    settings, identity = patient.settings, patient.identity
+    settings, identity = target.settings, target.identity
     if identity is None:
-        why = patient.unknown or "members only answer with the node's key"
+        why = target.unknown or "querying other members needs the node's key"
         return [not_checked(each, why) for each in _MEMBERS]
-    seen = await asyncio.shield(here)
-    genesis = patient.genesis
+    local = await asyncio.shield(here)
+    genesis = target.genesis
     initial_members = (
         [(f.node_id, f.address) for f in genesis.initial_members] if genesis is not None else []
     )
-    asked = network_facts.members_to_ask(identity.node_id, seen.status, settings, initial_members)
-    peers = await asyncio.gather(
-        *(network_facts.ask_member(*each, identity, clock) for each in asked)
+    queried = network_facts.members_to_ask(
+        identity.node_id, local.status, settings, initial_members
     )
-    carried = network_facts.carried(seen.status)
+    peers = await asyncio.gather(
+        *(network_facts.ask_member(*each, identity, clock) for each in queried)
+    )
+    carried = network_facts.carried(local.status)
     peers = [
         replace(each, carried=each.looked is None and each.node_id.hex() in carried)
         for each in peers
     ]
-    silent = {short(each.node_id) for each in peers if not each.answers}
+    unresponsive = {short(each.node_id) for each in peers if not each.answers}
     quorum = (
-        mesh_checks.judge_quorum(seen.status, patient.directory or Path(), silent)
-        if seen.status is not None
-        else not_checked("quorum", _no_status(patient, seen))
+        mesh_checks.judge_quorum(local.status, target.directory or Path(), unresponsive)
+        if local.status is not None
+        else not_checked("quorum", _no_status(target, local))
     )
-    refused = network_facts.refused_for_protocol(seen.status)
-    alone = not asked and bool(initial_members)
+    refused = network_facts.refused_for_protocol(local.status)
+    alone = not queried and bool(initial_members)
     advertised = settings.node.advertised
     return [
         quorum,
-        peer_checks.judge_peers(peers, alone=alone, running=seen.running),
+        peer_checks.judge_peers(peers, alone=alone, running=local.running),
         peer_checks.judge_clock(peers),
         peer_checks.judge_protocol(peers, PROTOCOL_VERSION, __version__, refused),
         peer_checks.judge_advertised(
             peers,
             advertised,
-            running=seen.running,
-            relays=seen.status.reached_through if seen.status is not None else (),
+            running=local.running,
+            relays=local.status.reached_through if local.status is not None else (),
         ),
     ]

@@ -63,7 +63,7 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One check. what: the observation; fix: what to do about a warning or problem."""
+    """The result of one check. `what` is the observation, and `fix` says what to do about it."""
 
     check: str
     verdict: Verdict
@@ -87,7 +87,7 @@ def warning(check: str, what: str, fix: str) -> Finding:
 
 
 def problem(check: str, what: str, fix: str) -> Finding:
-    """Keeps the node from starting or from doing its part."""
+    """Prevents the node from starting or from working correctly."""
     return Finding(check, Verdict.PROBLEM, what, fix)
 
 
@@ -104,7 +104,7 @@ def from_error(check: str, error: UserError, fix: str) -> Finding:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """All findings. running: whether this node runs now; None if unknown."""
+    """All findings. `running` says whether the node is running, or is None if unknown."""
 
     directory: str
     node_id: str

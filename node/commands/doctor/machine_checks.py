@@ -16,7 +16,7 @@ SQLITE_LEAST = (3, 51, 3)
 # Links, channels, chunks and the database; each member adds a link.
 FILES_LEAST, FILES_GOOD = 256, 1024
 # Most fixes below are an upgrade.
-INSTALL = "run `make install` again, or pip install --upgrade . in a clone of Shoal"
+INSTALL = "run `make install` again, or `pip install --upgrade .` in a clone of Shoal"
 
 
 def version_numbers(text: str) -> tuple[int, ...]:
@@ -40,7 +40,7 @@ def judge_python(version: tuple[int, ...]) -> Finding:
 
 @dataclass(frozen=True, slots=True)
 class Library:
-    """name: of the distribution; wanted: the lowest version; found: "" if missing."""
+    """A distribution's name, its minimum version, and the installed version ("" if missing)."""
 
     name: str
     wanted: str
@@ -77,7 +77,7 @@ def judge_libraries(libraries: Iterable[Library]) -> Finding:
         )
     missing = [each.name for each in known if not each.found]
     old = [
-        f"{each.name} {each.found} (at least {each.wanted})"
+        f"{each.name} {each.found} (needs {each.wanted} or newer)"
         for each in known
         if each.found and not at_least(each.found, version_numbers(each.wanted))
     ]
@@ -96,7 +96,7 @@ def judge_sqlite(version: str) -> Finding:
         return problem(
             "sqlite",
             f"SQLite {version} has a bug that can corrupt a database, fixed in 3.51.3",
-            "pip install --upgrade apsw, which includes its own SQLite",
+            "run `pip install --upgrade apsw`, which includes its own SQLite",
         )
     return fine("sqlite", f"{version}, from apsw")
 
@@ -107,7 +107,7 @@ def judge_protobuf(implementation: str, version: str) -> Finding:
         return warning(
             "protobuf",
             f"protobuf {version} uses its {implementation} implementation, which is slow and "
-            "accepts messages that upb refuses",
+            "accepts messages that the upb implementation rejects",
             "unset PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION and install protobuf as a wheel",
         )
     return fine("protobuf", f"{version}, {implementation}")
@@ -120,9 +120,9 @@ def check_signatures() -> str:
     identity = Identity.generate()
     signature = identity.sign(b"SHOAL-DOCTOR")
     if not verify(identity.node_id, b"SHOAL-DOCTOR", signature):
-        return "libsodium refuses a good signature"
+        return "libsodium rejects a valid signature"
     if verify(identity.node_id, b"SHOAL-DOCTOR.", signature):
-        return "libsodium accepts a bad signature"
+        return "libsodium accepts an invalid signature"
     return ""
 
 
@@ -138,12 +138,12 @@ def judge_memory(
 ) -> Finding:
     """Whether the model fits into memory."""
     needed, total = needed_bytes(parameters, trains=trains), facts.usable
-    have = f"{_gib(facts.available)} of {_gib(total)} are free"
+    summary = f"{_gib(facts.available)} of {_gib(total)} are free"
     if total < needed:
         return problem(
             "memory",
-            f"a model of {parameters:,} parameters needs about {_gib(needed)}, and there are "
-            f"{_gib(total)}",
+            f"a model of {parameters:,} parameters needs about {_gib(needed)} of memory, but the "
+            f"total is {_gib(total)}",
             "give this machine or container more memory",
         )
     # A running node already has its share, so only a small reserve is needed.
@@ -151,16 +151,17 @@ def judge_memory(
     if facts.available < least:
         return warning(
             "memory",
-            f"{have}, and {'5 % should be' if running else f'about {_gib(least)} are needed'}",
-            "stop something else on this machine",
+            f"{summary}, but "
+            f"{'5% should be free' if running else f'about {_gib(least)} are needed'}",
+            "close other programs on this machine",
         )
-    return fine("memory", f"{have}; the node needs about {_gib(needed)}")
+    return fine("memory", f"{summary}; the node needs about {_gib(needed)}")
 
 
 def judge_shared_memory(
     facts: MemoryFacts, parameters: int, *, trains: bool, running: bool | None
 ) -> Finding:
-    """Whether /dev/shm has room for the memory that both processes share; else SIGBUS ends them."""
+    """Whether /dev/shm can hold the memory that both processes share; else they die of SIGBUS."""
     if not trains:
         return not_checked("shared-memory", "this node does not train")
     if not facts.shared_total:
@@ -169,10 +170,10 @@ def judge_shared_memory(
     if facts.shared_total < needed or (not running and facts.shared_free < needed):
         return problem(
             "shared-memory",
-            f"/dev/shm has {_gib(facts.shared_free)} free, and the training process shares "
-            f"{_gib(needed)} with the node in it",
-            f"make it larger: docker run --shm-size {needed // (1 << 20) + 64}m, or shm_size in "
-            "the compose file",
+            f"/dev/shm has {_gib(facts.shared_free)} free, but the node and its training process "
+            f"need {_gib(needed)} of shared memory",
+            f"enlarge it with docker run --shm-size {needed // (1 << 20) + 64}m, or with shm_size "
+            "in the compose file",
         )
     return fine("shared-memory", f"{_gib(facts.shared_free)} free in /dev/shm")
 
@@ -185,12 +186,12 @@ def open_files_limit() -> int:
 
 def judge_open_files(limit: int) -> Finding:
     """Whether the limit allows links to all other members."""
-    fix = "raise it: ulimit -n 4096, or LimitNOFILE=4096 in the service's unit"
-    what = f"a process may open {limit} files"
+    fix = "raise the limit with ulimit -n 4096, or with LimitNOFILE=4096 in the systemd unit"
+    what = f"the limit on open files is {limit}"
     if limit < FILES_LEAST:
-        return problem("open-files", f"{what}, and a node needs {FILES_LEAST} or more", fix)
+        return problem("open-files", f"{what}, but a node needs at least {FILES_LEAST}", fix)
     if limit < FILES_GOOD:
-        return warning("open-files", f"{what}, too few for a mesh of hundreds of members", fix)
+        return warning("open-files", f"{what}, too low for a mesh of hundreds of members", fix)
     return fine("open-files", "no limit" if limit == 1 << 62 else str(limit))
 
 

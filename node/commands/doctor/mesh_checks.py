@@ -14,35 +14,46 @@ LINKS_S = 30.0
 
 
 def judge_quorum(reply: StatusReply, directory: Path, silent: Collection[str] = ()) -> Finding:
-    """Whether a quorum of validators can be reached, and still could after a loss.
+    """Whether a quorum of validators is reachable, and still would be after one more failure.
 
-    silent: ids of members that did not answer; soon after its start, the node's links to the others
-    may still be missing.
+    `silent` has the IDs of members that did not respond. Soon after startup, the node may not yet
+    be connected to the others.
     """
-    seen = voters(reply, silent)
-    what = f"{seen.answering} of {seen.votes} validators can be reached, quorum {seen.quorum}"
-    missing = [each[:8] for each in seen.silent]
+    validators = voters(reply, silent)
+    what = (
+        f"{validators.answering} of {validators.votes} validators are reachable (quorum "
+        f"{validators.quorum})"
+    )
+    missing = [each[:8] for each in validators.silent]
     names = ", ".join(missing[:4]) + (", ..." if len(missing) > 4 else "")
-    start = f"start the missing ones or repair the way to them: {names}" if names else "see peers"
-    to_come = sum(each not in silent for each in missing)
-    is_young = reply.uptime_seconds < LINKS_S and seen.answering + to_come >= seen.quorum
-    if seen.spare < 0 and is_young:
+    advice = (
+        (f"restart the missing validators or restore the connection to them: {names}")
+        if names
+        else ("see the peers check")
+    )
+    connecting = sum(each not in silent for each in missing)
+    just_started = (
+        reply.uptime_seconds < LINKS_S and validators.answering + connecting >= validators.quorum
+    )
+    if validators.spare < 0 and just_started:
         return warning(
             "quorum",
-            f"{what}; it started {reply.uptime_seconds:.0f} s ago and may still be connecting",
-            "ask again in a minute",
+            f"{what}; this node started {reply.uptime_seconds:.0f} s ago and may still be "
+            "connecting",
+            "run this check again in a minute",
         )
-    if seen.spare < 0:
+    if validators.spare < 0:
         return problem(
             "quorum",
-            f"{what}: no quorum, so nothing is committed",
-            f"{start}; if they are lost for good, found a new mesh: {new_mesh(directory)}",
+            f"{what}: without a quorum, no checkpoint can be committed",
+            f"{advice}; if they are permanently lost, create a new mesh: {new_mesh(directory)}",
         )
-    if missing and not seen.spare:
+    if missing and not validators.spare:
         return warning(
             "quorum",
-            f"{what}: no quorum if one more fails",
-            f"{start}; if it is lost for good: shoal replace {directory} {missing[0]}",
+            f"{what}: one more failure would lose the quorum",
+            f"{advice}; to replace one that is permanently lost, run: shoal replace {directory} "
+            f"{missing[0]}",
         )
     if reply.role == "joining":
         return warning(
@@ -50,19 +61,19 @@ def judge_quorum(reply: StatusReply, directory: Path, silent: Collection[str] = 
             f"{what}; the mesh has not admitted this node yet",
             "wait a minute; if that does not help, see `shoal peers` and the node's log",
         )
-    return _judge_number(seen, what, directory, members=reply.consensus.members)
+    return _judge_number(validators, what, directory, members=reply.consensus.members)
 
 
-def _judge_number(seen: Voters, what: str, directory: Path, *, members: int) -> Finding:
+def _judge_number(validators: Voters, what: str, directory: Path, *, members: int) -> Finding:
     """Whether the mesh would survive the loss of a validator."""
-    what = f"{what}: {seen.sentence}"
-    if seen.spare or members == 1:
+    what = f"{what}: {validators.sentence}"
+    if validators.spare or members == 1:
         return fine("quorum", what)
     return warning(
         "quorum",
         what,
-        seen.advice(str(directory))
-        or f"invite others that may vote: shoal invite {directory} --role validator",
+        validators.advice(str(directory))
+        or f"invite more validators: shoal invite {directory} --role validator",
     )
 
 
@@ -77,7 +88,8 @@ def judge_commits(reply: StatusReply) -> Finding:
         return warning(
             "commits",
             f"{what}{usual}: {why}",
-            "find out who is waited for: shoal explain ROUND, shoal peers",
+            "use `shoal explain ROUND` and `shoal peers` to find the member that is holding up "
+            "the checkpoint",
         )
     return fine("commits", what)
 

@@ -1,7 +1,7 @@
-"""Collect facts over the network: own ports, the running node, other members (`shoal doctor`).
+"""Collect facts over the network: local ports, the running node, other members (`shoal doctor`).
 
-Nothing here judges. Names are resolved in daemon threads: a resolver that hangs must not keep the
-command from ending.
+This module only collects. Names are resolved in daemon threads, so that a hanging resolver cannot
+keep the command from exiting.
 """
 
 import asyncio
@@ -57,25 +57,25 @@ async def looked_up(address: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Here:
-    """The state of this node. running: None if its key could not be read."""
+    """The local state of this node. `running` is None if its key could not be read."""
 
     ports: tuple[PortFacts, ...]
     status: StatusReply | None
     running: bool | None
 
 
-async def look_here(places: NodeSettings, identity: Identity | None, clock: float) -> Here:
+async def look_here(settings: NodeSettings, identity: Identity | None, clock: float) -> Here:
     """Try to bind the node's ports, and identify who holds those that are taken."""
-    wanted = {
-        "listen": places.listen,
-        "join": places.join_listen,
-        "inspect": places.inspect_listen,
-        "metrics": places.metrics_listen,
+    addresses = {
+        "listen": settings.listen,
+        "join": settings.join_listen,
+        "inspect": settings.inspect_listen,
+        "metrics": settings.metrics_listen,
     }
     ports = await asyncio.gather(
-        *(port_facts(check, address, places.directory) for check, address in wanted.items())
+        *(port_facts(check, address, settings.directory) for check, address in addresses.items())
     )
-    status = await _own_status(places, identity, clock)
+    status = await _own_status(settings, identity, clock)
     known = await asyncio.gather(*(_with_owner(facts, status) for facts in ports))
     if identity is None:
         return Here(tuple(known), status, None)
@@ -100,15 +100,15 @@ async def port_facts(check: str, address: str, directory: Path) -> PortFacts:
 
 
 async def _own_status(
-    places: NodeSettings, identity: Identity | None, clock: float
+    settings: NodeSettings, identity: Identity | None, clock: float
 ) -> StatusReply | None:
-    """From the Inspect port; if that is off, from the members' port with the node's own key."""
+    """Query the Inspect port or, if that is off, the members' port with the node's own key."""
     with suppress(UserError):
-        if places.inspect_listen:
-            return await fetch_status(places.inspect_listen, deadline_s=stretched(STATUS_S))
+        if settings.inspect_listen:
+            return await fetch_status(settings.inspect_listen, deadline_s=stretched(STATUS_S))
         if identity is not None:
-            async with own_channel(dialable(places.listen), identity, clock) as channel:
-                return await ask_status(channel, places.listen, deadline_s=stretched(STATUS_S))
+            async with own_channel(dialable(settings.listen), identity, clock) as channel:
+                return await ask_status(channel, settings.listen, deadline_s=stretched(STATUS_S))
     return None
 
 
@@ -132,9 +132,9 @@ def members_to_ask(
     settings: Settings,
     initial_members: Sequence[tuple[bytes, str]],
 ) -> list[tuple[bytes, str]]:
-    """Ids and addresses of at most PEERS_ASKED_MAX other members, likeliest to answer first.
+    """Return IDs and addresses of up to PEERS_ASKED_MAX members, most likely to respond first.
 
-    From the running node if there is one, else from its settings and the genesis.
+    They come from the running node if there is one, else from its settings and the genesis.
     """
     known: dict[bytes, str] = {}
     peers = list(status.peers) if status is not None else []
@@ -143,8 +143,8 @@ def members_to_ask(
             if peer.address:
                 known.setdefault(bytes.fromhex(peer.node_id), peer.address)
     if not known:
-        told = [split_peer(each) for each in settings.node.peers]
-        for node_id, address in (*told, *initial_members):
+        configured = [split_peer(each) for each in settings.node.peers]
+        for node_id, address in (*configured, *initial_members):
             known.setdefault(node_id, address)
     known.pop(me, None)
     return list(known.items())[:PEERS_ASKED_MAX]
@@ -153,43 +153,43 @@ def members_to_ask(
 async def ask_member(
     node_id: bytes, address: str, identity: Identity, now: Callable[[], float]
 ) -> PeerFacts:
-    """Ask one member to dial back; if it does not answer, check who is at its address.
+    """Ask one member to dial back; if it does not respond, probe who is at its address.
 
-    The leaf is backdated: members accept it if their clock is from eight hours behind this one to
-    fifteen ahead, so that a wrong clock can be measured.
+    The leaf certificate is backdated, so that members accept it if their clock is between eight
+    hours behind this one and fifteen ahead. This allows a wrong clock to be measured.
     """
     facts = PeerFacts(node_id, address)
     try:
         where = await looked_up(address)
-    except NothingSeen as nothing:
-        return replace(facts, sight=nothing.sight)
+    except NothingSeen as failure:
+        return replace(facts, sight=failure.sight)
     leaf = issue_leaf(identity, now() - AHEAD_S_MAX)
     try:
         async with open_channel(where, node_id, leaf) as channel:
-            asked = now()
+            sent_at = now()
             looked = await ask_to_look_back(channel, stretched(ASK_S))
-            heard = now()
+            received_at = now()
     except grpc.aio.AioRpcError as error:
-        return await _see(replace(facts, refusal=error.code().name), where, now())
+        return await _probe(replace(facts, refusal=error.code().name), where, now())
     except (PeerError, ValueError) as error:
         # An id that is not a key, or an invalid reply.
         return replace(facts, refusal=str(error))
-    ahead_s = ((looked.received - asked) + (looked.answered - heard)) / 2
+    ahead_s = ((looked.received - sent_at) + (looked.answered - received_at)) / 2
     return replace(facts, looked=looked, ahead_s=ahead_s)
 
 
-async def _see(facts: PeerFacts, where: str, now: float) -> PeerFacts:
+async def _probe(facts: PeerFacts, where: str, now: float) -> PeerFacts:
     if facts.refusal in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
         return facts
     try:
         presented = await who_is_at(where, stretched(LEAF_S))
-    except NothingSeen as nothing:
-        return replace(facts, sight=nothing.sight)
+    except NothingSeen as failure:
+        return replace(facts, sight=failure.sight)
     if presented.node_id != facts.node_id:
         return replace(facts, sight=Sight.SOMEBODY_ELSE)
     leaf = (presented.not_before - now, presented.not_after - now)
-    counts = leaf[0] <= 0 <= leaf[1]
-    return replace(facts, sight=Sight.ANSWERS if counts else Sight.OUT_OF_DATE, leaf=leaf)
+    is_valid = leaf[0] <= 0 <= leaf[1]
+    return replace(facts, sight=Sight.ANSWERS if is_valid else Sight.OUT_OF_DATE, leaf=leaf)
 
 
 def refused_for_protocol(status: StatusReply | None) -> list[tuple[str, str]]:
@@ -199,6 +199,6 @@ def refused_for_protocol(status: StatusReply | None) -> list[tuple[str, str]]:
 
 
 def carried(status: StatusReply | None) -> set[str]:
-    """Ids of members that the running node has links to through others."""
+    """Return the IDs of members that the running node reaches through a relay."""
     peers = status.peers if status is not None else ()
     return {p.node_id for p in peers if p.through and p.state == "connected"}

@@ -11,33 +11,36 @@ from shoal.node.identity.identity import short
 from shoal.node.network.dial_back_messages import LookedBack
 from shoal.node.network.tls_probe import Sight
 
-# If this clock is further ahead, members refuse its new leaf as not valid yet; if it is further
-# behind, it refuses theirs.
+# If this clock is further ahead, members reject its new certificate as not yet valid; if it is
+# further behind, this node rejects theirs.
 APART_S_MAX = BACKDATED_S
-# If this clock is further ahead, it takes the members' oldest leaves for expired.
+# If this clock is further ahead, this node considers the members' oldest certificates expired.
 AHEAD_S_MAX = LEAF_LIFETIME_S * (1 - ROTATE_AFTER)
 CLOCK_WARNING_S = 5.0
 
-_SET_CLOCK = "set this machine's clock (timedatectl set-ntp true does it where there is systemd)"
+_SET_CLOCK = "synchronise this machine's clock (with systemd: timedatectl set-ntp true)"
 _SIGHTS = {
-    Sight.REFUSED: "nothing listens there",
-    Sight.SILENT: "nothing answers there",
+    Sight.REFUSED: "the connection is refused",
+    Sight.SILENT: "the connection times out",
     Sight.UNREACHABLE: "the host cannot be reached",
     Sight.UNKNOWN_NAME: "the name cannot be resolved",
-    Sight.NO_TLS: "something other than a node answers there",
-    Sight.SOMEBODY_ELSE: "another node answers there",
-    Sight.OUT_OF_DATE: "the certificate shown there is not valid by that member's clock",
+    Sight.NO_TLS: "the server there is not a Shoal node",
+    Sight.SOMEBODY_ELSE: "a different node responds there",
+    Sight.OUT_OF_DATE: "the certificate is not valid according to that member's clock",
     Sight.NOT_LISTED: "the mesh does not list this node as a member",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class PeerFacts:
-    """What one member answered, or why it did not.
+    """One member's response, or why there was none.
 
-    looked: its reply; ahead_s: how far its clock is ahead of this one; refusal: gRPC status code;
-    sight: result of a TLS probe if it did not reply; leaf: validity of its certificate, as seconds
-    from now; carried: the running node has a link to it through another member.
+    - `looked`: its reply.
+    - `ahead_s`: how far its clock is ahead of this one.
+    - `refusal`: the gRPC status code.
+    - `sight`: the result of a TLS probe, if it did not reply.
+    - `leaf`: the validity period of its certificate, in seconds from now.
+    - `carried`: whether the running node reaches it through a relay.
     """
 
     node_id: bytes
@@ -51,7 +54,7 @@ class PeerFacts:
 
     @property
     def answers(self) -> bool:
-        """Whether the member itself replies, even with an older version or through others."""
+        """Whether the member responds, even with an older version or through a relay."""
         return self.looked is not None or self.carried or self.refusal == "UNIMPLEMENTED"
 
 
@@ -60,51 +63,51 @@ def judge_peers(peers: Sequence[PeerFacts], *, alone: bool, running: bool | None
     if alone:
         return fine("peers", "this node knows no other member")
     answering = [each for each in peers if each.answers]
-    what = f"{len(answering)} of {len(peers)} members asked answer"
+    what = f"{len(answering)} of {len(peers)} queried members respond"
     if carried := sum(each.carried for each in peers):
-        what += f", {carried} of them through other members"
+        what += f", {carried} of them through a relay"
     if not peers:
         return not_checked("peers", "no address of another member is known")
     silent = ", ".join(
-        f"{short(each.node_id)} at {each.address}: {_silence(each)}"
+        f"{short(each.node_id)} at {each.address}: {_failure_reason(each)}"
         for each in peers
         if not each.answers
     )
-    fix = "check this machine's network and firewall, and that the others run"
+    fix = "check this machine's network and firewall, and that the other nodes are running"
     if not answering and running:
         return problem("peers", f"{what} ({silent})", fix)
     if not answering:
-        # The first node to start finds nobody.
+        # The first node to start has no peers yet.
         return warning("peers", f"{what} ({silent})", f"if they should be running, {fix}")
     if len(answering) < len(peers):
         return warning("peers", f"{what} ({silent})", fix)
     return fine("peers", what)
 
 
-def _silence(peer: PeerFacts) -> str:
+def _failure_reason(peer: PeerFacts) -> str:
     if peer.refusal == "PERMISSION_DENIED":
         return "it does not accept this node as a member"
     if peer.sight is Sight.ANSWERS:
         return "it closes the connection, perhaps because it does not know this node"
-    return _SIGHTS[peer.sight] if peer.sight is not None else peer.refusal or "no answer"
+    return _SIGHTS[peer.sight] if peer.sight is not None else peer.refusal or "no response"
 
 
 def judge_clock(peers: Sequence[PeerFacts]) -> Finding:
     """Whether this clock agrees with the median of the members' clocks."""
-    told = [each.ahead_s for each in peers if each.looked is not None]
-    if not told:
+    offsets = [each.ahead_s for each in peers if each.looked is not None]
+    if not offsets:
         return _clock_of_leaves([each.leaf for each in peers if each.leaf is not None])
-    ahead = median(told)
-    of = f"the median of {len(told)} members" if len(told) > 1 else "one member"
+    ahead = median(offsets)
+    of = f"the median of {len(offsets)} members" if len(offsets) > 1 else "one member"
     where = "behind" if ahead > 0 else "ahead of"
     what = f"this clock is {_span(abs(ahead))} {where} {of}"
     if abs(ahead) > APART_S_MAX:
-        why = "it takes their certificates for not valid yet"
+        why = "this node rejects their certificates as not yet valid"
         if ahead < 0:
-            why = "they take its certificate for not valid yet"
+            why = "they reject this node's certificate as not yet valid"
         if -ahead > AHEAD_S_MAX:
-            why = "it takes their certificates for expired"
-        return problem("clock", f"{what}, and {why}", _SET_CLOCK)
+            why = "this node rejects their certificates as expired"
+        return problem("clock", f"{what}, so {why}", _SET_CLOCK)
     if abs(ahead) > CLOCK_WARNING_S:
         return warning("clock", what, _SET_CLOCK)
     return fine("clock", f"{abs(ahead):.2f} s {where} {of}")
@@ -135,10 +138,10 @@ def _clock_of_leaves(leaves: Sequence[tuple[float, float]]) -> Finding:
 def judge_protocol(
     peers: Sequence[PeerFacts], own: int, version: str, refused: Sequence[tuple[str, str]]
 ) -> Finding:
-    """Whether all speak the same protocol. refused: members refused for their version, and why."""
-    told = [(each, each.looked) for each in peers if each.looked is not None]
-    newer = [f"{short(p.node_id)} has {it.protocol}" for p, it in told if it.protocol > own]
-    older = [f"{short(p.node_id)} has {it.protocol}" for p, it in told if it.protocol < own]
+    """Whether all use the same protocol version. `refused` lists rejected members with reasons."""
+    replies = [(each, each.looked) for each in peers if each.looked is not None]
+    newer = [f"{short(p.node_id)} has {it.protocol}" for p, it in replies if it.protocol > own]
+    older = [f"{short(p.node_id)} has {it.protocol}" for p, it in replies if it.protocol < own]
     named = {short(each.node_id) for each in peers}
     older += [
         f"{short(each.node_id)} is too old to report it"
@@ -147,10 +150,12 @@ def judge_protocol(
     ]
     others = [f"{who} was refused ({why})" for who, why in refused if who not in named]
     if not (newer or older or others):
-        if not told:
+        if not replies:
             return not_checked("protocol", "no member reported its version")
-        versions = ", ".join(sorted({it.version for _, it in told}))
-        return fine("protocol", f"all speak {own} (Shoal {versions}, here {version})")
+        versions = ", ".join(sorted({it.version for _, it in replies}))
+        return fine(
+            "protocol", f"all use version {own} (Shoal {versions} on the peers, {version} here)"
+        )
     what = f"protocol versions differ: this node has {own}, {', '.join(newer + older + others)}"
     if newer:
         which = "upgrade Shoal on this node"
@@ -158,7 +163,7 @@ def judge_protocol(
         which = "upgrade Shoal on " + ", ".join(each.partition(" ")[0] for each in older)
     else:
         which = "upgrade the older nodes"
-    same = sum(it.protocol == own for _, it in told)
+    same = sum(it.protocol == own for _, it in replies)
     grade = warning if same > len(newer) + len(older) + len(others) else problem
     return grade("protocol", what, which)
 
@@ -170,50 +175,61 @@ def judge_advertised(
     running: bool | None,
     relays: Sequence[str] = (),
 ) -> Finding:
-    """Whether members reach this node at its address in the ledger.
+    """Whether members can reach this node at its address in the ledger.
 
-    carriers: ids of members through which others reach it.
+    `relays` has the IDs of the members through which others reach it.
     """
-    looks = [(each, each.looked) for each in peers if each.looked is not None]
+    replies = [(each, each.looked) for each in peers if each.looked is not None]
     if not running:
         return not_checked("advertised", "this node is not running")
-    counted = [(peer, it) for peer, it in looks if it.outcome != Sight.NOT_NOW]
+    counted = [(peer, it) for peer, it in replies if it.outcome != Sight.NOT_NOW]
     if not counted:
-        why = "rate limit of the members; try again in 10 s" if looks else "no member answered"
-        return not_checked("advertised", f"no test from outside: {why}")
+        why = (
+            ("the members limit how often they test; try again in 10 s")
+            if replies
+            else "no member responded"
+        )
+        return not_checked("advertised", f"could not test from outside: {why}")
     listed = next((it.address for _, it in counted if it.address), "")
     if listed and listed != advertised:
         return problem(
             "advertised",
-            f"the mesh knows this node as {listed}, and its settings say {advertised}",
-            "restart it to announce the new address, or set "
-            f'advertise = "{listed}" under [node] and listen there',
+            f"the mesh knows this node as {listed}, but its settings say {advertised}",
+            f'restart the node to announce the new address, or set advertise = "{listed}" under '
+            "[node] and listen there",
         )
     failed = [(peer, it) for peer, it in counted if it.outcome != Sight.ANSWERS]
-    seen = f"{len(counted) - len(failed)} of {len(counted)} members that looked reach {advertised}"
+    summary = (
+        f"{len(counted) - len(failed)} of {len(counted)} members that tried can reach {advertised}"
+    )
     if not failed:
-        return fine("advertised", seen)
+        return fine("advertised", summary)
     peer, first = failed[0]
-    words = _SIGHTS.get(Sight(first.outcome)) if first.outcome in set(Sight) else first.outcome
-    what = f"{seen}; seen from {short(peer.node_id)} {words}"
+    reason = _SIGHTS.get(Sight(first.outcome)) if first.outcome in set(Sight) else first.outcome
+    what = f"{summary}; from {short(peer.node_id)}, {reason}"
     fix = _reach_fix(first.outcome, advertised)
     if relays:
         names = ", ".join(each[:8] for each in relays)
-        return warning("advertised", f"{what}; they reach this node through {names}", fix)
+        return warning("advertised", f"{what}; they reach this node through a relay: {names}", fix)
     grade = warning if len(failed) < len(counted) else problem
     return grade("advertised", what, fix)
 
 
 def _reach_fix(outcome: str, advertised: str) -> str:
     if outcome == Sight.NOT_LISTED:
-        return "wait until its join is ordered; if it was expelled, join with a new directory"
+        return (
+            "wait until the mesh has admitted this node; if it was expelled, join with a new "
+            "directory"
+        )
     if outcome == Sight.OUT_OF_DATE:
         return "compare the clocks of both machines"
     if is_loopback(advertised):
-        return "set advertise under [node] to an address that other machines reach, and join anew"
+        return (
+            "set advertise under [node] to an address that other machines can reach, and join again"
+        )
     return (
-        "open the port in the firewall and forward it behind NAT, or set advertise under "
-        "[node] to the address where others reach this node"
+        "open the port in the firewall and, behind NAT, forward it; or set advertise under "
+        "[node] to the address at which others can reach this node"
     )
 
 

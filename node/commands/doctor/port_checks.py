@@ -12,9 +12,13 @@ from shoal.node.identity.identity import short
 
 @dataclass(frozen=True, slots=True)
 class PortFacts:
-    """check: listen, join, inspect or metrics, as in the settings; process: the holder of a taken
-    port, if this user may see it; owner: id of the node that answers there, b"" for none; own:
-    whether that process has this node's directory open."""
+    """The state of one port.
+
+    - `check`: listen, join, inspect or metrics, as in the settings.
+    - `process`: the process that holds the port, if this user may see it.
+    - `owner`: the ID of the node that responds there, or b"".
+    - `own`: whether that process has this node's directory open.
+    """
 
     check: str
     address: str
@@ -25,10 +29,10 @@ class PortFacts:
 
 
 def process_at(address: str, directory: Path) -> tuple[str, bool]:
-    """ "python3, pid 4711" for the process at a port, "" if this user may not see it; and whether
-    it has files of this node's directory open.
+    """Describe the process that listens on a port, and say whether it is this node.
 
-    It looks at all connections of this machine, which may take seconds.
+    The description is like "python3, pid 4711", or "" if this user may not see the process. It is
+    this node if it has files in `directory` open. Scanning all connections may take seconds.
     """
     import psutil
 
@@ -55,7 +59,7 @@ def dialable(address: str) -> str:
 def judge_port(facts: PortFacts, me: bytes, *, running: bool | None) -> Finding:
     """Whether this node listens there, or could."""
     check, address = facts.check, facts.address
-    other = f"set another {check} under [node], and open it in the firewall"
+    other = f"choose another address for node.{check} and open it in the firewall"
     judges: dict[Port, Callable[[], Finding]] = {
         Port.OFF: lambda: fine(check, "off"),
         Port.FREE: lambda: _free(check, address, running),
@@ -63,35 +67,38 @@ def judge_port(facts: PortFacts, me: bytes, *, running: bool | None) -> Finding:
         # `shoal run` waits for these two.
         Port.NOT_OURS: lambda: warning(
             check,
-            f"{check} is {address}, which is not an address of this machine now",
-            "the node listens as soon as the network gives it that address; if it never will, set "
-            f"{check} under [node] to 0.0.0.0 and the port, and advertise to what others dial",
+            f"node.{check} is {address}, which is not currently an address of this machine",
+            "the node starts listening once the machine has that address; if it never will, set "
+            f"node.{check} to 0.0.0.0:PORT and node.advertise to the address that others connect "
+            "to",
         ),
         Port.DENIED: lambda: problem(
             check, f"this user may not listen on {address}", "use port 1024 or higher"
         ),
         Port.UNKNOWN_NAME: lambda: warning(
             check,
-            f"{check} is {address}, which cannot be resolved now",
-            f"the node listens as soon as it can be; if it never can, {other}",
+            f"node.{check} is {address}, which cannot currently be resolved",
+            f"the node starts listening once the name resolves; if it never will, {other}",
         ),
     }
     return judges[facts.port]()
 
 
 def judge_node(ports: Sequence[PortFacts], *, running: bool, left: str = "") -> Finding:
-    """Whether the node runs, and answers. left: why its last start ended."""
+    """Whether the node is running and responding. `left` is why its last run ended."""
     if left and not running:
         what, _, fix = left.partition("; ")
-        return problem("node", f"it ended: {what}", fix or "correct that and start it again")
+        return problem(
+            "node", f"the node exited: {what}", fix or "correct that and restart the node"
+        )
     hanging = next((each.process for each in ports if each.own), "")
     if running or not hanging:
         return fine("node", "running" if running else "not running")
     return problem(
         "node",
-        f"its process ({hanging}) does not answer",
-        "wait if the machine is busy; if it hangs, end that process with kill -9 and start the "
-        "node again",
+        f"the node's process ({hanging}) does not respond",
+        "wait if the machine is busy; if the process hangs, stop it with kill -9 and restart the "
+        "node",
     )
 
 
@@ -99,8 +106,8 @@ def _free(check: str, address: str, running: bool | None) -> Finding:
     if running:
         return warning(
             check,
-            f"this node runs and does not listen on {address}",
-            "restart it if its settings have changed, unless it was started with flags",
+            f"this node is running but does not listen on {address}",
+            "restart it to apply changed settings; ignore this if you started it with other flags",
         )
     return fine(check, f"{address} is free")
 
@@ -110,4 +117,4 @@ def _taken(facts: PortFacts, me: bytes, other: str) -> Finding:
         return fine(facts.check, f"{facts.address}, this node")
     who = f"node {short(facts.owner)}" if facts.owner else "another process"
     by = f" ({facts.process})" if facts.process else ""
-    return problem(facts.check, f"{facts.address} is taken by {who}{by}", f"stop it, or {other}")
+    return problem(facts.check, f"{facts.address} is in use by {who}{by}", f"stop it, or {other}")

@@ -1,6 +1,6 @@
-"""The checks that `shoal run` makes before it starts, on a node that is off (`shoal doctor`).
+"""The startup checks of `shoal run`, applied to a stopped node (`shoal doctor`).
 
-They are the same functions, and only read: what a start would repair is a warning here.
+They are the same functions but read-only: what a start would repair is a warning here.
 """
 
 from collections.abc import Mapping
@@ -18,9 +18,9 @@ def judge_votes(directory: Path) -> Finding:
     try:
         boots = check_memory(directory / "safety.db")
     except UserError as error:
-        return from_error("votes", error, "start the node once more, and read why it ends")
+        return from_error("votes", error, "start the node again and read the error that it prints")
     starts = "1 start" if boots == 1 else f"{boots} starts"
-    return fine("votes", f"kept since {starts}" if boots else "never started yet")
+    return fine("votes", f"intact after {starts}" if boots else "the node has never been started")
 
 
 def judge_genesis(directory: Path) -> Finding:
@@ -41,12 +41,13 @@ def judge_checkpoints(directory: Path, genesis: Genesis, tokenizer: Mapping[str,
         return warning(
             "checkpoints",
             f"{directory / 'checkpoints' / str(height)} is damaged ({why})",
-            "start the node: it moves it to checkpoints/damaged, and makes or fetches it again",
+            "start the node; it moves the checkpoint to checkpoints/damaged and rebuilds or "
+            "downloads it",
         )
     if pieces := damaged_pieces(directory, genesis):
         return warning(
             "checkpoints",
-            f"{len(pieces)} pieces of old checkpoints are damaged, like {pieces[0]}",
-            "start the node: it deletes them, and fetches them again from other members",
+            f"{len(pieces)} chunks of old checkpoints are damaged, such as {pieces[0]}",
+            "start the node; it deletes them and downloads them again from other members",
         )
-    return fine("checkpoints", "whole" if found.newest is not None else "none yet")
+    return fine("checkpoints", "intact" if found.newest is not None else "none yet")

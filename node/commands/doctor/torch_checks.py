@@ -14,16 +14,17 @@ from shoal.node.commands.doctor.findings import Finding, fine, not_checked, prob
 from shoal.node.commands.doctor.machine_checks import INSTALL
 from shoal.node.common.memory import TRAINING_BYTES
 
-# Activations of a batch, at the very least; besides weights, gradients and moments.
+# A lower bound for a batch's activations, on top of weights, gradients and optimiser state.
 _ACTIVATIONS_BYTES = 256 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class TorchFacts:
-    """error: why torch does not load; slow: loading timed out.
+    """What importing torch revealed.
 
-    cuda: the version it is built for, "" for none; gpus: name and memory of each usable one;
-    nvidia: whether the machine has an NVIDIA device; driver: its version, if known.
+    - `error`: why the import failed. `slow`: whether it timed out.
+    - `cuda`: the CUDA version of the build, or "". `gpus`: the name and memory of each usable GPU.
+    - `nvidia`: whether the machine has an NVIDIA device. `driver`: its driver version, if known.
     """
 
     version: str = ""
@@ -66,7 +67,7 @@ def _read(line: bytes, code: int, nvidia: bool, driver: str) -> TorchFacts:
     except (ValueError, KeyError, TypeError):
         died = f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
         return TorchFacts(
-            error=f"the process that loaded it ended with {died}", nvidia=nvidia, driver=driver
+            error=f"the process that imported it exited with {died}", nvidia=nvidia, driver=driver
         )
 
 
@@ -93,7 +94,7 @@ def judge_torch(facts: TorchFacts) -> Finding:
             "try again; a slow or busy disk delays every start of the node",
         )
     if facts.error:
-        return problem("torch", f"torch does not load: {facts.error}", INSTALL)
+        return problem("torch", f"torch cannot be imported: {facts.error}", INSTALL)
     return fine("torch", f"{facts.version}, {f'CUDA {facts.cuda}' if facts.cuda else 'CPU only'}")
 
 
@@ -102,25 +103,26 @@ def judge_device(facts: TorchFacts, device: str, parameters: int, *, trains: boo
     if not trains:
         return not_checked("device", "this node does not train (train.enabled = false)")
     if facts.error or facts.slow:
-        return not_checked("device", "torch did not load")
-    wanted = device.startswith("cuda")
+        return not_checked("device", "torch could not be imported")
+    needs_gpu = device.startswith("cuda")
     if device == "cpu":
         return fine("device", "cpu")
     if not facts.gpus:
-        return _no_gpu(facts, device) if wanted or facts.nvidia else fine("device", "cpu (auto)")
+        return _no_gpu(facts, device) if needs_gpu or facts.nvidia else fine("device", "cpu (auto)")
     index = int(device.partition(":")[2] or 0)
     if index >= len(facts.gpus):
         return problem(
             "device",
-            f"train.device is {device}, and the last GPU is cuda:{len(facts.gpus) - 1}",
-            f'set device = "cuda:{len(facts.gpus) - 1}" under [train], or auto',
+            f"train.device is {device}, but the last GPU is cuda:{len(facts.gpus) - 1}",
+            f'set device to "cuda:{len(facts.gpus) - 1}" or "auto" under [train]',
         )
     name, size = facts.gpus[index]
     needed = TRAINING_BYTES * parameters + _ACTIVATIONS_BYTES
     if size < needed:
         return problem(
             "device",
-            f"{name} has {size / (1 << 30):.1f} GiB, and the model needs {needed / (1 << 30):.1f}",
+            f"{name} has {size / (1 << 30):.1f} GiB of memory, but the model needs "
+            f"{needed / (1 << 30):.1f} GiB",
             'set device = "cpu" under [train], or use a larger GPU',
         )
     return fine("device", f"cuda:{index}, {name}, {size / (1 << 30):.0f} GiB")
@@ -128,27 +130,29 @@ def judge_device(facts: TorchFacts, device: str, parameters: int, *, trains: boo
 
 def _no_gpu(facts: TorchFacts, device: str) -> Finding:
     """Explain why torch finds no GPU."""
-    asked = f"train.device is {device}, and " if device != "auto" else ""
+    prefix = f"train.device is {device}, but " if device != "auto" else ""
     grade = problem if device != "auto" else warning
     if not facts.nvidia:
         return grade(
-            "device", f"{asked}this machine has no NVIDIA GPU", 'set device = "auto" under [train]'
+            "device", f"{prefix}this machine has no NVIDIA GPU", 'set device = "auto" under [train]'
         )
     if not facts.cuda:
         return grade(
             "device",
-            f"{asked}there is an NVIDIA GPU, but this torch ({facts.version}) is built for the CPU",
+            f"{prefix}this build of torch ({facts.version}) is CPU-only and cannot use the "
+            "machine's NVIDIA GPU",
             "install a CUDA build of torch: see pytorch.org/get-started",
         )
     if not facts.driver:
         return grade(
             "device",
-            f"{asked}there is an NVIDIA device, but its driver does not respond",
+            f"{prefix}the driver of the NVIDIA device does not respond",
             "load the NVIDIA driver; in a container, start it with --gpus all",
         )
     return grade(
         "device",
-        f"{asked}torch is built for CUDA {facts.cuda} and finds no GPU with the NVIDIA driver "
+        f"{prefix}torch is built for CUDA {facts.cuda} and finds no GPU with the NVIDIA driver "
         f"{facts.driver}",
-        f"install a driver that supports CUDA {facts.cuda}, or a torch built for an older version",
+        f"install a driver that supports CUDA {facts.cuda}, or a torch build for an older CUDA "
+        "version",
     )

@@ -52,7 +52,7 @@ def _folded(findings: Sequence[Finding]) -> RenderableType:
 
 def _headline(report: Report) -> Text:
     if not report.directory:
-        return Text("this machine, without a node's directory", style="bold")
+        return Text("this machine only (no node directory)", style="bold")
     who = f", node {report.node_id[:8]}" if report.node_id else ""
     mesh = f" of mesh {report.mesh_id[:12]}" if report.mesh_id else ""
     state = {True: ", running", False: ", not running", None: ""}[report.running]

@@ -16,53 +16,76 @@ if TYPE_CHECKING:
 
 
 Stragglers = Annotated[
-    float, typer.Option(min=0.0, max=1.0, help="share of peers that are 5 times slower")
+    float, typer.Option(min=0.0, max=1.0, help="fraction of peers that are 5 times slower")
 ]
 Fast = Annotated[
-    float, typer.Option(min=0.0, max=1.0, help="share of peers that make 4 times as many steps")
+    float, typer.Option(min=0.0, max=1.0, help="fraction of peers that run 4 times as many steps")
 ]
 EpochRounds = Annotated[
     int | None,
-    typer.Option(min=1, help="rounds per epoch; default 5, or 20 if peers mix their models"),
+    typer.Option(
+        min=1,
+        help="rounds between checkpoints (one epoch); default: 5, or 20 for strategies that "
+        "average with neighbours",
+    ),
 ]
 NormaliseSteps = Annotated[
-    bool, typer.Option("--normalise-steps", help="scale deltas to the usual number of steps")
+    bool,
+    typer.Option(
+        "--normalise-steps", help="rescale each peer's update to the standard number of local steps"
+    ),
 ]
 
 
 def simulate(
     strategy: Annotated[
-        str, typer.Option(help="delta-log, choco, gasloc, noloco, diloco, dpsgd or isolated")
+        str,
+        typer.Option(
+            help="algorithm: delta-log (Shoal's own), choco, gasloc, noloco, diloco, dpsgd "
+            "(decentralized SGD) or isolated (no communication)"
+        ),
     ] = "delta-log",
-    peers: Annotated[int, typer.Option(min=2, max=1024)] = 16,
+    peers: Annotated[int, typer.Option(min=2, max=1024, help="number of peers")] = 16,
     topology: Annotated[
-        str, typer.Option(help="ring, torus, exponential, random-regular or complete")
+        str, typer.Option(help="peer graph: ring, torus, exponential, random-regular or complete")
     ] = "random-regular",
-    degree: Annotated[int, typer.Option(help="links per peer, for random-regular")] = 4,
-    rounds: Annotated[int, typer.Option(min=1, max=100_000)] = 50,
+    degree: Annotated[int, typer.Option(help="neighbours per peer in a random-regular graph")] = 4,
+    rounds: Annotated[int, typer.Option(min=1, max=100_000, help="number of rounds")] = 50,
     local_steps: Annotated[int, typer.Option(min=1, help="AdamW steps per round")] = 10,
     density: Annotated[
         float | None,
-        typer.Option(min=0.0002, max=1.0, help="share of the values that a message contains"),
+        typer.Option(
+            min=0.0002, max=1.0, help="fraction of the values that top-k compression keeps"
+        ),
     ] = None,
-    drop: Annotated[float, typer.Option(min=0.0, max=0.95, help="share of messages lost")] = 0.0,
+    drop: Annotated[
+        float, typer.Option(min=0.0, max=0.95, help="fraction of messages that are lost")
+    ] = 0.0,
     churn: Annotated[
-        float, typer.Option(min=0.0, max=0.9, help="share of peers that leave each epoch")
+        float,
+        typer.Option(min=0.0, max=0.9, help="fraction of peers that go offline in each epoch"),
     ] = 0.0,
     stragglers: Stragglers = 0.0,
     epoch_rounds: EpochRounds = None,
     fast: Fast = 0.0,
     normalise_steps: NormaliseSteps = False,
     attack: Annotated[
-        str, typer.Option(help="none, sign-flip, noise, ipm, alie, dissensus or absent")
+        str,
+        typer.Option(
+            help="Byzantine attack: none, sign-flip, noise, ipm, alie, dissensus, or absent (the "
+            "attackers do not take part)"
+        ),
     ] = "none",
-    attackers: Annotated[int, typer.Option(min=0, help="number of peers that lie")] = 0,
+    attackers: Annotated[int, typer.Option(min=0, help="number of Byzantine peers")] = 0,
     robust: Annotated[
         str,
-        typer.Option(help="auto, none, clip (trust = false), aligned, trust, cs+, clipped-gossip"),
+        typer.Option(
+            help="defence against attacks: auto, none, clip (as with mesh.trust = false), aligned, "
+            "trust, cs+ or clipped-gossip"
+        ),
     ] = "auto",
-    hidden: Annotated[int, typer.Option(min=4, max=4096, help="hidden units of the model")] = 64,
-    seed: Annotated[int, typer.Option(min=0)] = 0,
+    hidden: Annotated[int, typer.Option(min=4, max=4096, help="hidden size of the model")] = 64,
+    seed: Annotated[int, typer.Option(min=0, help="random seed")] = 0,
     threads: Annotated[int, typer.Option(min=1, max=256, help="CPU threads to use")] = 1,
     out: Annotated[
         Path | None, typer.Option(help="directory for rounds.csv, summary.json and plots")
@@ -70,14 +93,14 @@ def simulate(
     plots: Annotated[bool, typer.Option("--plots", help="write plots to --out")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Train with many simulated peers.
+    """Simulate training with many peers.
 
-    Runs in one process and in virtual time, but with the real strategies, codec and anchors, on
-    the built-in text. Reports held-out losses, in nats per character.
+    The simulation runs in one process and in virtual time, on the built-in text, but uses the real
+    aggregation and compression code. It reports held-out losses in nats per character.
 
     Example: shoal simulate --peers 64 --drop 0.3 --out runs/simulated --plots
     """
-    # Options with the name of a field of Plan belong to it; the others only concern this process.
+    # Options named like a field of SimulationPlan go into it; the others only affect this process.
     chosen = dict(locals())
     from shoal.node.commands.simulate.plan import SimulationPlan
 
@@ -89,12 +112,12 @@ def simulate(
         from shoal.node.commands.simulate.plots import require_matplotlib
 
         if out is None:
-            raise UserError("--plots writes files: give --out DIRECTORY too")
+            raise UserError("--plots needs an output directory; add --out DIRECTORY")
         require_matplotlib()
     import torch
 
     torch.set_num_threads(threads)
-    rows, summary = _play(plan, quiet=as_json)
+    rows, summary = _simulate(plan, quiet=as_json)
     if out is not None:
         _write(out, rows, summary)
     if plots and out is not None:
@@ -105,29 +128,31 @@ def simulate(
         print(json.dumps({"summary": summary, "rounds": rows}))
 
 
-def _play(plan: "SimulationPlan", *, quiet: bool) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+def _simulate(
+    plan: "SimulationPlan", *, quiet: bool
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     from shoal.node.commands.simulate.simulate import World, summary_of
 
     world = World(plan)
     rows: list[dict[str, Any]] = []
     for measured in world.run():
         rows.append(asdict(measured))
-        if not quiet and _worth_a_line(measured.round, plan.rounds):
+        if not quiet and _should_print(measured.round, plan.rounds):
             print(_line(rows[-1]), flush=True)
     return rows, summary_of(plan, measured, world)
 
 
-def _worth_a_line(number: int, rounds: int) -> bool:
+def _should_print(number: int, rounds: int) -> bool:
     return number in (1, rounds) or number % max(1, rounds // 10) == 0
 
 
 def _line(row: dict[str, Any]) -> str:
     committed = row["loss_committed"]
-    agreed = "" if committed is None else f"   of the agreed one {committed:.4f}"
+    agreed = "" if committed is None else f"   checkpoint {committed:.4f}"
     return (
         f"round {row['round']:5d}   time {row['time']:6.0f}   loss {row['loss_individual']:.4f}   "
-        f"of the mean model {row['loss_mean']:.4f}{agreed}   "
-        f"apart {row['consensus_relative']:.4f}   sent {row['bytes_per_peer'] / 1e6:9.3f} MB a peer"
+        f"averaged model {row['loss_mean']:.4f}{agreed}   disagreement "
+        f"{row['consensus_relative']:.4f}   sent {row['bytes_per_peer'] / 1e6:9.3f} MB per peer"
     )
 
 

@@ -1,4 +1,4 @@
-"""What simulated members agree on at the end of each epoch, with a check that they really do.
+"""What simulated members agree on at the end of each epoch, and a check that they really agree.
 
 delta-log            the anchor: each member pulls the deltas that it lacks, then all roots are
                      compared, also with replicas that received the deltas in other orders
@@ -49,9 +49,9 @@ class AnchorsDiffer(AssertionError):
 
 
 class Cuts:
-    """For strategies without agreement, and the base class of the others.
+    """The base class, also used for strategies without agreement.
 
-    checked: the number of cuts at which all roots were equal; committed: the last agreed model.
+    `checked` counts the cuts at which all roots were equal; `committed` is the last agreed model.
     """
 
     def __init__(self) -> None:
@@ -89,7 +89,7 @@ class LogCuts(Cuts):
         self._post = post
         self._rng = rng
         self._cut: list[LogDelta] = []
-        # Members that only listen, and share no results with the others.
+        # Members that only receive, and share no cached results with the others.
         replicas = [replace(strategy) for _ in range(REPLICAS)]
         self._replicas = [(each, each.begin(bytes(32), genesis)) for each in replicas]
 
@@ -100,9 +100,9 @@ class LogCuts(Cuts):
         """Let each member pull the deltas that it lacks, then compare all roots."""
         if self._strategy.reach is Reach.EVERYBODY:
             self._post.catch_up(states)
-        heard = self._replay()
+        replayed = self._replay()
         lives = {id(state.live): state.live for state in states.values()}
-        roots = {live.anchor.root() for live in (*lives.values(), *heard)}
+        roots = {live.anchor.root() for live in (*lives.values(), *replayed)}
         self._compare(roots, next(iter(lives.values())).anchor)
 
     def open(self, states: States, members: Members) -> None:
@@ -117,7 +117,7 @@ class LogCuts(Cuts):
         self._cut = []
 
     def _replay(self) -> list[Any]:
-        """Replay the cut at each replica, each time in another order and in other portions."""
+        """Replay the cut at each replica, each time in a different order and different batches."""
         if self._strategy.reach is not Reach.EVERYBODY:
             return []
         for place, (strategy, state) in enumerate(self._replicas):
@@ -131,7 +131,7 @@ class LogCuts(Cuts):
 class SnapshotCuts(Cuts):
     """Cuts for strategies in which each member has its own model.
 
-    lies: maps the models of all members to those that the attackers claim to have.
+    `attacks` maps the models of all members to those that the attackers claim to have.
     """
 
     def __init__(
@@ -162,12 +162,12 @@ class SnapshotCuts(Cuts):
             chosen = choose(snapshots, list(states), self._seed, self._schema)
         except GossipError:
             return
-        judges = len(committee(list(states), self._seed))
-        self._post.bring(chosen, judges - 1)
+        committee_size = len(committee(list(states), self._seed))
+        self._post.bring(chosen, committee_size - 1)
         # Members outside the committee fetch the agreed model, which is as large as a snapshot.
-        self._post.bring(chosen[:1], len(states) - judges)
+        self._post.bring(chosen[:1], len(states) - committee_size)
         orders = [self._rng.permutation(len(snapshots)) for _ in range(REPLICAS)]
-        found = [self._worked_out([snapshots[at] for at in order], states) for order in orders]
+        found = [self._median([snapshots[at] for at in order], states) for order in orders]
         self._compare({each.root() for each in found}, found[0])
         self._seed = found[0].root()
         self._agreed = found[0].to_weights()
@@ -177,7 +177,7 @@ class SnapshotCuts(Cuts):
         """Let members that came back start from the agreed model too."""
         self._adopt(states)
 
-    def _worked_out(self, snapshots: list[Any], members: Mapping[bytes, Any]) -> Anchor:
+    def _median(self, snapshots: list[Any], members: Mapping[bytes, Any]) -> Anchor:
         return median_model(choose(snapshots, list(members), self._seed, self._schema))
 
     def _adopt(self, states: States) -> None:

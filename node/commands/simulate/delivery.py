@@ -3,7 +3,7 @@
     everybody    relayed and repaired: a lost message is requested again in the next round
     agreed       lost for all members or for none; if the strategy can still use a lost message,
                  it is sent again in the next round
-    neighbours   lost for each receiver independently, for good unless the strategy repairs it
+    neighbours   lost for each receiver independently, permanently unless the strategy repairs it
     partner      the same, for the partner of the round
 
 Lost messages count as sent bytes too.
@@ -38,7 +38,7 @@ Outgoing = Mapping[bytes, Any]
 
 
 class Post:
-    """Delivers the messages of each round. drop: share of transmissions lost."""
+    """Delivers the messages of each round. `drop` is the fraction of transmissions lost."""
 
     def __init__(self, strategy: AnyStrategy, drop: float, rng: np.random.Generator) -> None:
         self._strategy = strategy
@@ -49,7 +49,7 @@ class Post:
         self.bytes_sent = 0
 
     def deliver(self, states: States, outgoing: Outgoing, rows: Mapping[bytes, Row]) -> None:
-        """Deliver a round's messages to the members present. spoken: the message of each sender."""
+        """Deliver a round's messages to the members present. `outgoing` is keyed by sender."""
         if self._strategy.reach is Reach.EVERYBODY:
             self._to_everybody(states, outgoing)
         elif self._strategy.reach is Reach.AGREED:
@@ -66,7 +66,7 @@ class Post:
         self._late.clear()
 
     def bring(self, messages: Sequence[Any], receivers: int) -> None:
-        """Count the bytes of sending each message to so many receivers until it arrives."""
+        """Count the bytes of sending each message to `receivers` peers until it arrives."""
         for message in messages:
             tries = (
                 self._rng.geometric(1 - self._drop, receivers).sum() if self._drop else receivers
@@ -77,26 +77,26 @@ class Post:
         fresh = list(outgoing.values())
         for me in states:
             others = [message for message in fresh if message.sender != me]
-            coming = self._late.pop(me, []) + others
-            arrived = self._arrivals(coming)
-            lost = [m for m, here in zip(coming, arrived, strict=True) if not here]
+            incoming = self._late.pop(me, []) + others
+            arrived = self._arrivals(incoming)
+            lost = [m for m, here in zip(incoming, arrived, strict=True) if not here]
             if lost:
                 self._late[me] = lost
-            heard = [m for m, here in zip(coming, arrived, strict=True) if here]
+            received = [m for m, here in zip(incoming, arrived, strict=True) if here]
             own = [outgoing[me]] if me in outgoing else []
-            states[me] = self._strategy.receive(states[me], own + heard, {})
+            states[me] = self._strategy.receive(states[me], own + received, {})
 
     def _to_an_agreed_set(self, states: States, outgoing: Outgoing) -> None:
-        coming = [*self._waiting, *outgoing.values()]
-        heard = self._drawn(coming)
+        incoming = [*self._waiting, *outgoing.values()]
+        received = self._surviving(incoming)
         # The dense vectors of a round can be summed on their way.
-        reduced = any(isinstance(message, Dense) for message in coming)
+        reduced = any(isinstance(message, Dense) for message in incoming)
         # A ring all-reduce sends each vector twice; a log sends each message to all others.
-        self._count(heard, times=1 if reduced else len(states) - 2)
+        self._count(received, times=1 if reduced else len(states) - 2)
         # An outer gradient is only useful in its round; a delta counts as much in the next one.
-        self._waiting = [] if reduced else [m for m in coming if m not in heard]
+        self._waiting = [] if reduced else [m for m in incoming if m not in received]
         for me in states:
-            states[me] = self._strategy.receive(states[me], heard, {})
+            states[me] = self._strategy.receive(states[me], received, {})
 
     def _to_those_linked(
         self, states: States, outgoing: Outgoing, rows: Mapping[bytes, Row]
@@ -105,18 +105,18 @@ class Post:
             self._repair(self._strategy, states)
         for me in states:
             row = rows.get(me, {})
-            heard = self._drawn([outgoing[other] for other in row if other in outgoing])
-            states[me] = self._strategy.receive(states[me], heard, row)
+            received = self._surviving([outgoing[other] for other in row if other in outgoing])
+            states[me] = self._strategy.receive(states[me], received, row)
 
     def _repair(self, strategy: Repairing, states: States) -> None:
-        """Answer the members that noticed a gap in the last round, before they listen."""
+        """Answer the members that noticed a gap in the last round, before new messages arrive."""
         for me in states:
             for other, after in states[me].wanted.items():
                 if other in states:
-                    answers = self._drawn(strategy.answer(states[other], after))
+                    answers = self._surviving(strategy.answer(states[other], after))
                     states[me] = strategy.repair(states[me], answers)
 
-    def _drawn(self, messages: Sequence[Any]) -> list[Any]:
+    def _surviving(self, messages: Sequence[Any]) -> list[Any]:
         arrived = self._arrivals(messages)
         return [m for m, here in zip(messages, arrived, strict=True) if here]
 
@@ -134,14 +134,14 @@ class Post:
 def spread_rounds(
     links: Mapping[bytes, Sequence[bytes]], drop: float, chance: Callable[[], float]
 ) -> int:
-    """The number of exchanges until news of the first peer has reached all the others.
+    """Return the number of gossip rounds until a message from the first peer reaches all others.
 
-    drop: share of messages lost on each link.
+    `drop` is the fraction of messages lost on each link.
     """
     reached = {min(links)}
     rounds = 0
     while len(reached) < len(links):
-        told = {other for me in reached for other in links[me] if chance() >= drop}
-        reached |= told
+        notified = {other for me in reached for other in links[me] if chance() >= drop}
+        reached |= notified
         rounds += 1
     return rounds

@@ -19,7 +19,7 @@ from shoal.node.commands.simulate.strategies.robust import PULLS, Pull, robust_p
 from shoal.node.commands.simulate.strategies.strategy import AnyStrategy, Reach
 from shoal.node.common.errors import UserError
 
-# The baseline of an attack: the same honest peers with the same texts, but without the attackers.
+# The baseline for an attack: the same honest peers with the same data, but no attackers.
 ABSENT = "absent"
 ATTACK_NAMES = ("none", ABSENT, *ATTACKS, "dissensus")
 ROBUST = ("auto", "clip", "aligned", "trust", *PULLS)
@@ -41,11 +41,13 @@ Members = list[tuple[bytes, int, int]]
 class SimulationPlan:
     """Everything that determines a simulated run.
 
-    density: share of the values that a message contains, None for the strategy's own rule; drop:
-    share of transmissions lost; churn: share of peers that leave each epoch, while those that left
-    in the last one come back; stragglers: share of peers that are `slowdown` times slower; fast:
-    share of peers that make FAST_TIMES as many steps per round; attackers: number of peers that
-    lie; epoch_rounds: rounds between two cuts and between two graphs, None for the strategy's own.
+    - `density`: the fraction of values in a message, or None for the strategy's default.
+    - `drop`: the fraction of transmissions lost.
+    - `churn`: the fraction of peers that leave in each epoch; they return in the next one.
+    - `stragglers`: the fraction of peers that are `slowdown` times slower.
+    - `fast`: the fraction of peers that run FAST_TIMES as many steps per round.
+    - `attackers`: the number of Byzantine peers.
+    - `epoch_rounds`: the rounds between cuts and graph changes, or None for the strategy's default.
     """
 
     strategy: str = "delta-log"
@@ -79,25 +81,37 @@ class SimulationPlan:
         self._require("attack", ATTACK_NAMES)
         self._require("robust", ROBUST)
         if not 2 <= self.peers <= PEERS_MAX:
-            raise UserError(f"--peers {self.peers}: between 2 and {PEERS_MAX} can be simulated")
+            raise UserError(f"--peers {self.peers}: must be between 2 and {PEERS_MAX}")
         if (self.attack == "none") != (self.attackers == 0):
-            raise UserError("--attack and --attackers belong together: give both or neither")
+            raise UserError("--attack and --attackers must be used together; give both or neither")
         if not 0 <= 2 * self.attackers < self.peers:
-            raise UserError(f"--attackers {self.attackers}: fewer than half of the peers can lie")
+            raise UserError(
+                f"--attackers {self.attackers}: must be fewer than half of the {self.peers} peers"
+            )
         if self.degree % 2 or self.degree < 2:
-            raise UserError(f"--degree {self.degree}: must be even, for a graph made of cycles")
+            raise UserError(
+                f"--degree {self.degree}: must be even and at least 2, because the graph is built "
+                "from cycles"
+            )
         if self.attack == "dissensus" and not self.mixes:
-            raise UserError(f"dissensus attacks neighbours, which {self.strategy} does not have")
+            raise UserError(
+                "--attack dissensus needs a strategy that averages with neighbours, which "
+                f"{self.strategy} does not do"
+            )
         if self.normalise_steps and self.strategy != "delta-log":
-            raise UserError(f"--normalise-steps: {self.strategy} counts no steps")
+            raise UserError(
+                f"--normalise-steps works only with --strategy delta-log, not with {self.strategy}"
+            )
         fitting = self._robust_rules()
         if self.robust not in ("auto", "none", *fitting):
             known = ", ".join(fitting) or "no robust rule"
-            raise UserError(f"--robust {self.robust}: {self.strategy} has {known}")
+            raise UserError(
+                f"--robust {self.robust} does not apply to {self.strategy}, which supports {known}"
+            )
 
     def _require(self, name: str, known: Collection[str]) -> None:
         if getattr(self, name) not in known:
-            raise UserError(f"--{name} {getattr(self, name)}: one of {', '.join(known)}")
+            raise UserError(f"--{name} {getattr(self, name)}: must be one of {', '.join(known)}")
 
     def _robust_rules(self) -> tuple[str, ...]:
         if self.strategy == "delta-log":
@@ -128,7 +142,7 @@ class SimulationPlan:
 
     @property
     def pull(self) -> Pull:
-        """The rule that limits the pull of neighbours."""
+        """The robust rule that limits the influence of neighbours."""
         rule = "none" if self.robust == "auto" else self.robust
         return robust_pull(rule, num_byzantine=max(1, self.degree // 4))
 
@@ -136,14 +150,14 @@ class SimulationPlan:
 def make_strategy(
     plan: SimulationPlan, schema: ModelSchema, members: Members, shares: Mapping[bytes, float]
 ) -> AnyStrategy:
-    """The strategy that a plan names. members: as in first_terms; shares: p_i."""
+    """Return a plan's strategy. `members` is as in first_terms; `shares` are the weights p_i."""
     return STRATEGIES[plan.strategy].make(plan, schema, members, shares)
 
 
 def _delta_log(
     plan: SimulationPlan, schema: ModelSchema, members: Members, shares: Mapping[bytes, float]
 ) -> DeltaLog:
-    del shares  # Its terms contain them.
+    del shares  # Its aggregation parameters contain them.
     clip_factor = UNLIMITED if plan.robust == "none" else 2.0
     first = first_terms(
         members,
@@ -163,7 +177,8 @@ def _delta_log(
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A strategy that can be simulated. reach: who receives its messages; None: nobody."""
+    """A strategy that can be simulated. `reach` says who receives its messages; None means no
+    one."""
 
     make: Callable[[SimulationPlan, ModelSchema, Members, Mapping[bytes, float]], AnyStrategy]
     reach: Reach | None

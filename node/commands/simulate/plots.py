@@ -7,7 +7,7 @@ from typing import Any
 from shoal.node.common.errors import UserError
 
 WIDTH, HEIGHT = 7.6, 4.2
-NEEDED = "plots need matplotlib; pip install '.[plots]' in a clone of Shoal"
+NEEDED = "plots need matplotlib; run `pip install '.[plots]'` in a clone of Shoal"
 
 
 def _pyplot() -> Any:
@@ -31,14 +31,14 @@ def plot_run(rows: Sequence[Mapping[str, Any]], title: str, directory: Path) -> 
     """Loss against virtual time, and consensus distance against rounds, of one run."""
     times = [row["time"] for row in rows]
     losses = {
-        "mean of the models": [row["loss_mean"] for row in rows],
-        "single models": [row["loss_individual"] for row in rows],
+        "averaged model": [row["loss_mean"] for row in rows],
+        "individual models": [row["loss_individual"] for row in rows],
     }
     loss = plot_lines(
         directory / "loss.png",
         {name: (times, values) for name, values in losses.items()},
         title=title,
-        x="time, in rounds of an ordinary peer",
+        x="time, in rounds of a normal-speed peer",
         y="held-out loss, nats per character",
     )
     distance = [row["consensus"] for row in rows]

@@ -1,10 +1,10 @@
 """Many peers in one process, in virtual time: the simulation behind `shoal simulate`.
 
-Strategies, codec, anchor, mixing weights and epoch parameters are the real ones, with one state per
-peer. Only training is batched over all peers (training/stacked.py), and only the network is
-simulated (delivery.py). A round lasts as long as a peer of normal speed needs for its local steps.
-In delta-log nobody waits, and a straggler makes shorter rounds, as it would by its own measurements
-(gossip/weighting/pace.py); in all other strategies everybody waits for it.
+Strategies, codec, anchor, mixing weights and aggregation parameters are the real ones, with one
+state per peer. Only training is batched over all peers (training/stacked.py), and only the network
+is simulated (delivery.py). A round lasts as long as a peer of normal speed needs for its local
+steps. In delta-log no peer waits, and a straggler runs shorter rounds, as a real node would
+(gossip/weighting/pace.py); in all other strategies every peer waits for it.
 
 In delta-log all peers that hold the same deltas share one anchor. Peers that only mix with
 neighbours continue from one agreed model after each epoch. Every cut checks that all roots are
@@ -61,13 +61,15 @@ WARMUP_SHARE = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """The results of one round.
+    """The results of one round. Losses are in nats per character.
 
-    time: in rounds of a peer of normal speed; loss_mean, loss_individual, loss_train: of the mean
-    of the honest peers' models, of their own models, and during training, in nats per character;
-    consensus: root mean square distance of the models from their mean; bytes_per_peer: mean number
-    of bytes sent since the start; loss_committed: of the newest agreed model, None before there is
-    one.
+    - `time`: elapsed time in rounds of a peer of normal speed.
+    - `loss_mean`: the loss of the average of the honest peers' models.
+    - `loss_individual`: the mean loss of their individual models.
+    - `loss_train`: the training loss.
+    - `consensus`: the root mean square distance of the models from their average.
+    - `bytes_per_peer`: the mean number of bytes sent since the start.
+    - `loss_committed`: the loss of the newest agreed model, or None before there is one.
     """
 
     round: int
@@ -116,7 +118,7 @@ class World:
     """All peers of one simulated run."""
 
     def __init__(self, plan: SimulationPlan, *, strategy: AnyStrategy | None = None) -> None:
-        """strategy: replaces the one that the plan names; tests use this for broken ones."""
+        """`strategy` overrides the plan's; tests use this to inject broken ones."""
         plan.check()
         self.plan = plan
         self._rng = np.random.default_rng((plan.seed, 1))
@@ -129,7 +131,7 @@ class World:
         self._optimizer = StackedAdamW(plan.peers, self._model.parameters)
         self.genesis = self._model.initial(torch.Generator().manual_seed(plan.seed))
         self.schema = schema_of(self._model, self.genesis)
-        # Liars come last, so that runs with and without them have the same honest peers.
+        # Attackers come last, so that runs with and without them have the same honest peers.
         self._attackers = frozenset(self.ids[plan.peers - plan.attackers :])
         absent = self._attackers if plan.attack == ABSENT else frozenset()
         self._initial_members = [me for me in self.ids if me not in absent]
@@ -154,7 +156,7 @@ class World:
         """Simulate all rounds; yields one record per round."""
         for number in range(1, self.plan.rounds + 1):
             if (number - 1) % self.plan.rounds_per_epoch == 0:
-                self._turn(number)
+                self._next_epoch(number)
             loss = self._round(number)
             yield self._measure(number, loss)
         self._close()
@@ -204,15 +206,15 @@ class World:
         works: dict[bytes, Work] = {}
         losses = []
         for count in sorted({self._steps(index) for index in ready}):
-            some = [index for index in ready if self._steps(index) == count]
-            rows = torch.stack([self._began[self.ids[index]] for index in some])
+            subset = [index for index in ready if self._steps(index) == count]
+            rows = torch.stack([self._began[self.ids[index]] for index in subset])
             # The position in the shard from which they continue to read.
             first = (number - 1) * count
             steps = Steps(self._rates(number, count), first, plan.batch, plan.predicted)
-            ends, lost = train(self._model, self._optimizer, self._text, some, rows, steps)
-            losses.append(lost)
+            ends, loss = train(self._model, self._optimizer, self._text, subset, rows, steps)
+            losses.append(loss)
             tokens = count * plan.batch * plan.predicted
-            for index, end in zip(some, ends.unbind(), strict=True):
+            for index, end in zip(subset, ends.unbind(), strict=True):
                 me = self.ids[index]
                 works[me] = Work(self._began[me], end, count, tokens)
         return works, float(torch.cat(losses).mean()) if losses else None
@@ -239,14 +241,16 @@ class World:
         for me in attackers:
             work = works[me]
             if self.plan.attack == "dissensus":
-                trained = self._divide(me, works, rows)
+                trained = self._dissensus(me, works, rows)
             else:
                 sight = Sight(work.delta, deltas, len(attackers), self._noise)
                 trained = work.began - ATTACKS[self.plan.attack](sight)
             attacks[me] = replace(work, trained=trained)
         return attacks
 
-    def _divide(self, me: bytes, works: dict[bytes, Work], rows: dict[bytes, Row]) -> torch.Tensor:
+    def _dissensus(
+        self, me: bytes, works: dict[bytes, Work], rows: dict[bytes, Row]
+    ) -> torch.Tensor:
         """Dissensus against the first honest neighbour, if there is one."""
         victims = [other for other in rows[me] if other not in self._attackers]
         if not victims:
@@ -273,7 +277,7 @@ class World:
 
     # --- epochs -------------------------------------------------------------------------------
 
-    def _turn(self, number: int) -> None:
+    def _next_epoch(self, number: int) -> None:
         if number > 1:
             self._close()
             self._leave_and_come_back()
@@ -281,7 +285,8 @@ class World:
         present = list(self.states)
         if self.strategy.reach is Reach.NEIGHBOURS:
             seed = self.plan.seed.to_bytes(8, "big")
-            # Changes only with the members: keeping momentum is worth more than another graph.
+            # The graph changes only with the members, because keeping momentum is worth more than a
+            # new graph.
             links = graph(self.plan.topology, present, seed, self.plan.degree)
             self._mixing = mixing_rows(links, self._shares)
 
@@ -311,7 +316,7 @@ class World:
             self._optimizer.reset(self.ids.index(me))
         self.states = {me: self.states[me] for me in self.ids if me in self.states}
 
-    # --- making and measuring -----------------------------------------------------------------
+    # --- setup and evaluation -----------------------------------------------------------------
 
     def _make_strategy(self) -> AnyStrategy:
         return make_strategy(
@@ -327,7 +332,8 @@ class World:
         return SnapshotCuts(self.strategy, genesis, self._post, self._rng, self._false_models)
 
     def _false_models(self, models: dict[bytes, torch.Tensor]) -> dict[bytes, torch.Tensor]:
-        """The models that attackers claim to have, as if all since the genesis were one delta."""
+        """The models that attackers claim to have, treating all change since the genesis as one
+        delta."""
         works = {me: Work(self.genesis, model, 1, 1) for me, model in models.items()}
         return {me: work.trained for me, work in self._attacks(works, self._mixing).items()}
 
@@ -345,13 +351,13 @@ class World:
         total = torch.zeros_like(self.genesis, dtype=torch.float64)
         squares = 0.0
         for me in honest:
-            away = (self.strategy.model(self.states[me]) - self.genesis).double()
-            total += away
-            squares += float(away.square().sum())
+            offset = (self.strategy.model(self.states[me]) - self.genesis).double()
+            total += offset
+            squares += float(offset.square().sum())
         mean = total / len(honest)
         consensus = max(0.0, squares / len(honest) - float(mean.square().sum())) ** 0.5
-        some = honest[:: max(1, len(honest) // EVALUATED_PEERS)][:EVALUATED_PEERS]
-        models = [self.strategy.model(self.states[me]) for me in some]
+        subset = honest[:: max(1, len(honest) // EVALUATED_PEERS)][:EVALUATED_PEERS]
+        models = [self.strategy.model(self.states[me]) for me in subset]
         rows = torch.stack([self.genesis + mean.float(), *models])
         losses = evaluate(self._model, rows, self._windows)
         return Measured(

@@ -186,7 +186,7 @@ def test_a_server_that_is_not_a_node_is_named_as_such(shoal: Shoal) -> None:
         (["verify", "/nonexistent"], "not a directory"),
         (["verify", "/nonexistent", "--trust", "friends"], "neither a mesh id"),
         (["audit", "/nonexistent"], "not a directory"),
-        (["demo", "--stop", "--directory", "/nonexistent"], "is not a demo"),
+        (["demo", "--stop", "--directory", "/nonexistent"], "does not contain a demo"),
     ],
 )
 def test_wrong_input_is_one_line_and_exit_code_2(

@@ -198,7 +198,7 @@ def test_a_node_is_told_the_name_and_trains_on_what_lies_here(tmp_path: Path, ca
 
 def test_the_doctor_says_what_has_not_been_fetched() -> None:
     found = judge_text(text_facts("hub:org/none"), sequence=128, enabled=True)
-    assert "has not been fetched" in found.what
+    assert "has not been downloaded" in found.what
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,12 @@ The k snapshots are the first to be found in rendezvous order, whose seed is the
 so that nobody can choose them. In a mesh of more than COMMITTEE_SIZE members only the first
 COMMITTEE_SIZE in that order take part, so the cost does not grow with n.
 
-Why the median: at most f = floor((n - 1) / 3) members lie, and k > 2 f, so at each position more
-than half of the integers are honest and the one in the middle lies between two honest ones,
-whatever the liars send. A trimmed mean that drops f values at either end is the same rule, since
-one or two are left. The medoid is a single member's model and loses the benefit of averaging, and
-a mean of the models near it can be pushed by liars that stay just near enough. Snapshots are
-dense, so unlike in delta-log a rule per coordinate works.
+Why the median: at most f = floor((n - 1) / 3) members are Byzantine, and k > 2 f, so at each
+position more than half of the integers are honest and the median lies between two honest ones,
+whatever the attackers send. A trimmed mean that drops f values at either end is the same rule,
+since one or two are left. The medoid is a single member's model and loses the benefit of averaging,
+and a mean of the models near it can be shifted by attackers that stay just close enough. Snapshots
+are dense, so unlike in delta-log a coordinate-wise rule works.
 
 Source: coordinate-wise median and trimmed mean, Yin et al., 2018, arXiv:1803.01498.
 """
@@ -81,19 +81,19 @@ def choose(
     GossipError("too-few-snapshots").
     """
     order = committee(members, seed)
-    sound = {
+    valid = {
         snapshot.sender: snapshot
         for snapshot in snapshots
         if snapshot.model.schema.digest == schema.digest and not snapshot.model.out_of_range()
     }
-    found = [sound[member] for member in order if member in sound]
+    found = [valid[member] for member in order if member in valid]
     if len(found) < needed(len(order)):
         raise GossipError("too-few-snapshots", f"{len(found)} of {needed(len(order))}")
     return found[: needed(len(order))]
 
 
 def median_model(chosen: Sequence[Snapshot]) -> Anchor:
-    """A: the same bits whatever the order of the snapshots."""
+    """Return the median A, with the same bits for any order of the snapshots."""
     models = [snapshot.model for snapshot in chosen]
     values = torch.empty_like(models[0].values)
     for start in range(0, values.numel(), PIECE):

@@ -1,9 +1,9 @@
-"""Attacks by members on a round of training, for tests and benchmarks.
+"""Byzantine attacks on a round of training, for tests and benchmarks.
 
 Each is a pure function from what an omniscient attacker sees to the vector that it sends. That
-vector then passes through the honest code, including the codec: the attacker can lie, but not
-break the format. The vectors are deltas (start minus end) for strategies that send deltas, and
-models for those that mix models.
+vector then passes through the honest code, including the codec, so the attacker controls the values
+but cannot break the format. The vectors are deltas (start minus end) for strategies that send
+deltas, and models for those that mix models.
 
 Sources: see each function.
 """
@@ -17,10 +17,10 @@ import torch
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Sight:
-    """What the attacker knows: everything.
+    """The knowledge of an omniscient attacker.
 
-    own: float32 [P], what it would send if it were honest; honest: float32 [m, P], the vectors of
-    the honest members; liars: the number of attackers; generator: the source of its noise.
+    `own` (float32 [P]) is what it would send if it were honest, and `honest` (float32 [m, P]) has
+    the honest members' vectors. `generator` is the source of its noise.
     """
 
     own: torch.Tensor
@@ -33,7 +33,7 @@ Attack = Callable[[Sight], torch.Tensor]
 
 
 def sign_flip(sight: Sight, *, factor: float = 5.0) -> torch.Tensor:
-    """-factor * own: uphill, faster than the others go downhill (Li et al., 2019, RSA)."""
+    """-factor * own: gradient ascent, faster than the others descend (Li et al., 2019, RSA)."""
     return sight.own.mul(-factor)
 
 
@@ -80,11 +80,11 @@ def dissensus(
     *,
     epsilon: float = 1.5,
 ) -> torch.Tensor:
-    """x_i - epsilon * sum_honest W_ij (x_j - x_i) / sum_liars W_ij: overcompensates the pull of
-    the victim's honest neighbours, so that the models drift apart (He et al., 2022).
+    """x_i - epsilon * sum_honest W_ij (x_j - x_i) / sum_attackers W_ij (He et al., 2022).
 
-    victim: float32 [P], the model x_i; honest: float32 [k, P], its honest neighbours' models, with
-    honest_weights [k]; liar_weight: the weight of all attackers next to it.
+    This overcompensates the pull of the victim's honest neighbours, so that the models drift apart.
+    `victim` (float32 [P]) is the model x_i. `honest` (float32 [k, P]) has its honest neighbours'
+    models, with `honest_weights` [k]. `attacker_weight` is the total weight of its attackers.
     """
     pull = honest_weights.to(honest.dtype) @ (honest - victim)
     return victim - (epsilon / attacker_weight) * pull

@@ -50,8 +50,10 @@ def stable_gamma(kept_per_chunk: int) -> float:
 
 @dataclass(frozen=True, eq=False)
 class Change(Framed):
-    """q of one round. check: hash of the resulting copy; lacking: the neighbours whose copies the
-    sender lacks."""
+    """The message q of one round.
+
+    `check` is the hash of the resulting copy; `lacking` lists neighbours whose copies it lacks.
+    """
 
     check: bytes
     lacking: frozenset[bytes]
@@ -87,9 +89,11 @@ class Copy:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ChocoState:
-    """a, y, momentum: float32 [P]; public: this node's public copy; copies: those of its
-    neighbours; behind: for each outdated copy the message it should have reached; said: the last
-    messages sent."""
+    """One node's state. `a`, `y` and `momentum` are float32 [P].
+
+    `public` is this node's public copy and `copies` are its neighbours'. `behind` has, for each
+    outdated copy, the message number it should have reached. `sent` has the last messages sent.
+    """
 
     me: bytes
     genesis: Anchor
@@ -111,7 +115,7 @@ class ChocoState:
 
 @dataclass(frozen=True)
 class Choco:
-    """kept_per_chunk: density, of 4096; gamma: None for `stable_gamma`; mu, eta: local Nesterov."""
+    """CHOCO-SGD. `kept_per_chunk` is out of 4096; `gamma` defaults to `stable_gamma`."""
 
     schema: ModelSchema
     kept_per_chunk: int = 512
@@ -127,12 +131,12 @@ class Choco:
         return ChocoState(me, genesis, weights, weights, torch.zeros_like(weights), genesis, {}, {})
 
     def join(self, me: bytes, donor: ChocoState, number: int) -> ChocoState:
-        """A newcomer starts from the donor's model. No neighbour has that as its copy yet, so skip
-        a number, which makes them all ask for the whole copy."""
+        """A new member starts from the donor's model. No neighbour has a copy of that yet, so
+        skip a message number, which makes them all request the full copy."""
         public = Anchor.from_weights(self.schema, donor.a)
-        rest = torch.zeros_like(donor.a)
+        momentum = torch.zeros_like(donor.a)
         return ChocoState(
-            me, donor.genesis, donor.a, donor.a, rest, public, {}, {}, number=number + 1
+            me, donor.genesis, donor.a, donor.a, momentum, public, {}, {}, number=number + 1
         )
 
     def adopt(self, state: ChocoState, weights: torch.Tensor) -> ChocoState:
@@ -142,11 +146,11 @@ class Choco:
         return self.begin(state.me, weights)
 
     def start(self, state: ChocoState) -> torch.Tensor:
-        """a."""
+        """Return the iterate a."""
         return state.a
 
     def model(self, state: ChocoState) -> torch.Tensor:
-        """a."""
+        """Return the iterate a."""
         return state.a
 
     def send(self, state: ChocoState, work: Work) -> tuple[ChocoState, Change | None]:
@@ -190,14 +194,14 @@ class Choco:
 
     def receive(self, state: ChocoState, messages: Sequence[Change], row: Row) -> ChocoState:
         """Update the copies, then take one step towards those that both ends have."""
-        heard = {message.sender for message in messages}
+        senders = {message.sender for message in messages}
         for message in sorted(messages, key=lambda message: message.number):
             state = self._receive(state, message)
         usable = {
             other: copy.anchor
             for other, copy in sorted(state.copies.items())
             if other in row
-            and other in heard
+            and other in senders
             and other not in state.behind
             and copy.anchor is not None
             and state.me not in copy.lacking

@@ -6,7 +6,7 @@
 
 An attacker that pulls against the mesh's recent direction loses its weight, and one that sends
 large deltas is clipped to the median norm. The lower limit keeps an honest minority with unusual
-text from being muted. Only the weights and clip radii change, so the anchor still adds integers.
+data from being ignored. Only the weights and clip radii change, so the anchor still adds integers.
 Dot products are `math.fsum` of element-wise fp64 products: correctly rounded, hence the same bits
 on every machine.
 
@@ -44,7 +44,7 @@ class Heading:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Voice:
-    """One delta of the round: its sender, its steps, and the terms of the epoch it names."""
+    """One delta of the round, with its sender, its steps and its aggregation parameters."""
 
     sender: bytes
     delta: SparseDelta
@@ -65,9 +65,9 @@ class Worth(NamedTuple):
 
 
 def close_round(voices: Sequence[Voice], heading: Heading) -> tuple[list[Worth], Heading]:
-    """The worth of each delta, in the order given, and the new heading.
+    """Return each delta's weight and clip factors, in the order given, and the new heading.
 
-    `voices` must be in the same order on all members; heading.momentum is not changed.
+    `voices` must be in the same order on all members. `heading.momentum` is not modified.
     """
     norms = np.stack([message_norms(voice.delta) * voice.factor for voice in voices])
     radius = np.array(median_clip((math.inf,) * norms.shape[1], norms, 1.0))
@@ -97,12 +97,12 @@ def close_round(voices: Sequence[Voice], heading: Heading) -> tuple[list[Worth],
 def _trust(
     deltas: Sequence[SparseDelta], values: Sequence[NDArray[np.float64]], heading: Heading
 ) -> list[float]:
-    ahead = math.sqrt(math.fsum(heading.momentum * heading.momentum))
+    momentum_norm = math.sqrt(math.fsum(heading.momentum * heading.momentum))
     raw = []
     for delta, value in zip(deltas, values, strict=True):
         norm = math.sqrt(math.fsum(value * value))
-        along = math.fsum(value * heading.momentum[delta.indices])
-        cosine = along / (norm * ahead) if norm > 0.0 and ahead > 0.0 else 0.0
+        dot = math.fsum(value * heading.momentum[delta.indices])
+        cosine = dot / (norm * momentum_norm) if norm > 0.0 and momentum_norm > 0.0 else 0.0
         raw.append(max(0.0, cosine) + LEAST)
     mean = math.fsum(raw) / len(raw)
     return [min(CAP, max(FLOOR, value / mean)) for value in raw]

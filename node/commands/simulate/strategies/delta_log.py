@@ -1,4 +1,4 @@
-"""delta-log: everybody adds the same set of sparse deltas to an integer anchor. The default.
+"""delta-log: every peer adds the same set of sparse deltas to an integer anchor. The default.
 
     e    <- beta e + d                                     d: began - trained, of H local steps
     q    = C(e) ;  e <- e - s q                            s: the clip that receivers apply
@@ -42,7 +42,7 @@ from shoal.node.commands.simulate.strategies.mixing import Row
 from shoal.node.commands.simulate.strategies.shared import Shared
 from shoal.node.commands.simulate.strategies.strategy import Framed, Reach, Work
 
-# Heights whose terms are kept. Deltas name theirs, so this bounds how late one may arrive.
+# Heights whose aggregation parameters are kept, which bounds how late a delta may arrive.
 HEIGHTS_KEPT = 4
 
 
@@ -54,7 +54,7 @@ class LogDelta(Framed):
 
     @property
     def unsigned(self) -> Delta:
-        """The same as the rule takes it."""
+        """The delta in the form that the aggregation rule takes."""
         return Delta(self.header, b"", self.frame)
 
 
@@ -70,8 +70,11 @@ class Live:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LogState:
-    """recent_terms: newest last; residual: e, float32 [P]; number: of the last own
-    delta."""
+    """One node's state.
+
+    `recent_terms` is ordered newest last, `residual` is e (float32 [P]), and `number` is that of
+    the node's last delta.
+    """
 
     me: bytes
     live: Live
@@ -81,16 +84,16 @@ class LogState:
 
     @property
     def newest(self) -> DeltaTerms:
-        """The terms of new deltas."""
+        """The aggregation parameters for new deltas."""
         return self.recent_terms[-1]
 
     @property
     def height(self) -> int:
-        """Of the newest terms."""
+        """The height of the newest aggregation parameters."""
         return self.newest.height
 
     def terms(self, height: int) -> DeltaTerms:
-        """Those of a height; raises DeltaError if they are too old or not known yet."""
+        """Return a height's aggregation parameters; raises DeltaError if too old or unknown."""
         for terms in self.recent_terms:
             if terms.height == height:
                 return terms
@@ -99,7 +102,7 @@ class LogState:
 
 @dataclass(frozen=True)
 class DeltaLog:
-    """genesis: the first terms."""
+    """The delta-log strategy. `genesis` has the first aggregation parameters."""
 
     schema: ModelSchema
     genesis: DeltaTerms
@@ -113,7 +116,7 @@ class DeltaLog:
 
     @property
     def reach(self) -> Reach:
-        """Everybody, in any order; a closed round needs agreement on its set."""
+        """All members, in any order; a closed round needs agreement on its set."""
         return Reach.AGREED if self.closed else Reach.EVERYBODY
 
     def begin(self, me: bytes, weights: torch.Tensor) -> LogState:
@@ -122,7 +125,7 @@ class DeltaLog:
         return LogState(me, live, (self.genesis,), torch.zeros_like(weights))
 
     def join(self, me: bytes, donor: LogState, number: int) -> LogState:
-        """A newcomer takes over any member's anchor and terms, with an empty residual."""
+        """A new member copies any member's state, with an empty residual."""
         return replace(donor, me=me, residual=torch.zeros_like(donor.residual), number=number)
 
     def start(self, state: LogState) -> torch.Tensor:
@@ -168,13 +171,13 @@ class DeltaLog:
         return self._restore_clipped(state) if self.closed else state
 
     def turn(self, state: LogState, terms: DeltaTerms) -> LogState:
-        """A cut was committed: these terms apply from now on."""
+        """Apply the aggregation parameters of a newly committed cut."""
         return replace(state, recent_terms=(*state.recent_terms, terms)[-HEIGHTS_KEPT:])
 
     def terms_after(
         self, state: LogState, cut: Sequence[LogDelta], members: Sequence[tuple[bytes, int, int]]
     ) -> DeltaTerms:
-        """The next height's terms; the density stays the one that was asked for."""
+        """Return the next height's aggregation parameters, keeping the requested density."""
         rule = ClearRule(self.schema, verify=lambda *signed: True)
         terms = rule.terms_after(state, [each.unsigned for each in cut], Roster(self.mesh, members))
         return replace(terms, kept_per_chunk=self.genesis.kept_per_chunk)
@@ -215,7 +218,7 @@ class DeltaLog:
         return Live(anchor, heading, closed)
 
     def _restore_clipped(self, state: LogState) -> LogState:
-        """Put back into the residual what the round's clip took off this node's own delta."""
+        """Return to the residual what the round's clipping removed from this node's delta."""
         if state.me not in state.live.closed:
             return state
         sent, scales = state.live.closed[state.me]

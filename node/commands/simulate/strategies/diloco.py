@@ -40,7 +40,7 @@ class DilocoState:
 
 @dataclass(frozen=True)
 class Diloco:
-    """shares: p_i of the members, in any scale, 1 for members not listed. eta, mu: see above."""
+    """DiLoCo. `shares` has the members' weights p_i, in any scale; the default is 1."""
 
     eta: float = 0.7
     mu: float = 0.9
@@ -57,15 +57,15 @@ class Diloco:
         return DilocoState(me, outer)
 
     def join(self, me: bytes, donor: DilocoState, number: int) -> DilocoState:
-        """A newcomer takes over the common state."""
+        """A new member copies the common state."""
         return DilocoState(me, donor.outer, number)
 
     def start(self, state: DilocoState) -> torch.Tensor:
-        """theta."""
+        """Return theta."""
         return state.outer.theta
 
     def model(self, state: DilocoState) -> torch.Tensor:
-        """theta."""
+        """Return theta."""
         return state.outer.theta
 
     def send(self, state: DilocoState, work: Work) -> tuple[DilocoState, Dense | None]:

@@ -22,7 +22,7 @@ from shoal.node.commands.simulate.strategies.strategy import Dense, Reach, Work,
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MixingState:
-    """model: float32 [P]; said: the last message sent."""
+    """One node's model (float32 [P]) and the last message that it sent."""
 
     me: bytes
     model: torch.Tensor
@@ -35,11 +35,11 @@ def pull_of(own: Dense, messages: Sequence[Dense], row: Row, pull: Pull) -> torc
 
     Both ends use the rounded models, so that one gains exactly what the other loses.
     """
-    heard = [message for message in messages if message.sender in row]
-    if not heard:
+    received = [message for message in messages if message.sender in row]
+    if not received:
         return torch.zeros_like(own.part())
-    differences = torch.stack([message.part() for message in heard]) - own.part()
-    weights = torch.tensor([row[message.sender] for message in heard], dtype=torch.float64)
+    differences = torch.stack([message.part() for message in received]) - own.part()
+    weights = torch.tensor([row[message.sender] for message in received], dtype=torch.float64)
     return pull(differences, weights)
 
 
@@ -55,7 +55,7 @@ class Dpsgd:
         return MixingState(me, weights)
 
     def join(self, me: bytes, donor: MixingState, number: int) -> MixingState:
-        """A newcomer starts from the donor's model."""
+        """A new member starts from the donor's model."""
         return MixingState(me, donor.model, number=number)
 
     def adopt(self, state: MixingState, weights: torch.Tensor) -> MixingState:

@@ -24,7 +24,7 @@ from shoal.node.commands.simulate.strategies.strategy import Dense, Reach, Work,
 
 @dataclass(frozen=True, slots=True, eq=False)
 class GaslocState:
-    """theta: float32 [P]; y, previous: this round's and the last round's y; linked: neighbours."""
+    """One node's state: `y` and `previous` are this and the last round's y, all float32 [P]."""
 
     me: bytes
     theta: torch.Tensor
@@ -49,7 +49,7 @@ class Gasloc:
         return GaslocState(me, weights)
 
     def join(self, me: bytes, donor: GaslocState, number: int) -> GaslocState:
-        """A newcomer starts from the donor's theta, with zero momentum."""
+        """A new member starts from the donor's theta, with zero momentum."""
         return GaslocState(me, donor.theta, number=number)
 
     def adopt(self, state: GaslocState, weights: torch.Tensor) -> GaslocState:
@@ -59,11 +59,11 @@ class Gasloc:
         return replace(state, theta=weights, y=y)
 
     def start(self, state: GaslocState) -> torch.Tensor:
-        """theta."""
+        """Return theta."""
         return state.theta
 
     def model(self, state: GaslocState) -> torch.Tensor:
-        """theta."""
+        """Return theta."""
         return state.theta
 
     def send(self, state: GaslocState, work: Work) -> tuple[GaslocState, Dense | None]:

@@ -46,7 +46,7 @@ class Noloco:
         return NolocoState(me, weights, torch.zeros_like(weights))
 
     def join(self, me: bytes, donor: NolocoState, number: int) -> NolocoState:
-        """A newcomer takes over the donor's slow model and momentum."""
+        """A new member copies the donor's slow model and momentum."""
         return NolocoState(me, donor.phi, donor.momentum, number=number)
 
     def adopt(self, state: NolocoState, weights: torch.Tensor) -> NolocoState:
@@ -54,11 +54,11 @@ class Noloco:
         return replace(state, phi=weights)
 
     def start(self, state: NolocoState) -> torch.Tensor:
-        """phi."""
+        """Return phi."""
         return state.phi
 
     def model(self, state: NolocoState) -> torch.Tensor:
-        """phi."""
+        """Return phi."""
         return state.phi
 
     def send(self, state: NolocoState, work: Work) -> tuple[NolocoState, Dense | None]:

@@ -1,7 +1,7 @@
-"""Robust mixing: limits on how far neighbours can pull a node's model if some of them lie.
+"""Robust mixing: limits on how far neighbours can pull a node's model if some are Byzantine.
 
 A node mixes by adding a pull, F({(W_ij, z_j)}) with z_j = x_j - x_i; without attackers the pull is
-sum_j W_ij z_j. The robust rules bound the influence of lying neighbours with a total weight of b:
+sum_j W_ij z_j. The robust rules bound the influence of Byzantine neighbours of total weight b:
 
     CS+               sum_j W_ij z_j min(1, tau / |z_j|),  tau = |z| at cumulative weight w - 2b
     ClippedGossip     the same with  tau^2 = (1/b) sum_{j among the closest 1-b} W_ij |z_j|^2
@@ -30,10 +30,10 @@ def plain_pull(differences: torch.Tensor, weights: torch.Tensor) -> torch.Tensor
 
 
 def cs_plus(differences: torch.Tensor, weights: torch.Tensor, *, budget: float) -> torch.Tensor:
-    """Clip every neighbour to a distance within which some honest ones must lie.
+    """Clip every neighbour to a radius that is certain to contain some honest ones.
 
-    budget: the weight b of the neighbours that may lie. If 2b reaches the total weight, there may
-    be no honest majority, and the pull is zero.
+    `budget` is the weight b of the neighbours that may be Byzantine. If 2b reaches the total
+    weight, there may be no honest majority, and the pull is zero.
     """
     distances = differences.norm(dim=1)
     ascending, order = torch.sort(distances)
@@ -51,7 +51,7 @@ def clipped_gossip(
     The node itself counts as the closest, at distance zero, with the weight that its neighbours
     leave.
     """
-    assert budget > 0.0, "without liars there is nothing to clip"
+    assert budget > 0.0, "without Byzantine neighbours there is nothing to clip"
     distances = differences.norm(dim=1)
     ascending, order = torch.sort(distances)
     own = 1.0 - weights.sum()
@@ -61,8 +61,10 @@ def clipped_gossip(
 
 
 def robust_pull(rule: str, *, num_byzantine: int) -> Pull:
-    """The pull of this name for at most `num_byzantine` lying neighbours; b is the sum of the
-    `num_byzantine` largest weights."""
+    """Return the named rule for at most `num_byzantine` Byzantine neighbours.
+
+    b is the sum of the `num_byzantine` largest weights.
+    """
     assert rule in PULLS, "a pull has one of the names of PULLS"
     if rule == "none" or num_byzantine == 0:
         return plain_pull

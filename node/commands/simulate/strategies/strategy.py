@@ -87,8 +87,10 @@ class Strategy(Protocol[S, M]):
         ...
 
     def join(self, me: bytes, donor: S, number: int) -> S:
-        """The state of a newcomer that received a member's state; `number`: of its own last
-        message, if it has been a member before."""
+        """The state of a new member that received the state of `donor`.
+
+        `number` is that of its own last message, if it has been a member before.
+        """
         ...
 
     def start(self, state: S) -> torch.Tensor:

@@ -96,7 +96,7 @@ def test_a_damaged_pid_file_ends_nobody(tmp_path: Path, content: str) -> None:
 def test_a_directory_that_is_not_a_demo_is_never_touched(tmp_path: Path) -> None:
     thesis = tmp_path / "thesis.txt"
     thesis.write_text("years of work")
-    with pytest.raises(UserError, match="not a demo"):
+    with pytest.raises(UserError, match="does not contain a demo"):
         claim_directory(tmp_path, marker="demo.marker", ours=["*"])
     with pytest.raises(UserError, match="is a file"):
         claim_directory(thesis, marker="demo.marker", ours=["*"])
@@ -204,7 +204,9 @@ def test_with_too_few_nodes_for_a_quorum_there_is_nothing_to_wait_for() -> None:
     nodes = [watched(), watched(), watched(), watched(death="signal 9")]
     assert hopeless(nodes) == ""
     nodes[0].death = "signal 9"
-    assert hopeless(nodes) == "only 2 of 4 nodes live, 3 are needed to commit"
+    assert (
+        hopeless(nodes) == "only 2 of 4 nodes are running, but 3 are needed to commit a checkpoint"
+    )
     assert "only 0 of 1" in hopeless([known(None, death="exit code 2")])
 
 

@@ -154,7 +154,7 @@ def test_a_directory_that_is_no_demo_is_refused(
 ) -> None:
     pretend()
     (tmp_path / "thesis.txt").touch()
-    with pytest.raises(UserError, match="not a demo"):
+    with pytest.raises(UserError, match="does not contain a demo"):
         asyncio.run(run_demo(DemoPlan(directory=tmp_path)))
-    with pytest.raises(UserError, match="is not a demo"):
+    with pytest.raises(UserError, match="does not contain a demo"):
         stop_demo(tmp_path)

@@ -74,7 +74,7 @@ def test_the_report_has_the_form_that_programs_expect() -> None:
 
 def test_a_mesh_that_is_not_better_than_every_shard_alone_fails() -> None:
     assert verdict(losses=Losses(mesh=2.4, solo=(2.5, 2.4, 2.6, 2.5), start=5.5)) == [
-        "the mesh's loss 2.4 is not below the best shard's alone, 2.4"
+        "the mesh's loss (2.4) is not below that of the best single-shard baseline (2.4)"
     ]
 
 
@@ -94,7 +94,7 @@ def test_losses_that_are_missing_fail() -> None:
 def test_two_certified_checkpoints_are_not_enough() -> None:
     replies = [finished_node(index, signatures=2) for index in range(4)]
     assert verdict(replies=tuple(replies)) == [
-        "2 checkpoints carry 3 or more signatures, 3 are required"
+        "only 2 checkpoints have 3 or more signatures, but 3 are required"
     ]
 
 
@@ -110,21 +110,21 @@ def test_two_certified_checkpoints_are_not_enough() -> None:
     ids=["another file", "no file", "no files", "another root", "not rebuilt"],
 )
 def test_anchors_are_equal_only_when_every_node_holds_the_same(changes: dict[str, Any]) -> None:
-    assert verdict(**changes) == ["the nodes' anchors are not equal"]
+    assert verdict(**changes) == ["the nodes' models are not identical"]
 
 
 def test_a_node_that_fell_behind_is_not_equal() -> None:
     behind = finished_node(3)
     del behind.checkpoints[-1]
     replies = (*(finished_node(index) for index in range(3)), behind)
-    assert verdict(replies=replies) == ["the nodes' anchors are not equal"]
+    assert verdict(replies=replies) == ["the nodes' models are not identical"]
 
 
 def test_rounds_that_were_not_made_fail() -> None:
     slow = finished_node(0)
     slow.training.round = 20
     replies = (slow, *(finished_node(index) for index in range(1, 4)))
-    assert verdict(replies=replies) == ["a node made only 20 of 24 rounds"]
+    assert verdict(replies=replies) == ["a node completed only 20 of 24 rounds"]
 
 
 def test_what_went_wrong_on_the_way_is_a_failure_even_when_the_numbers_are_good() -> None:

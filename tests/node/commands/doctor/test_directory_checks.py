@@ -123,7 +123,7 @@ def test_text_that_cannot_be_trained_on(tmp_path: Path) -> None:
     assert text_of(tmp_path).verdict is PROBLEM, "an empty directory"
     (tmp_path / "short.txt").write_text("too short")
     short = text_of(tmp_path)
-    assert short.verdict is PROBLEM and "34 tokens are needed" in short.what
+    assert short.verdict is PROBLEM and "need 34 tokens" in short.what
     (tmp_path / "long.txt").write_text("long enough for this\n" * 100)
     assert text_of(tmp_path).verdict is FINE
     (tmp_path / "latin.txt").write_bytes("für".encode("latin-1") * 10)
@@ -137,7 +137,7 @@ def test_much_text_is_not_read_to_its_end(tmp_path: Path) -> None:
         (tmp_path / f"{number}.txt").write_text("a line of text that goes on\n" * 10_000)
     facts = text_facts(str(tmp_path))
     assert not facts.all_seen and facts.bytes_seen < 2 << 20
-    assert "and more" in text_of(tmp_path).what
+    assert "or more" in text_of(tmp_path).what
 
 
 def test_a_directory_that_can_be_written_to_is_left_as_it_was(home: Path) -> None:
@@ -152,7 +152,7 @@ def test_a_directory_that_can_be_written_to_is_left_as_it_was(home: Path) -> Non
 def test_a_directory_that_cannot_be_written_to() -> None:
     # Not even root writes there.
     found = judge_directory(disk_facts(Path("/proc/self")))
-    assert found.verdict is PROBLEM and "cannot be written to" in found.what
+    assert found.verdict is PROBLEM and "is not writable" in found.what
     assert judge_fsync(disk_facts(Path("/proc/self"))).verdict is NOT_CHECKED
     assert judge_directory(disk_facts(Path("/nonexistent"))).verdict is PROBLEM
 

@@ -99,7 +99,7 @@ async def test_a_mesh_that_runs_is_seen_from_inside_and_from_outside(tmp_path: P
     assert not report.of(PROBLEM)
     checks = ("listen", "join", "inspect", "peers", "clock", "protocol", "advertised", "training")
     assert verdicts(report, *checks) == [FINE] * len(checks)
-    assert "1 of 1 members that looked reach" in found(report, "advertised").what
+    assert "1 of 1 members that tried can reach" in found(report, "advertised").what
     assert "this node" in found(report, "join").what
     # Two validators can both be reached and neither may fail: a quorum, and nothing to spare.
     assert "2 of 2 validators" in found(report, "quorum").what
@@ -120,8 +120,8 @@ async def test_an_address_that_leads_nowhere_is_found_out_by_the_other_member(
         # After a while the other member carries its connections.
         is_carried = "they reach this node through" in advertised.what
         assert advertised.verdict is (WARNING if is_carried else PROBLEM)
-        assert f"0 of 1 members that looked reach {listed}" in advertised.what
-        assert "nothing listens there" in advertised.what
+        assert f"0 of 1 members that tried can reach {listed}" in advertised.what
+        assert "the connection is refused" in advertised.what
         assert verdicts(report, "listen", "peers") == [FINE, FINE]
         assert is_carried or report.exit_code(strict=False) == PROBLEMS
 
@@ -135,7 +135,7 @@ async def test_an_address_that_the_mesh_was_not_told_yet(tmp_path: Path) -> None
         _advertise(homes[0], moved)
         advertised = found(await examine(homes[0]), "advertised")
     assert advertised.verdict is PROBLEM
-    assert f"the mesh knows this node as {listed}, and its settings say {moved}" in advertised.what
+    assert f"the mesh knows this node as {listed}, but its settings say {moved}" in advertised.what
     assert advertised.fix.startswith("restart it")
 
 
@@ -160,9 +160,9 @@ async def test_a_validator_that_is_gone_takes_the_quorum_with_it(tmp_path: Path)
         await until(lambda: bool(nodes[0].node.links.peers), nodes)
         report = await examine(homes[0])
     assert verdicts(report, "quorum", "peers") == [PROBLEM, PROBLEM]
-    assert "1 of 2 validators can be reached" in found(report, "quorum").what
+    assert "1 of 2 validators are reachable" in found(report, "quorum").what
     nobody = found(report, "advertised")
-    assert nobody.verdict is NOT_CHECKED and "no member answered" in nobody.what
+    assert nobody.verdict is NOT_CHECKED and "no member responded" in nobody.what
 
 
 @played_plainly
@@ -205,7 +205,7 @@ async def test_members_that_never_answer_do_not_hold_it_up(
         began = time.monotonic()
         report = await examine(home)
         assert time.monotonic() - began < 13, "the whole command has 15 s"
-    assert "0 of 8 members asked answer" in found(report, "peers").what
+    assert "0 of 8 queried members respond" in found(report, "peers").what
     assert found(report, "torch").verdict is WARNING
     assert verdicts(report, "key", "listen") == [FINE, FINE], "the others are told all the same"
 
@@ -345,11 +345,11 @@ def test_the_command_prints_json_and_ends_with_its_code(
     assert key == {
         "check": "key",
         "verdict": "problem",
-        "what": f"others can read {home / 'identity.key'} (mode 0644)",
+        "what": f"other users can read {home / 'identity.key'} (mode 0644)",
         "fix": f"chmod 600 {home / 'identity.key'}",
     }
     assert main.main(["doctor", str(home)]) == PROBLEMS
-    assert "problem: others can read" in capsys.readouterr().out
+    assert "problem: other users can read" in capsys.readouterr().out
 
 
 def test_a_library_that_does_not_load_is_a_finding_too(
@@ -359,7 +359,7 @@ def test_a_library_that_does_not_load_is_a_finding_too(
     monkeypatch.setitem(sys.modules, "shoal.node.commands.doctor.disk_checks", None)
     monkeypatch.delattr("shoal.node.commands.doctor.disk_checks", raising=False)
     assert main.main(["doctor", str(tmp_path)]) == PROBLEMS
-    assert "does not load" in capsys.readouterr().out
+    assert "cannot be imported" in capsys.readouterr().out
 
 
 def test_the_page_has_every_check_and_every_key() -> None:

@@ -51,9 +51,9 @@ async def asked(here: Place, *, skew_s: float = 0.0) -> PeerFacts:
         (0.0, FINE, ""),
         (6.0, WARNING, "6.0 s ahead of"),
         (-6.0, WARNING, "6.0 s behind"),
-        (-2 * HOUR_S, PROBLEM, "takes their certificates for not valid yet"),
-        (2 * HOUR_S, PROBLEM, "they take its certificate for not valid yet"),
-        (8.5 * HOUR_S, PROBLEM, "takes their certificates for expired"),
+        (-2 * HOUR_S, PROBLEM, "rejects their certificates as not yet valid"),
+        (2 * HOUR_S, PROBLEM, "they reject this node's certificate as not yet valid"),
+        (8.5 * HOUR_S, PROBLEM, "rejects their certificates as expired"),
     ],
 )
 @played_plainly
@@ -122,10 +122,10 @@ async def test_members_of_other_versions_are_named_with_what_to_upgrade(
 async def test_why_a_member_does_not_answer_is_said() -> None:
     async with place() as here, pretender(leaf_of(STRANGER)) as strangers:
         cases = {
-            "nothing listens there": await ask_member(
+            "the connection is refused": await ask_member(
                 OTHER.node_id, "127.0.0.1:1", MEMBER, time.time
             ),
-            "another node answers there": await ask_member(
+            "a different node responds there": await ask_member(
                 OTHER.node_id, strangers, MEMBER, time.time
             ),
             "cannot be resolved": await ask_member(
@@ -154,7 +154,7 @@ def test_an_address_is_judged_by_those_who_looked_at_it() -> None:
     assert judged("answers", "answers").verdict is FINE
     assert judged("refused", "silent").verdict is PROBLEM
     assert judged("answers", "silent").verdict is WARNING
-    assert "1 of 2 members that looked reach a:1" in judged("answers", "silent").what
+    assert "1 of 2 members that tried can reach a:1" in judged("answers", "silent").what
     assert judged("not-now").verdict is NOT_CHECKED
     assert judged("answers", "not-now").verdict is FINE
     assert judged().verdict is NOT_CHECKED
@@ -165,7 +165,7 @@ def test_an_address_is_judged_by_those_who_looked_at_it() -> None:
     loopback = judge_advertised(
         [peer(1, looked("refused", "127.0.0.1:7400"))], "127.0.0.1:7400", running=True
     )
-    assert "an address that other machines reach" in loopback.fix
+    assert "an address that other machines can reach" in loopback.fix
 
 
 def test_whom_to_ask_comes_from_the_running_node_else_from_the_directory() -> None:

@@ -93,7 +93,7 @@ def test_signatures_of_one_library_are_checked_by_the_other(
     assert machine_checks.check_signatures() == ""
     monkeypatch.setattr("shoal.node.identity.identity.verify", lambda *_: True)
     error = machine_checks.check_signatures()
-    assert "accepts a bad signature" in error
+    assert "accepts an invalid signature" in error
     assert judge_signatures(error, "").verdict is PROBLEM
 
 
@@ -161,7 +161,9 @@ def test_a_port_that_another_process_has() -> None:
         assert facts.port is Port.TAKEN
         found = judge_port(facts, ME, running=False)
         assert found.verdict is PROBLEM
-        assert f"{address} is taken by another process" in found.what and f"pid {pid}" in found.what
+        assert (
+            f"{address} is in use by another process" in found.what and f"pid {pid}" in found.what
+        )
     free = PortFacts("listen", address, try_port(address))
     assert free.port is Port.FREE
     assert judge_port(free, ME, running=False).verdict is FINE
@@ -187,7 +189,7 @@ def test_addresses_that_nobody_can_listen_on_here() -> None:
     assert denied.verdict is PROBLEM
     for port in MAY_PASS:
         late = judge_port(PortFacts("listen", "x:1", port), ME, running=True)
-        assert late.verdict is WARNING and "as soon as" in late.fix
+        assert late.verdict is WARNING and "starts listening once" in late.fix
     assert judge_port(PortFacts("join", "", Port.OFF), ME, running=None).verdict is FINE
     assert dialable("0.0.0.0:7400") == "127.0.0.1:7400" and dialable("[::]:1") == "[::1]:1"
 
@@ -206,7 +208,7 @@ def test_a_node_that_hangs_is_no_stranger_on_its_ports(tmp_path: Path) -> None:
     assert facts.own
     assert judge_port(facts, ME, running=False).verdict is FINE
     found = judge_node([facts], running=False)
-    assert found.verdict is PROBLEM and f"pid {os.getpid()}) does not answer" in found.what
+    assert found.verdict is PROBLEM and f"pid {os.getpid()}) does not respond" in found.what
     assert judge_node([facts], running=True).verdict is FINE
     ended = judge_node([], running=False, left="the key is lost; join again")
     assert (ended.verdict, ended.what, ended.fix) == (
@@ -273,7 +275,7 @@ def test_devices_that_are_set_and_not_there(tmp_path: Path) -> None:
     verdict, words = judged(gpu, "cuda", 6 * GIB)
     assert verdict is PROBLEM and "80.0 GiB" in words
     unused = TorchFacts(version="2.13.0+cpu", nvidia=True, driver="570.1")
-    assert judged(unused, "auto")[0] is WARNING and "built for the CPU" in judged(unused, "auto")[1]
+    assert judged(unused, "auto")[0] is WARNING and "is CPU-only" in judged(unused, "auto")[1]
     assert judged(unused, "cuda")[0] is PROBLEM
     old = TorchFacts(version="2.13.0", cuda="13.0", nvidia=True, driver="470.1")
     verdict, words = judged(old, "cuda")
@@ -337,7 +339,7 @@ def test_how_many_members_should_become_voters(voters: int, willing: int, coming
     found = quorum_of(reply)
     if voters < 3:
         assert found.verdict is WARNING
-        assert found.fix.startswith("shoal promote" if coming else "invite others")
+        assert found.fix.startswith("shoal promote" if coming else "invite more validators")
     else:
         assert found.verdict is FINE and "1 more of" in found.what
 

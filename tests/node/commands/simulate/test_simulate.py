@@ -256,13 +256,16 @@ def test_plots_are_pictures(tmp_path: Path) -> None:
     ("arguments", "says"),
     [
         (["--strategy", "magic"], "--strategy magic: one of delta-log"),
-        (["--attack", "ipm"], "--attack and --attackers belong together"),
+        (["--attack", "ipm"], "--attack and --attackers must be used together"),
         (["--attack", "ipm", "--attackers", "8"], "fewer than half"),
-        (["--attack", "dissensus", "--attackers", "1"], "dissensus attacks neighbours"),
+        (["--attack", "dissensus", "--attackers", "1"], "dissensus needs a strategy that averages"),
         (["--strategy", "noloco", "--robust", "cs+"], "noloco has no robust rule"),
         (["--degree", "3"], "even"),
-        (["--strategy", "choco", "--normalise-steps"], "choco counts no steps"),
-        (["--plots"], "give --out DIRECTORY too"),
+        (
+            ["--strategy", "choco", "--normalise-steps"],
+            "only with --strategy delta-log, not with choco",
+        ),
+        (["--plots"], "add --out DIRECTORY"),
     ],
 )
 def test_bad_input_gets_one_line(
