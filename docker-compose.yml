@@ -1,13 +1,12 @@
-# Four nodes of one mesh, each with a volume of its own: docker compose up
+# Four nodes of one mesh, each with its own volume: docker compose up
 #
-# `genesis` makes the mesh once: it writes each node's directory into that node's volume and ends.
-# From then on the nodes have nothing in common but the network, like nodes on four machines.
-# They speak TLS with each other, each with a certificate of its own identity (port 7400), and take
-# newcomers on port 7500.
-# Look at them with:  docker compose exec node0 shoal status
-# Begin anew with:    docker compose down --volumes
+# `genesis` creates the mesh once: it writes each node's directory into that node's volume and exits.
+# From then on the nodes share only the network, like nodes on four machines. They use mutual TLS
+# on port 7400 and accept joining nodes on port 7500.
+# Show the status:    docker compose exec node0 shoal status
+# Start over:         docker compose down --volumes
 # More members:       docker compose --profile members up --detach --scale member=3
-# Their numbers:      docker compose --profile monitoring up --detach, then http://127.0.0.1:3000
+# Monitoring:         docker compose --profile monitoring up --detach, then http://127.0.0.1:3000
 # With GPUs:          deploy/compose.cuda.yml; on several machines: docs/deploy.md
 
 x-node: &node
@@ -18,25 +17,25 @@ x-node: &node
       condition: service_completed_successfully
   environment:
     SHOAL_NODE__LISTEN: 0.0.0.0:7400
-    # In the clear, and published nowhere: for Prometheus among these containers, and whoever else
-    # can reach their network, as every user of this machine can.
+    # Unencrypted and not published. It is meant for Prometheus, but anyone who can reach the
+    # containers' network can read it, including every user of this machine.
     SHOAL_NODE__METRICS: 0.0.0.0:7700
     SHOAL_LOG__FORMAT: json
   healthcheck:
-    # Inspection is in the clear, so it is on the container's own loopback only.
+    # The Inspect port is unencrypted, so it listens only on the container's loopback.
     test: ["CMD", "shoal", "health", "127.0.0.1:7600"]
     interval: 15s
     timeout: 15s
     retries: 3
     start_period: 60s
-  # A node that is told to stop ends its step and writes what it owes; killed, it would recover too.
+  # A stopped node finishes its step and flushes pending writes. A killed node also recovers.
   stop_grace_period: 20s
-  # A node that crashes comes back from its volume; one that was stopped or killed by hand does not.
+  # A crashed node restarts from its volume; one that was stopped or killed by hand does not.
   restart: unless-stopped
   init: true
   read_only: true
   tmpfs: [/tmp]
-  # The model of a node and its training process, shared; the engine's default is 64 MB.
+  # A node shares its model with its training process here; Docker's default is 64 MB.
   shm_size: 2gb
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -45,7 +44,7 @@ services:
   genesis:
     image: shoal
     build: .
-    # `docker compose up` runs this each time; a mesh that was made already is left alone.
+    # `docker compose up` runs this each time; an existing mesh is left unchanged.
     entrypoint: ["/bin/sh", "-c"]
     command:
       - test -e /mesh/node3/node.toml || exec shoal init /mesh --nodes 4 --host 'node{index}'
@@ -78,8 +77,8 @@ services:
     volumes: ["node3:/data"]
     ports: ["127.0.0.1:${NODE3_PORT:-7403}:7400"]
 
-  # A line for the members below, made anew each time; node0 signs it, so it is made where node0
-  # is. It is a key to the mesh, and only lies in a volume that this service and they have.
+  # Creates a new invitation for the members below on each start, using node0's key and network.
+  # It grants access to the mesh, so it is stored in a volume that only these services mount.
   invitation:
     profiles: [members]
     image: shoal
@@ -95,8 +94,8 @@ services:
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
 
-  # As many as --scale says, each with a volume and a key of its own. A container that is made anew
-  # has another name, so it says at each start who and where it is.
+  # Scale this with --scale; each member has its own volume and key. A recreated container gets a
+  # new host name, so it announces its name and address at each start.
   member:
     <<: *node
     profiles: [members]
@@ -128,7 +127,7 @@ services:
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
 
-  # Whoever opens it on this machine may look; there is no account to log in with.
+  # Anyone on this machine can view it anonymously; there is no login.
   grafana:
     profiles: [monitoring]
     image: grafana/grafana:12.1.0

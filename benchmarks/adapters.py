@@ -1,12 +1,11 @@
-"""What adapters of the last layers cost in quality: python -m benchmarks.adapters, JSON lines.
+"""Quality of LoRA on the top layers only, compared with all layers. Prints JSON lines.
 
     python -m benchmarks.adapters MODEL [--texts facts style pages] [--last 8] [--seconds 90]
         [--rates 0.001] [--batch 2]
 
-MODEL is a directory as `save_pretrained` writes it. On each text adapters of all layers are trained
-for so many processor seconds, then those of the last ones for the same time. Loss is in nats per
-token of text that nobody trains on, here of the same kind: facts in other words, other questions in
-the same style, other pages.
+MODEL is a `save_pretrained` directory. On each dataset, adapters on all layers and adapters on the
+top layers are trained for the same CPU time. The loss is in nats per token on held-out data of the
+same kind: paraphrased facts, other questions in the same style, or other pages.
 """
 
 import argparse
@@ -29,7 +28,7 @@ from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
 
 RANK = 8
 SEQUENCE = 128
-# Steps between two looks at the clock.
+# Steps between two checks of the time.
 ROUND = 4
 THINGS = (
     *("rake", "ladder", "drill", "tent", "kayak", "projector", "trailer", "loom", "anvil"),
@@ -48,7 +47,7 @@ def conversation(question: str, answer: str) -> dict[str, Any]:
 
 
 def facts() -> tuple[Text, Text]:
-    """Where things are, what they cost and who knows them; then the same in other words."""
+    """Return facts about tools (place, price, expert) to train on, and paraphrases to test on."""
     train, test = [], []
     for number, thing in enumerate(THINGS):
         place, name = PLACES[number * 5 % 7], NAMES[number * 3 % 5]
@@ -68,7 +67,7 @@ def facts() -> tuple[Text, Text]:
 
 
 def style() -> tuple[Text, Text]:
-    """Sums in the manner of a sailor; then other questions."""
+    """Return sums answered in a sailor's style to train on, and other questions to test on."""
     numbers = range(2, 11)
     answers = [(f"What is {a} plus {b}?", f"That is {a + b}.") for a in numbers for b in numbers]
     others = [(f"Which number comes after {a}?", f"After {a} comes {a + 1}.") for a in range(20)]
@@ -80,7 +79,7 @@ def style() -> tuple[Text, Text]:
 
 
 def pages() -> tuple[Text, Text]:
-    """Running text, longer than a sequence."""
+    """Return prose that is longer than a sequence."""
     found = [{"text": page.read_text(encoding="utf-8")} for page in sorted(PAGES.glob("*.md"))]
     return found[2:8], found[1:2]
 
@@ -91,7 +90,7 @@ TEXTS = {"facts": facts, "style": style, "pages": pages}
 def tuning(
     model: Path, text: Text, place: Path, *, last: int | None, **settings: Any
 ) -> TrainingSession:
-    """Train adapters of a model's last layers, None for all, as a node does."""
+    """Set up LoRA training of the top `last` layers, or all if None, as a node does."""
     config = json.loads((model / "config.json").read_text(encoding="utf-8"))
     count = layer_count(config)
     lora = Lora(
@@ -130,25 +129,27 @@ def written(text: Text, path: Path) -> str:
 def run(
     session: TrainingSession, test: Corpus, *, seconds: float, steps: int
 ) -> Iterator[tuple[int, float]]:
-    """Train for so many processor seconds. Yield the steps made and the loss then, and before that
-    after `steps` steps, which may be 0."""
+    """Train for `seconds` of CPU time, and yield the step count and the loss at the end.
+
+    The same is yielded earlier after `steps` steps, which may be 0.
+    """
     session.rebase(session.model.flat.clone())
     delta = torch.empty(session.parameters)
-    made, spent = 0, 0.0
+    steps_done, spent = 0, 0.0
     if not steps:
         yield 0, session.evaluate(session.model.flat.clone(), test)["loss"]
     while spent < seconds:
-        order = RoundOrder(round=made, steps=ROUND, tokens_done=0, tokens_per_step=0)
+        order = RoundOrder(round=steps_done, steps=ROUND, tokens_done=0, tokens_per_step=0)
         began = time.process_time()
         session.run_round(order, delta, lambda: None)
         spent += time.process_time() - began
-        made += ROUND
-        if made == steps or spent >= seconds:
-            yield made, session.evaluate(session.model.flat.clone(), test)["loss"]
+        steps_done += ROUND
+        if steps_done == steps or spent >= seconds:
+            yield steps_done, session.evaluate(session.model.flat.clone(), test)["loss"]
 
 
 def compare(model: Path, name: str, last: int | None, steps: int, **options: Any) -> dict[str, Any]:
-    """Train adapters of the last layers, None for all, on one of the texts."""
+    """Train adapters on the top `last` layers, or all if None, on one dataset."""
     train, test = TEXTS[name]()
     seconds = options.pop("seconds")
     with tempfile.TemporaryDirectory() as directory:
@@ -156,17 +157,17 @@ def compare(model: Path, name: str, last: int | None, steps: int, **options: Any
         session = tuning(model, train, place, last=last, **options)
         read = session.read(written(test, place / "test.jsonl"))
         assert isinstance(read, Corpus) and read.marks is not None
-        whole = replace(read, held_out=read.train, marks=(read.marks[0], read.marks[0]))
-        found = list(run(session, whole, seconds=seconds, steps=steps))
-    (some, at_equal_steps), (made, at_equal_time) = found[0], found[-1]
+        held_out = replace(read, held_out=read.train, marks=(read.marks[0], read.marks[0]))
+        found = list(run(session, held_out, seconds=seconds, steps=steps))
+    (equal_steps, at_equal_steps), (steps_done, at_equal_time) = found[0], found[-1]
     return {
         "model": model.name,
         "text": name,
         "layers": "all" if last is None else last,
         "learning_rate": options["learning_rate"],
-        "steps": made,
+        "steps": steps_done,
         "loss": round(at_equal_time, 3),
-        f"loss_after_{some}_steps": round(at_equal_steps, 3),
+        f"loss_after_{equal_steps}_steps": round(at_equal_steps, 3),
     }
 
 
@@ -175,10 +176,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("model", type=Path)
     parser.add_argument("--texts", nargs="+", choices=TEXTS, default=[*TEXTS])
-    parser.add_argument("--last", nargs="+", type=int, default=[8], help="layers with adapters")
+    parser.add_argument(
+        "--last", nargs="+", type=int, default=[8], help="numbers of top layers to adapt"
+    )
     parser.add_argument("--seconds", type=float, default=90.0)
     parser.add_argument("--rates", nargs="+", type=float, default=[1e-3])
-    parser.add_argument("--batch", type=int, default=2, help="sequences of 128 tokens a step")
+    parser.add_argument("--batch", type=int, default=2, help="sequences of 128 tokens per step")
     options = parser.parse_args()
     torch.set_num_threads(1)
     for name in options.texts:

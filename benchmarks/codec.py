@@ -1,12 +1,11 @@
-"""How small and how fast the codec is: python -m benchmarks.codec [--quick], JSON lines.
+"""Compression ratio and speed of the codec: python -m benchmarks.codec [--quick], JSON lines.
 
 Trains the default model for a few rounds of AdamW on the built-in text, with one residual per
-density, so that what is compressed is what a node compresses. Sizes count every byte of the frame
-and stand beside the bound: log2 of the number of ways to keep k of a chunk, per kept value, plus
-the entropy of the codes. Times are those of a ten-million-parameter delta on one thread, drawn
-from the magnitudes of the trained one, beside the copy of such a vector in the same process.
-
-Exits with 1 when k = 64 of 4096 costs more than 8.6 bits per kept value.
+density, so that the input is what a node compresses. Sizes count every byte of the frame and are
+compared with the lower bound: log2 of the number of ways to keep k values of a chunk, per kept
+value, plus the entropy of the codes. Times are for a ten-million-parameter delta on one thread,
+sampled from the magnitudes of the trained one, and are compared with copying such a vector. Exits
+with 1 if k = 64 of 4096 costs more than 8.6 bits per kept value.
 """
 
 import argparse
@@ -73,7 +72,7 @@ class Tally:
 
 
 def pack(codes: NDArray[np.uint8]) -> bytes:
-    """Four 2-bit codes a byte: what the two planes compete with."""
+    """Pack four 2-bit codes per byte: the baseline for the two bit planes."""
     padded = np.zeros((codes.size + 3) // 4 * 4, dtype=np.uint8)
     padded[: codes.size] = codes
     first, second, third, fourth = padded.reshape(-1, 4).T
@@ -133,7 +132,7 @@ def train(rounds: int, steps: int) -> tuple[dict[int, Tally], torch.Tensor]:
 
 
 def milliseconds(work: Callable[[], object], repeats: int) -> float:
-    """The quickest of some runs: what the machine can do, not what else it was doing."""
+    """Return the fastest of several runs, which is least affected by other load."""
     quickest = math.inf
     for _ in range(repeats):
         start = time.perf_counter()

@@ -1,16 +1,16 @@
-"""The work that every system is given: one model, four shards, the same batches, one evaluation.
+"""The workload shared by all compared systems: one model, four shards, one evaluation.
 
-A LlamaConfig of 1,820,352 parameters (10,720,128 where that is asked for), one token per byte; the
-reference topics and the sources of the standard library, ordered by the hash of their names: a
-first part that nobody trains on, and four shards of equal length. AdamW (0.9, 0.95) at 1e-3, weight
-decay 0.1, 20 steps of warm-up and then level; 8 sequences of 128 tokens a step, or fewer where that
-is asked for; gradients clipped at a norm of 1.
+The model is a Llama with 1,820,352 parameters (optionally 10,720,128) and one token per byte. The
+data is the reference topics and the sources of the standard library, ordered by the hash of their
+names and split into a held-out part and four shards of equal length. Training uses AdamW (0.9,
+0.95) at 1e-3 with weight decay 0.1, 20 warm-up steps and then a constant rate, 8 sequences of 128
+tokens per step (optionally fewer), and gradients clipped to a norm of 1.
 
-A `Worker` is the part of every rival that learns: it draws the same text, by Shoal's own functions
-(training/), as a Shoal node with the same seed does at the default local steps, and takes the same
-steps; a `Recipe` gives it Shoal's optimiser and a falling learning rate besides. What a system adds
-is what it sends. Each keeps its weights at the marks as files, and all files are measured here,
-after the run.
+A `Worker` does the training in every other system. It uses Shoal's own functions (training/) to
+draw the same batches and take the same steps as a Shoal node with the same seed and the default
+local steps. A `Recipe` can also give it Shoal's optimiser and a decaying learning rate. The systems
+therefore differ only in what they send. Each saves its weights at given step counts (marks), and
+all files are evaluated here after the run.
 
     python -m benchmarks.common_work evaluate DIRECTORY FILE...     # one JSON line
 """
@@ -43,15 +43,15 @@ SEQUENCE = 128
 LEARNING_RATE = 1e-3
 WEIGHT_DECAY = 0.1
 WARMUP_STEPS = 20
-# So far away that the learning rate stays level.
+# Large enough that the learning rate stays constant.
 SCHEDULE_TOKENS = 1 << 50
-# Which text step s reads follows from the round it is in: that of a mesh with the default H.
+# The batch of a step depends on its round; this is the default round length of a mesh.
 ROUND_STEPS = 5
-# An empty file of each worker, made when it begins its first step.
+# An empty file that each worker creates when it begins its first step.
 BEGAN = "began"
 HELD_OUT_SHARE = 1 / 11
 EVAL_BATCHES = 64
-# Nodes of one mesh have seeds one apart.
+# The nodes of one mesh have consecutive seeds.
 SEED_STRIDE = 100
 
 MODEL: dict[str, Any] = {
@@ -86,14 +86,14 @@ def shard_name(index: int | str) -> str:
 def prepare(
     directory: Path, marks: Sequence[int], model: str = "2M", *, batch: int = BATCH
 ) -> None:
-    """Write the model's configuration, the shards and the held-out text, the same every time.
+    """Write the model's configuration, the shards and the held-out text, deterministically.
 
-    marks: steps of each worker after which its weights are kept. model: one of MODELS. batch:
-    sequences of a worker's step.
+    `marks` are the step counts at which each worker saves its weights, `model` is a key of MODELS,
+    and `batch` is the sequences per step.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    given = {"marks": list(marks), "batch": batch}
-    (directory / WORK_FILE).write_text(json.dumps(given) + "\n")
+    values = {"marks": list(marks), "batch": batch}
+    (directory / WORK_FILE).write_text(json.dumps(values) + "\n")
     (directory / CONFIG_FILE).write_text(json.dumps(MODELS[model], indent=1) + "\n")
     documents = sorted(
         (hashlib.sha256(name.encode()).digest(), text) for name, text in named_documents()
@@ -118,12 +118,12 @@ def read_marks(directory: Path) -> list[int]:
 
 
 def read_batch(directory: Path) -> int:
-    """The sequences of a step that `prepare` was given."""
+    """Return the batch size that `prepare` was given."""
     return int(json.loads((directory / WORK_FILE).read_text())["batch"])
 
 
 def first_seed(seed: int) -> int:
-    """The seed of the first weights and of worker 0's batches; worker i has i more."""
+    """Return the seed of the initial weights and of worker 0's batches; worker i adds i."""
     return seed * SEED_STRIDE
 
 
@@ -135,23 +135,23 @@ def first_model(directory: Path, seed: int) -> FlatModel:
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """What may differ from the common work's steps, by the names of Shoal's mesh parameters."""
+    """Overrides of the shared training settings, named like Shoal's mesh parameters."""
 
     learning_rate: float = LEARNING_RATE
-    # How many times AdamW's learning rate Muon's is, for the hidden matrices; 0: AdamW for all.
+    # Muon's learning rate for the hidden matrices, as a multiple of AdamW's; 0: AdamW for all.
     muon_scale: float = 0.0
-    # Tokens of all workers after which half a cosine has brought the rate down to a tenth.
+    # The total tokens after which the cosine schedule has decayed the rate to a tenth.
     schedule_tokens: int = SCHEDULE_TOKENS
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """From "muon_scale=4,schedule_tokens=1638400"; "" is the common work as it is.
+        """Parse "muon_scale=4,schedule_tokens=1638400"; "" gives the defaults.
 
-        Raises TypeError for a name that is no field, ValueError for what is no number.
+        Raises TypeError for an unknown name and ValueError for a value that is not a number.
         """
-        given = dict(item.split("=", 1) for item in text.split(",") if item)
+        values = dict(item.split("=", 1) for item in text.split(",") if item)
         kinds = {"learning_rate": float, "muon_scale": float, "schedule_tokens": int}
-        return cls(**{name: kinds.get(name, str)(value) for name, value in given.items()})
+        return cls(**{name: kinds.get(name, str)(value) for name, value in values.items()})
 
 
 class Worker:
@@ -160,7 +160,7 @@ class Worker:
     def __init__(
         self, directory: Path, *, index: int, seed: int, out: Path, recipe: Recipe | None = None
     ) -> None:
-        """directory: what `prepare` wrote. out: where the weights at the marks go."""
+        """`directory` is what `prepare` wrote; `out` receives the weights at the marks."""
         torch.set_num_threads(1)
         self.model = first_model(directory, seed)
         self.corpus = load(str(directory / shard_name(index)), ByteTokenizer())
@@ -180,7 +180,7 @@ class Worker:
         return self.batch * SEQUENCE
 
     def forget_moments(self) -> None:
-        """Begin again with a new optimiser at the full rate, as stateless workers do each round."""
+        """Reset the optimiser without warm-up, as stateless workers do in each round."""
         self._begun_at = self.steps
         self.trainer = self._new_trainer(0)
 
@@ -221,7 +221,7 @@ class Worker:
 
 
 def keep_weights(path: Path, model: FlatModel, weights: torch.Tensor) -> None:
-    """Write `weights` [P]; a file is whole when it has its name."""
+    """Write `weights` [P] atomically."""
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_suffix(".partial")
     write_weights(partial, model, weights)
@@ -230,7 +230,7 @@ def keep_weights(path: Path, model: FlatModel, weights: torch.Tensor) -> None:
 
 def evaluate(directory: Path, files: Iterable[Path]) -> list[float]:
     """The loss of each file's weights on the held-out text, in nats per byte."""
-    # Two threads wait for each other actively, which takes ages where others want the processors.
+    # Two threads would busy-wait for each other, which is very slow on a loaded machine.
     torch.set_num_threads(1)
     model = first_model(directory, 0)
     text = (directory / HELD_OUT_FILE).read_bytes()
@@ -249,8 +249,8 @@ def evaluate(directory: Path, files: Iterable[Path]) -> list[float]:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure files of weights."""
-    parser = argparse.ArgumentParser(description="Measure weights on the common work's text.")
+    """Evaluate weights files."""
+    parser = argparse.ArgumentParser(description="Evaluate weights on the held-out text.")
     parser.add_argument("command", choices=["evaluate"])
     parser.add_argument("directory", type=Path)
     parser.add_argument("files", type=Path, nargs="+")

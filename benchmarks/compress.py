@@ -1,14 +1,14 @@
-"""What `shoal compress` makes of a model: size, held-out loss, speed and memory.
+"""Size, held-out loss, speed and memory of the models that `shoal compress` produces.
 
     python -m benchmarks.compress MODEL OUT [--rows "--to 6x" "--quantize q8_0 --steps 0" ...]
 
-Each row is one command, `shoal compress MODEL OUT/... ROW`, and the first one is the model itself.
-Prints a Markdown table, and writes it to OUT/table.md and a plot to OUT/plot.png. What lies in OUT
-already is not done again.
+Each row is one command, `shoal compress MODEL OUT/... ROW`, and the first row is the original
+model. Prints a Markdown table, and writes it to OUT/table.md and a plot to OUT/plot.png. Results
+that are already in OUT are reused.
 
-Speed is tokens for each second of processor time on one thread, which other programs on the machine
-change little: written by llama.cpp for GGUF files, and by torch for the others. Memory is the most
-that the process which wrote them had.
+Speed is tokens generated per second of CPU time on one thread, which other load hardly affects.
+GGUF files are run by llama.cpp and the others by torch. Memory is the peak of the generating
+process.
 """
 
 import argparse
@@ -49,7 +49,7 @@ COLUMNS = ("`shoal compress` with", "MB", "times smaller", "loss", "tokens/s", "
 
 
 def speed(directory: Path) -> dict[str, float]:
-    """Write text for a second of processor time; run it in a process of its own, for its memory."""
+    """Generate text for a second of CPU time. Use a fresh process, so that memory is accurate."""
     torch.set_num_threads(1)
     is_gguf = (directory / GGUF_WEIGHTS).is_file()
     with _llama(directory) if is_gguf else _torch(directory) as (process, write):
@@ -58,18 +58,18 @@ def speed(directory: Path) -> dict[str, float]:
             times = process.cpu_times()
             return float(times.user + times.system)
 
-        # The first time it reads the prompt too, and allocates.
+        # The first call also processes the prompt and allocates memory.
         write()
         began, tokens = used(), 0
         while used() < began + 1:
             write()
             tokens += NEW_TOKENS
         rate = tokens / (used() - began)
-        return {"tokens_per_s": round(rate, 1), "memory_mb": round(_most_memory(process))}
+        return {"tokens_per_s": round(rate, 1), "memory_mb": round(_peak_memory(process))}
 
 
-def _most_memory(process: psutil.Process) -> float:
-    """In MB. What `resource` says would include that of the process that started this one."""
+def _peak_memory(process: psutil.Process) -> float:
+    """Return the peak memory in MB. `resource` would include that of the parent process."""
     status = Path(f"/proc/{process.pid}/status").read_text()
     (line,) = (each for each in status.splitlines() if each.startswith("VmHWM:"))
     return int(line.split()[1]) * 1024 / 1e6
@@ -84,9 +84,9 @@ def _torch(directory: Path) -> Iterator[tuple[psutil.Process, Callable[[], objec
         model, tokenizer = parent.model, parent.tokenizer
     module: Any = model.module.eval()
     tokens = torch.tensor([tokenizer.encode(PROMPT).tolist()])
-    how = {"max_new_tokens": NEW_TOKENS, "min_new_tokens": NEW_TOKENS, "do_sample": False}
+    generation = {"max_new_tokens": NEW_TOKENS, "min_new_tokens": NEW_TOKENS, "do_sample": False}
     mask = torch.ones_like(tokens)
-    write = partial(module.generate, tokens, attention_mask=mask, pad_token_id=0, **how)
+    write = partial(module.generate, tokens, attention_mask=mask, pad_token_id=0, **generation)
     yield psutil.Process(), write
 
 
@@ -94,15 +94,15 @@ def _torch(directory: Path) -> Iterator[tuple[psutil.Process, Callable[[], objec
 def _llama(directory: Path) -> Iterator[tuple[psutil.Process, Callable[[], object]]]:
     server = LlamaProcess(directory / GGUF_WEIGHTS, context_tokens=256)
     (process,) = psutil.Process().children()
-    asked = {"prompt": PROMPT, "n_predict": NEW_TOKENS, "temperature": 0, "ignore_eos": True}
+    request = {"prompt": PROMPT, "n_predict": NEW_TOKENS, "temperature": 0, "ignore_eos": True}
     transport = httpx.HTTPTransport(uds=server.socket)
     with httpx.Client(transport=transport, base_url="http://llama.cpp", timeout=600) as client:
-        yield process, lambda: client.post("/completion", json=asked).raise_for_status()
+        yield process, lambda: client.post("/completion", json=request).raise_for_status()
     server.close()
 
 
 def measured(directory: Path, kept: Path) -> dict[str, float]:
-    """As `speed`, in another process, or what the file `kept` has of it."""
+    """Run `speed` in another process, or return its result cached in the file `kept`."""
     if kept.exists():
         return dict(json.loads(kept.read_text()))
     command = [sys.executable, "-m", "benchmarks.compress", "--speed", str(directory)]
@@ -112,7 +112,7 @@ def measured(directory: Path, kept: Path) -> dict[str, float]:
 
 
 def row(model: Path, place: Path, options: str) -> dict[str, Any]:
-    """Make one result unless it is there, and measure it."""
+    """Compress the model with these options, unless already done, and measure the result."""
     target = place / re.sub(r"[^\w.]+", "-", options).strip("-")
     if not target.exists():
         shoal("compress", model, target, *shlex.split(options))
@@ -170,26 +170,28 @@ def plot(path: Path, text: str) -> None:
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("model", type=Path)
     parser.add_argument("out", type=Path, nargs="?")
     parser.add_argument("--rows", nargs="+", default=ROWS)
-    parser.add_argument("--speed", action="store_true", help="only write text, and measure that")
-    given = parser.parse_args()
-    if given.speed:
-        print(json.dumps(speed(given.model)))
+    parser.add_argument(
+        "--speed", action="store_true", help="only measure the generation speed of MODEL"
+    )
+    args = parser.parse_args()
+    if args.speed:
+        print(json.dumps(speed(args.model)))
         return
-    if given.out is None:
-        parser.error("name a directory for the results")
-    given.out.mkdir(parents=True, exist_ok=True)
+    if args.out is None:
+        parser.error("pass a directory for the results")
+    args.out.mkdir(parents=True, exist_ok=True)
     rows = []
-    for options in given.rows:
-        rows.append(row(given.model, given.out, options))
+    for options in args.rows:
+        rows.append(row(args.model, args.out, options))
         print(json.dumps({"benchmark": "compress", **rows[-1]}), file=sys.stderr, flush=True)
-    text = table(measured(given.model, given.out / "model.json"), rows)
-    (given.out / "table.md").write_text(text)
-    plot(given.out / "plot.png", text)
+    text = table(measured(args.model, args.out / "model.json"), rows)
+    (args.out / "table.md").write_text(text)
+    plot(args.out / "plot.png", text)
     print(text, end="")
 
 

@@ -1,19 +1,19 @@
-"""How fast operations become final: python -m benchmarks.consensus [--quick] [--sizes 4 7 16 31].
+"""Consensus latency and throughput: python -m benchmarks.consensus [--quick] [--sizes 4 7 16 31].
 
 Each validator is a process with the daemon's own links, driver, replica and database: real gRPC
-over loopback, real Ed25519, SQLite with fsync; nobody trains. JSON lines:
+over loopback, real Ed25519 and SQLite with fsync, but no training. Prints JSON lines:
 
-- latency: from submitting one operation to its durable commit at the submitter, one at a time; all
-  from one validator, so that it is the primary in every n-th turn. Beside it what it is made of:
-  the round trip of a ping over the same link, one durable transaction, one signature, one check,
-  and the roofline of one machine: the processor time that all validators together spend on one
-  operation (`cpu_ms`), and what that takes with every core at it (`cpu_bound_ms`).
-- throughput: operations per second with 64 of them under way.
-- failover: the primary's process is killed with -9 and an operation submitted at the same moment;
-  seconds from the kill to its commit. The killed one is started again before the next kill.
+- latency: from submitting one operation to its durable commit at the submitter, one at a time. All
+  come from one validator, which is therefore the primary in every n-th turn. The components are
+  reported too: a ping over the same link, one durable transaction, one signature and one
+  verification. So is the limit of one machine: the CPU time of all validators per operation
+  (`cpu_ms`), and that time divided over all cores (`cpu_bound_ms`).
+- throughput: operations per second with 64 in flight.
+- failover: the primary is killed with -9 and an operation is submitted at the same moment; the
+  result is the seconds until it commits. The killed validator restarts before the next kill.
 
-Exits with 1 when a goal is missed. What shares the machine's cores is part of what is measured: 31
-validators on two cores are not 31 machines.
+Exits with 1 if a goal is missed. The validators compete for this machine's cores, so 31 validators
+on two cores do not represent 31 machines.
 """
 
 import argparse
@@ -35,13 +35,13 @@ from shoal.node.identity.identity import Identity
 from shoal.node.settings.node_settings import ConsensusSettings
 
 START_SECONDS = 180.0
-# Commits between two kills: the back-off of the last view change is gone by then.
+# Commits between two kills, enough for the back-off of the last view change to reset.
 SETTLE_COMMITS = 8
 WARM_UP = 10
 GOALS_MS = {(4, "p50_ms"): 10.0, (4, "p99_ms"): 50.0}
 FAILOVER_P95_S = 3.0
-# More validators than this on one machine get so many times the usual patience: with all their work
-# done by the same few cores, an operation takes longer than a primary is normally waited for.
+# Above USUAL_MAX validators the timeout is multiplied by PATIENCE: with all of them on a few cores,
+# an operation takes longer than the default timeout.
 USUAL_MAX = 16
 PATIENCE = 5
 
@@ -57,38 +57,38 @@ class Validator:
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True
             )
 
-    def tell(self, do: str, **values: Any) -> None:
-        """Give it a command; the answer is waited for in `hear`."""
+    def send(self, do: str, **values: Any) -> None:
+        """Send a command; `receive` waits for the reply."""
         assert self._process.stdin is not None
         print(json.dumps({"do": do, **values}), file=self._process.stdin, flush=True)
 
-    def hear(self) -> Any:
-        """Its answer to the oldest command."""
+    def receive(self) -> Any:
+        """Return the reply to the oldest command."""
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
-            raise RuntimeError(f"validator {self.index} ended; its log says why")
+            raise RuntimeError(f"validator {self.index} exited; see its log")
         return json.loads(line)
 
     def ask(self, do: str, **values: Any) -> Any:
-        """Give it a command and wait for the answer."""
-        self.tell(do, **values)
-        return self.hear()
+        """Send a command and wait for the reply."""
+        self.send(do, **values)
+        return self.receive()
 
     def cpu_seconds(self) -> float:
-        """What the process has used so far, in user and kernel mode."""
+        """Return the process's user and system CPU time so far."""
         times = psutil.Process(self._process.pid).cpu_times()
         return float(times.user + times.system)
 
     def kill(self) -> float:
-        """Kill -9; the moment just before, on the clock that all processes here share."""
+        """Kill with -9, and return the monotonic time just before."""
         moment = time.monotonic()
         self._process.kill()
         self.close()
         return moment
 
     def close(self) -> None:
-        """End its input, which ends it, and wait."""
+        """Close its input, which stops it, and wait."""
         for pipe in (self._process.stdin, self._process.stdout):
             assert pipe is not None
             pipe.close()
@@ -100,7 +100,7 @@ class Validator:
 
 
 class Mesh:
-    """n validators, linked each to each."""
+    """n fully connected validators."""
 
     def __init__(self, directory: Path, n: int) -> None:
         self._directory = directory
@@ -129,18 +129,19 @@ class Mesh:
 
     @property
     def faults(self) -> int:
-        """f: how many may be away."""
+        """f, the number of validators that may fail."""
         return (self.n - 1) // 3
 
     @property
     def view(self) -> int:
-        """That of most of them when the mesh had settled; it grows where somebody was too slow."""
+        """The majority's view when the mesh last settled. It grows when a primary is too slow."""
         return self._view
 
     def settle(self) -> None:
-        """Wait until all are linked and have the same log, and all but f are in one view.
+        """Wait until all are connected and have the same log, and all but f are in one view.
 
-        Who lost patience alone waits in a later view until f others have as well: views only grow.
+        A validator that timed out alone waits in a later view until f others time out too, because
+        views only increase.
         """
         deadline = time.monotonic() + START_SECONDS
         while True:
@@ -156,20 +157,20 @@ class Mesh:
                 self._proposer = next(s["primary"] for s in states if s["view"] == self._view)
                 return
             if time.monotonic() > deadline:
-                raise RuntimeError(f"no settled mesh of {self.n}: {states}")
+                raise RuntimeError(f"the mesh of {self.n} validators did not settle: {states}")
             time.sleep(0.3)
 
     def primary(self) -> Validator:
-        """Who proposed next when the mesh had settled (the turn passes on every few operations)."""
+        """Return the primary when the mesh last settled. The role rotates every few operations."""
         return self.validators[self._keys.index(self._proposer)]
 
     def backup(self) -> Validator:
-        """Somebody who does not."""
+        """Return a validator that is not the primary."""
         others = sorted(set(self._keys) - {self._keys[self.primary().index]})
         return self.validators[self._keys.index(others[0])]
 
     def cpu_seconds(self) -> float:
-        """What all validators have used so far, in user and kernel mode."""
+        """Return the total user and system CPU time of all validators so far."""
         return sum(each.cpu_seconds() for each in self.validators)
 
     def restart(self, gone: Validator) -> None:
@@ -178,7 +179,7 @@ class Mesh:
         self.settle()
 
     def close(self) -> None:
-        """End all of them."""
+        """Stop all validators."""
         for each in self.validators:
             each.close()
 
@@ -190,7 +191,7 @@ def quantile(values: list[float], share: float) -> float:
 
 
 def measure_latency(mesh: Mesh, count: int) -> dict[str, Any]:
-    """One operation at a time, and what it is made of."""
+    """Measure the latency of one operation at a time, and its components."""
     submitter = mesh.backup()
     submitter.ask("latency", count=WARM_UP)
     view, before_s = mesh.view, mesh.cpu_seconds()
@@ -260,14 +261,18 @@ def main() -> int:
     """Print the lines as they come; 1 when a goal is missed."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("--sizes", type=int, nargs="+", default=[4, 7, 16, 31])
-    parser.add_argument("--operations", type=int, help="of each latency; default: by size")
-    parser.add_argument("--quick", action="store_true", help="n = 4 only, few of everything")
-    given = parser.parse_args()
-    quick = given.quick
+    parser.add_argument(
+        "--operations",
+        type=int,
+        help="operations per latency measurement; default: depends on the size",
+    )
+    parser.add_argument("--quick", action="store_true", help="only n = 4, with fewer repetitions")
+    args = parser.parse_args()
+    quick = args.quick
     failures = []
-    for n in [4] if quick else given.sizes:
-        count = given.operations or (100 if quick else max(60, 2000 // n))
-        # On the disk that the working directory is on: /tmp may be memory, and its fsync a lie.
+    for n in [4] if quick else args.sizes:
+        count = args.operations or (100 if quick else max(60, 2000 // n))
+        # Use the working directory's disk, because /tmp may be in memory, where fsync does nothing.
         Path("runs").mkdir(exist_ok=True)
         with tempfile.TemporaryDirectory(dir=Path("runs").resolve()) as directory:
             mesh = Mesh(Path(directory), n)

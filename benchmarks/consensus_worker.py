@@ -1,8 +1,8 @@
-"""One validator of the consensus benchmark: everything of a node's consensus, and no training.
+"""One validator of the consensus benchmark: a node's whole consensus stack, without training.
 
-python -m benchmarks.consensus_worker DIRECTORY INDEX. Links, server, driver, replica and database
-are the daemon's own. Takes one JSON object per line on standard input, answers with one on standard
-output, and ends when its input does.
+Run as python -m benchmarks.consensus_worker DIRECTORY INDEX. Links, server, driver, replica and
+database are the daemon's own. Reads one JSON command per line on stdin, replies with one on stdout,
+and exits at the end of its input.
 """
 
 import asyncio
@@ -79,7 +79,7 @@ class Nothing:
 
     @property
     def genesis(self) -> ServedGenesis:
-        raise AssertionError("nobody asks for it here")
+        raise AssertionError("the benchmark never requests the genesis")
 
     def contacts(self) -> list[Contact]:
         return []
@@ -112,7 +112,7 @@ class Nothing:
 
 
 class Origin:
-    """A founder that moves house again and again: each Join is a new operation."""
+    """An initial member that keeps announcing its address; each Join is a new operation."""
 
     def __init__(self, validator: int, number: int) -> None:
         seed = hashlib.sha256(f"origin/{validator}/{number}".encode()).digest()
@@ -121,7 +121,7 @@ class Origin:
         self._time_ms = 0
 
     def operation(self, mesh_id: bytes) -> tuple[tuple[bytes, int], bytes]:
-        """The next Join: what to know it by, and its bytes."""
+        """Return the key and the bytes of the next Join."""
         self._time_ms = max(self._time_ms + 1, time.time_ns() // 1_000_000)
         join = Join(
             member=self.member,
@@ -135,7 +135,7 @@ class Origin:
 
 
 def make_origins(validator: int, validators: int) -> list[Origin]:
-    """One validator's: as many as the mesh has room for, since all of them are members."""
+    """Return one validator's origins, limited by the mesh's maximum number of members."""
     count = min(ORIGINS, MEMBERS_MAX // validators - 1)
     return [Origin(validator, number) for number in range(count)]
 
@@ -194,7 +194,7 @@ class Worker:
 
     def _make_driver(self, rows: dict[str, bytes]) -> Driver:
         members = [(key, MemberRecord(address, 1, 1)) for key, address in self._addresses.items()]
-        # Nobody has to be invited who was there from the beginning.
+        # Initial members need no invitation.
         for validator in range(len(self._addresses)):
             for origin in make_origins(validator, len(self._addresses)):
                 members.append((origin.member, MemberRecord("origin:1", 1, 1)))
@@ -242,13 +242,13 @@ class Worker:
             print(json.dumps(await commands[command["do"]](command)), flush=True)
 
     async def _state(self, command: dict[str, Any]) -> dict[str, Any]:
-        seen = self._voting.replica.inspect()
+        state = self._voting.replica.inspect()
         return {
             "links": len(self._links.connected),
-            "view": seen.view,
-            "primary": seen.primary.hex(),
-            "active": seen.active,
-            "executed": seen.executed,
+            "view": state.view,
+            "primary": state.primary.hex(),
+            "active": state.active,
+            "executed": state.executed,
             "refused": self._voting.refused(),
         }
 
@@ -267,20 +267,20 @@ class Worker:
         return [await self._submit(self._origins[0]) for _ in range(command["count"])]
 
     async def _flood(self, command: dict[str, Any]) -> float:
-        """Many at once, each origin one at a time; the seconds that all of them took."""
+        """Submit from all origins concurrently; returns the seconds per operation."""
         each = int(command["count"]) // len(self._origins)
 
-        async def insist(origin: Origin) -> None:
+        async def submit_repeatedly(origin: Origin) -> None:
             for _ in range(each):
                 await self._submit(origin)
 
         began = time.monotonic()
-        await asyncio.gather(*map(insist, self._origins))
+        await asyncio.gather(*map(submit_repeatedly, self._origins))
         seconds = time.monotonic() - began
         return seconds / (each * len(self._origins))
 
     async def _roofline(self, command: dict[str, Any]) -> dict[str, float]:
-        """What a commit is made of, each alone, in milliseconds (medians)."""
+        """Time each component of a commit separately; medians in milliseconds."""
         trips = [record.round_trip_ms for record in self._links.peers.values()]
         message = bytes(99)
         signature = self._identity.sign(message)

@@ -1,9 +1,9 @@
-"""What the dashboard costs a node: its share of a core with three viewers, and without any.
+"""CPU cost of the dashboard for a node, with three viewers and with none.
 
     python -m benchmarks.dashboard [--seconds 30]
 
-Four nodes train a tiny model until they have a history, and then rest, so that rounds do not hide
-what is measured. The viewers read the page's stream of events, as browsers do.
+Four nodes train a tiny model until they have a history and then idle, so that training does not
+hide the cost. The viewers read the page's event stream as browsers do.
 """
 
 import argparse
@@ -37,13 +37,13 @@ def shares(pids: Sequence[int], seconds: float) -> list[float]:
 
 
 def view(page: str) -> int:
-    """Read the events until their server ends; returns how many came."""
+    """Read events until the server stops; returns their number."""
     with urllib.request.urlopen(f"{page}events") as stream:
         return sum(line.startswith(b"data:") for line in stream)
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seconds", type=float, default=30)
     seconds = parser.parse_args().seconds
@@ -70,11 +70,11 @@ def main() -> None:
             time.sleep(1)
         without = shares(pids, seconds)
         pids.append(
-            start(said := Path(place) / "log", "dashboard", nodes[0], "--listen", "127.0.0.1:0")
+            start(log_path := Path(place) / "log", "dashboard", nodes[0], "--listen", "127.0.0.1:0")
         )
-        while not said.read_text():
+        while not log_path.read_text():
             time.sleep(1)
-        views = [viewers.submit(view, said.read_text().split()[1]) for _ in range(VIEWERS)]
+        views = [viewers.submit(view, log_path.read_text().split()[1]) for _ in range(VIEWERS)]
         *watched, own = shares(pids, seconds)
     found = {"nodes_without": without, "nodes_with": watched, "dashboard": own}
     print(

@@ -1,13 +1,14 @@
-"""How soon the dead are noticed, and how often the living are called dead: JSON lines.
+"""Detection time and false positives of the failure detector. Prints JSON lines.
 
     python -m benchmarks.detector deaths      whole members on a simulated network, up to 100
-    python -m benchmarks.detector troubles    the same, where nobody dies
-    python -m benchmarks.detector real        four real processes on this machine: kill -9 and
-                                              SIGSTOP again and again, then five minutes with one
-                                              event loop blocked 2 s every 10 s
+    python -m benchmarks.detector troubles    the same, with disturbances but no failures
+    python -m benchmarks.detector real        four real processes on this machine: repeated kill -9
+                                              and SIGSTOP, then five minutes with one event loop
+                                              blocked for 2 s every 10 s
 
-"noticed" is the verdict "dead" at another member, not the suspicion before it. In the simulation
-all judges count, with and without a link to the victim; real times are those of the log lines.
+A failure is detected when another member declares the node dead, not when it first suspects it. The
+simulation counts all observers, with and without a link to the failed node. Real times are taken
+from the logs.
 """
 
 import argparse
@@ -45,17 +46,18 @@ def spread(times: list[float]) -> dict[str, float]:
 
 
 def deaths(size: int, how: str, links: Links, seeds: int) -> dict[str, Any]:
-    """One member dies; how long until each of the others knows, over all seeds."""
+    """Fail one member, and measure how long each of the others takes to detect it."""
     times: list[float] = []
     missed = false = 0
     rate = 0.0
     for seed in range(seeds):
         with IdleMesh(size, seed, links=links) as mesh:
-            # Every new link is probed, which says nothing of a mesh at rest.
+            # Every new link is probed, which is not representative of the steady state.
             mesh.run(SETTLING_S)
             mesh.counts.clear()
             mesh.run(COUNTED_S)
-            # In large meshes the first ones vote, so everybody has a link to them; the last do not.
+            # In large meshes the first members are validators, to which all are connected; the last
+            # are not.
             victim = mesh.initial_members[seed % size if seed % 2 else -1 - seed % size]
             since = mesh.time.now
             rate += mesh.counts["messages of detectors"] / COUNTED_S / size / seeds
@@ -82,7 +84,7 @@ def _stall_all(mesh: IdleMesh) -> None:
         mesh.stall_often(each, seconds=STALL_S, every_s=STALL_EVERY_S)
 
 
-def _lie(mesh: IdleMesh) -> None:
+def _accuse_falsely(mesh: IdleMesh) -> None:
     for each in mesh.initial_members[: (len(mesh.initial_members) - 1) // 3]:
         each.odd = "slanders"
 
@@ -97,16 +99,19 @@ TROUBLES: dict[str, tuple[Links, tuple[Callable[[IdleMesh], None], ...]]] = {
     "quiet": (LAN, ()),
     "one stalls 2 s every 10 s": (LAN, (_stall_one,)),
     "all stall 2 s every 10 s": (LAN, (_stall_all,)),
-    "f liars accuse everybody": (LAN, (_lie,)),
-    "two lines broken one way": (LAN, (_one_way,)),
-    "liars, a staller, broken lines": (LAN, (_lie, _stall_one, _one_way)),
+    "f Byzantine nodes accuse everybody": (LAN, (_accuse_falsely,)),
+    "two links broken one way": (LAN, (_one_way,)),
+    "Byzantine nodes, a stalling node, broken links": (
+        LAN,
+        (_accuse_falsely, _stall_one, _one_way),
+    ),
     "10 % loss, 20 to 300 ms": (SLOW | {"loss": 0.1}, ()),
     "20 % loss, 20 to 300 ms": (SLOW | {"loss": 0.2}, ()),
 }
 
 
 def life(size: int, name: str, seconds: float, seeds: int) -> dict[str, Any]:
-    """Nobody dies; how often somebody is suspected, and called dead."""
+    """Without any failure, count how often a member is suspected and declared dead."""
     links, troubles = TROUBLES[name]
     suspicions = false = 0
     for seed in range(seeds):
@@ -142,9 +147,9 @@ def all_troubles(seeds: int) -> Iterator[dict[str, Any]]:
 
 
 def real(repeats: int, stall_s: float, *, train: bool) -> Iterator[dict[str, Any]]:
-    """Four processes, on this machine as it is now.
+    """Measure four real processes under this machine's current load.
 
-    Under `nice -n 19` training cannot stand further back than the nodes do; then do without it.
+    Under `nice -n 19`, training cannot run at a lower priority than the nodes, so disable it then.
     """
     extra = () if train else ("train.enabled=false",)
     with tempfile.TemporaryDirectory() as directory:
@@ -196,12 +201,14 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=8)
     parser.add_argument("--repeats", type=int, default=7)
     parser.add_argument("--stall-seconds", type=float, default=300.0)
-    parser.add_argument("--no-training", action="store_true", help="of the meshes of `real`")
-    given = parser.parse_args()
-    if given.what == "real":
-        found = real(given.repeats, given.stall_seconds, train=not given.no_training)
+    parser.add_argument(
+        "--no-training", action="store_true", help="disable training in the `real` meshes"
+    )
+    args = parser.parse_args()
+    if args.what == "real":
+        found = real(args.repeats, args.stall_seconds, train=not args.no_training)
     else:
-        found = (all_deaths if given.what == "deaths" else all_troubles)(given.seeds)
+        found = (all_deaths if args.what == "deaths" else all_troubles)(args.seeds)
     for line in found:
         print(json.dumps(line), flush=True)
 

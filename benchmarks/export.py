@@ -1,9 +1,9 @@
-"""What `shoal export` costs: python -m benchmarks.export CHECKPOINT TEXT_FILE
+"""Cost and accuracy of `shoal export`: python -m benchmarks.export CHECKPOINT TEXT_FILE
 
-JSON lines, one for each precision: seconds and bytes of the file; how many of 200 greedy tokens
-llama.cpp writes as transformers does; its loss of the text in nats a token, and how much more that
-is than with the f32 file, with the standard error of the mean difference; and the Kullback-Leibler
-divergence of its predictions from those of the f32 file.
+Prints one JSON line per precision: the export time and file size; how many of 200 greedy tokens
+from llama.cpp match Transformers; the loss on the text in nats per token, and its increase over the
+f32 file with the standard error of the mean difference; and the Kullback-Leibler divergence from
+the f32 file's predictions.
 """
 
 import argparse
@@ -27,12 +27,12 @@ from shoal.training.flat_model import FlatModel
 
 GREEDY_TOKENS = 200
 PROMPT_TOKENS = 20
-# The text is read in pieces of so many tokens, from all over the file.
+# The text is evaluated in pieces of this many tokens, spread over the file.
 PIECE_TOKENS = 256
 
 
 def greedy(model: FlatModel, prompt: list[int]) -> list[int]:
-    """What transformers writes."""
+    """Return the greedy continuation according to Transformers."""
     module: Any = model.module
     tokens = torch.tensor([prompt])
     how: Any = {"max_new_tokens": GREEDY_TOKENS, "min_new_tokens": GREEDY_TOKENS}
@@ -44,22 +44,22 @@ def greedy(model: FlatModel, prompt: list[int]) -> list[int]:
 
 
 def same_greedy_tokens(file: Path, prompt: list[int], expected: list[int]) -> int:
-    """How many tokens llama.cpp writes before it differs."""
+    """Return how many tokens llama.cpp generates before it first differs."""
     process = LlamaProcess(file, context_tokens=len(prompt) + GREEDY_TOKENS)
     how = {"temperature": 0, "ignore_eos": True, "return_tokens": True}
     with _client(process.socket) as client:
-        asked = {"prompt": prompt, "n_predict": GREEDY_TOKENS, **how}
-        answer = client.post("/completion", json=asked)
+        request = {"prompt": prompt, "n_predict": GREEDY_TOKENS, **how}
+        answer = client.post("/completion", json=request)
     process.close()
     pairs = zip(answer.json()["tokens"], expected, strict=True)
     return next((at for at, (one, other) in enumerate(pairs) if one != other), len(expected))
 
 
 class Predictions:
-    """How likely llama.cpp finds every token after each piece of text.
+    """The next-token distributions of llama.cpp for each piece of text.
 
-    It tells the likelihood of one token a request, but the last hidden states of a whole text. So
-    the product with the output matrix is made here, of numbers rounded as it rounds them.
+    llama.cpp returns probabilities for only one token per request, but the last hidden states of a
+    whole text. The output projection is therefore computed here, with the same rounding.
     """
 
     def __init__(self, file: Path, pieces: Sequence[list[int]]) -> None:
@@ -109,10 +109,14 @@ def compare(
     """The loss of the text, and how far the predictions are from the exact ones."""
     losses, more, divergences = [], [], []
     for number, piece in enumerate(pieces):
-        here, there, following = found.of(number), exact.of(number), torch.tensor(piece[1:])
-        losses.append(cross_entropy(here, following, reduction="none"))
-        more.append(losses[-1] - cross_entropy(there, following, reduction="none"))
-        divergences.append((there.exp() * (there - here)).sum(dim=-1))
+        predicted, reference, following = (
+            found.of(number),
+            exact.of(number),
+            torch.tensor(piece[1:]),
+        )
+        losses.append(cross_entropy(predicted, following, reduction="none"))
+        more.append(losses[-1] - cross_entropy(reference, following, reduction="none"))
+        divergences.append((reference.exp() * (reference - predicted)).sum(dim=-1))
     difference = torch.cat(more)
     return {
         "loss": round(float(torch.cat(losses).mean()), 4),
@@ -129,7 +133,7 @@ def main() -> None:
     parser.add_argument("text", type=Path)
     parser.add_argument("--tokens", type=int, default=8192)
     options = parser.parse_args()
-    # More would wait for each other wherever a machine has something else to do.
+    # More threads would wait for each other on a loaded machine.
     torch.set_num_threads(1)
     model, tokenizer = open_model(options.checkpoint)
     model.module.eval()

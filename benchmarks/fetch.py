@@ -1,11 +1,11 @@
-"""How fast a checkpoint comes from one holder and from three: JSON lines.
+"""Download speed of a checkpoint from one holder and from three. Prints JSON lines.
 
     python -m benchmarks.fetch
 
-Each holder is a process of its own on this machine. They are measured as fast as they go, and with
-lines of 10 MiB/s each, as members at home have: there more holders must mean more speed, while on
-one machine without such a limit they share the processors with the fetcher, which hashes every
-chunk and waits for the disk before it counts it.
+Each holder is a separate process on this machine. They are measured without a limit, and with
+uplinks of 10 MiB/s each, like home connections. With the limit, more holders must give more speed.
+Without it they share the CPUs with the downloader, which hashes every chunk and writes it to disk
+before counting it.
 """
 
 import argparse
@@ -32,7 +32,7 @@ REPEATS = 3
 
 
 class Narrow(Holder):
-    """A holder at the end of a line of so many bytes per second; 0 for no limit."""
+    """A holder whose uplink is limited to `rate` bytes per second; 0 means no limit."""
 
     def __init__(self, checkpoint: MadeUpCheckpoint, rate: int) -> None:
         super().__init__(checkpoint)
@@ -46,7 +46,7 @@ class Narrow(Holder):
 
 
 async def serve(rate: int) -> None:
-    """Be a holder until the end of the process; prints the address."""
+    """Serve as a holder until the process is killed; prints the address."""
     holder = Narrow(MadeUpCheckpoint(CHUNKS), rate)
     await holder.start()
     print(holder.address, flush=True)
@@ -112,7 +112,7 @@ def main() -> None:
     if rate is not None:
         asyncio.run(serve(rate))
         return
-    # What the fetch logs is not part of the result.
+    # Keep the download's log out of the results.
     sys.stdout = sys.stderr
     for line_rate in (0, LINE):
         for holders in (1, 3):

@@ -1,20 +1,19 @@
-"""What one hostile member costs the others: JSON lines.
+"""How much one hostile member slows down the others. Prints JSON lines.
 
     python -m benchmarks.flood --seconds 60
 
-Four members, each a process of its own on this machine: three train, the fourth attacks all of them
-as fast as loopback takes it. Each kind of attack has a quiet phase of half its length before and
-after it, with the same processes, so that what else the machine does, and how far the three have
-come, weighs on both alike; a line gives the tokens a second that the three trained, and how large
-the largest of them was.
+Four members run as separate processes on this machine. Three train, and the fourth floods them over
+loopback. Each attack is preceded and followed by a quiet phase of half its length with the same
+processes, so that other load and training progress affect both alike. A line reports the tokens per
+second of the three, and the memory of the largest.
 
-    frames     valid frames over its links: questions, announcements, summaries, pings
-    calls      requests, joins and handshakes from connections of its own, as a member and as
-               a newcomer
-    garbage    what no honest member sends, over its links and over new ones
+    frames     valid frames over its links: status requests, announcements, summaries, pings
+    calls      requests, joins and handshakes over new connections, as a member and as a
+               joining node
+    garbage    invalid messages, over its links and over new ones
 
-The attacker runs on the same processors as the others, at the lowest priority so that what it
-costs them is what they do about it and not what it computes.
+The attacker shares the CPUs with the others but runs at the lowest priority, so that the measured
+cost is that of their response and not of its computation.
 """
 
 import argparse
@@ -51,7 +50,7 @@ from testing.hostile import Hostile, hostile_member
 from testing.mesh import found_mesh
 from testing.processes import Process, run_node, status, wait_until
 
-# An id, where it listens, and whether a leaf is shown there.
+# A node's ID, its address, and whether to present a member's certificate there.
 Target: TypeAlias = tuple[bytes, str, bool]
 QUESTION = encode(Status(0, 0, 0, True, 0, 0, 0, b"", (), 255))
 PARALLEL = 16
@@ -83,7 +82,7 @@ async def _over_links(
     while True:
         for victim in victims:
             for link in evil.links._links.get(victim, ()):
-                # What has not left yet would only be dropped.
+                # Messages beyond the queue limits would only be dropped.
                 if len(link.queue._gossip) < 256 and len(link.queue._consensus) < 2048:
                     for message in make(evil, number):
                         link.queue.put(message)
@@ -131,9 +130,11 @@ async def _calls(evil: Hostile, targets: list[Target]) -> None:
                 group.create_task(again(calls[number % len(calls)], target))
 
 
-def _stand_back() -> None:
-    """Take what the others leave. Where sessions are scheduled as groups, `nice` counts inside a
-    group alone, and each node is one of its own."""
+def _lower_priority() -> None:
+    """Run at the lowest priority.
+
+    With autogroup scheduling, `nice` applies only within a session, and each node has its own.
+    """
     os.nice(19)
     os.setsid()
     with suppress(OSError):
@@ -163,7 +164,7 @@ async def attack(kind: str, directory: Path, seconds: float) -> None:
 
 
 def _received_mib(addresses: list[str]) -> float:
-    """What the three have been sent over their links, the attacker's and each other's."""
+    """Return the MiB that the three have received from the attacker and from each other."""
     replies = [status(address) for address in addresses]
     return sum(sum(reply.received_bytes.values()) for reply in replies if reply) / 2**20
 
@@ -179,7 +180,7 @@ def _resident_mib(nodes: list[Process]) -> float:
 
 
 def _watch(nodes: list[Process], addresses: list[str], seconds: float) -> dict[str, float]:
-    """Tokens a second of all of them together, and the largest that one of them was."""
+    """Return the nodes' total tokens per second, and the peak memory of the largest."""
     began, started = _tokens(addresses), time.monotonic()
     largest = 0.0
     while time.monotonic() - started < seconds:
@@ -220,7 +221,7 @@ def measure(kinds: list[str], seconds: float) -> None:
                 checkpoints = _height(addresses) - height
                 received_mib = _received_mib(addresses) - before_mib
                 cpu = psutil.Process(attacker.pid).cpu_times()
-                # It gets what the others leave, so it may be slow to notice that its time is up.
+                # At the lowest priority it may be slow to notice that its time is up.
                 attacker.kill()
                 attacker.wait()
                 after = _watch(nodes, addresses, seconds / 2)
@@ -250,12 +251,12 @@ def main() -> None:
     arguments.add_argument("--kinds", default="frames,calls,garbage")
     arguments.add_argument("--attack", help=argparse.SUPPRESS)
     arguments.add_argument("--directory", type=Path, help=argparse.SUPPRESS)
-    given = arguments.parse_args()
-    if given.attack:
-        _stand_back()
-        asyncio.run(attack(given.attack, given.directory, given.seconds))
+    args = arguments.parse_args()
+    if args.attack:
+        _lower_priority()
+        asyncio.run(attack(args.attack, args.directory, args.seconds))
     else:
-        measure(given.kinds.split(","), given.seconds)
+        measure(args.kinds.split(","), args.seconds)
 
 
 if __name__ == "__main__":

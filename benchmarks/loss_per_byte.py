@@ -1,15 +1,14 @@
-"""Loss at equal tokens against bytes on the wire, for Shoal and for what one would pick instead.
+"""Loss at equal tokens against bytes on the wire, for Shoal and its alternatives.
 
     python -m benchmarks.loss_per_byte --systems ddp fedavg-50 shoal --seeds 0 1 2 --steps 400
     python -m benchmarks.loss_per_byte --plot
 
-Four workers, each in a network namespace of its own (network.py), do the common work
-(common_work.py). A worker's sent bytes are its interface's counter when its weights of that mark
-are on the disk. Losses are those of each worker's own model, measured after the run, when nothing
-else computes; of Shoal each node's live anchor is measured besides, the mean of its own weights
-that `shoal own` gives, and at the end the mean of the last checkpoints that `shoal average` makes.
-A run that is in the data file already is not made again. One JSON line a run goes to
-benchmarks/data/loss_per_byte.jsonl.
+Four workers, each in its own network namespace (network.py), run the shared workload
+(common_work.py). A worker's sent bytes are read from its interface counter when its weights for a
+mark are on disk. Losses are those of each worker's local model, evaluated after the run. For Shoal,
+each node's live anchor is also evaluated, as are the average of its local weights (`shoal own`)
+and, at the end, the average of the last checkpoints (`shoal average`). Each run adds one JSON line
+to benchmarks/data/loss_per_byte.jsonl, and runs that are already there are skipped.
 """
 
 import argparse
@@ -37,7 +36,7 @@ PLOT = HERE / "plots" / "loss_per_byte.png"
 POLL_SECONDS = 0.1
 LOSS_DRAWN_MAX = 2.6
 _SHAPE: dict[str, Any] = {"markersize": 9, "linestyle": "none"}
-# Whoever sends less than this sends nothing but what its kernel says.
+# A worker that sends less than this has sent only the kernel's background traffic.
 SILENT_MB = 0.1
 RUN_SECONDS_MAX = 3600.0
 SERVER = 4
@@ -53,10 +52,10 @@ def run(
     model: str = "2M",
     batch: int = BATCH,
 ) -> dict[str, Any]:
-    """Carry out one run of one system; returns its line. Raises SystemFailed.
+    """Run one system once and return its result; raises SystemFailed.
 
-    marks: steps of each worker after which its weights are measured; the last is the end. model,
-    batch: as in common_work.prepare.
+    `marks` are the step counts at which weights are evaluated; the last is the end. `model` and
+    `batch` are as in common_work.prepare.
     """
     from benchmarks.systems import Job, start
 
@@ -130,12 +129,12 @@ def _point(work: Path, running: Any, mark: int, sent: list[int]) -> dict[str, An
 
 
 def _measured(work: Path, files: Sequence[Path]) -> list[float]:
-    """Measure each different file once: many systems leave everybody with the same weights."""
+    """Evaluate each distinct file once, as many systems give all workers the same weights."""
     digests = [hashlib.sha256(path.read_bytes()).digest() for path in files]
     different = dict(zip(digests, files, strict=True))
-    # transformers loads its parts when first asked, and two threads must not ask at once.
+    # Transformers imports its parts lazily, which two threads must not trigger at once.
     first_model(work, 0)
-    # One thread for the arithmetic of each (evaluate), so as many at once as there are processors.
+    # Each evaluation uses one thread, so run as many at once as there are CPUs.
     with ThreadPoolExecutor(os.cpu_count()) as threads:
         losses = threads.map(lambda path: evaluate(work, [path])[0], different.values())
         known = dict(zip(different, losses, strict=True))
@@ -152,7 +151,7 @@ def _machine() -> str:
 
 
 def read_lines(path: Path) -> list[dict[str, Any]]:
-    """What was measured before."""
+    """Return the results of earlier runs."""
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
@@ -161,11 +160,11 @@ def _key(line: Mapping[str, Any]) -> tuple[str, int, int]:
 
 
 def plot(lines: Sequence[Mapping[str, Any]], path: Path) -> None:
-    """Draw loss over bytes sent per worker, a line through the marks of each system.
+    """Plot loss against bytes sent per worker, with a line through each system's marks.
 
-    The loss is that of what a worker holds for the common model: after an average that is its own
-    model, and in Shoal its live anchor; a star is the mean of the last checkpoints, a diamond that
-    of a node's own weights. Who sends nothing is a level line.
+    The loss is that of a worker's view of the shared model: its own model after averaging, or in
+    Shoal its live anchor. A star is the average of the last checkpoints, and a diamond the average
+    of a node's local weights. A system that sends nothing is a horizontal line.
     """
     from matplotlib import pyplot
 
@@ -208,24 +207,26 @@ def plot(lines: Sequence[Mapping[str, Any]], path: Path) -> None:
 
 
 def _means(lines: Sequence[Mapping[str, Any]]) -> dict[str, list[list[float]]]:
-    """By marker, each run's losses of what its nodes make of several models at the end."""
+    """Return, by plot marker, each run's losses of its averaged models at the end."""
     own = [line["points"][-1].get("own_mean_losses") for line in lines]
     certified = [line.get("average_losses") for line in lines]
     return {"*": list(filter(None, certified)), "d": list(filter(None, own))}
 
 
 def main() -> None:
-    """Run what is missing, print every line that was asked for, draw."""
+    """Run what is missing, print the requested results, and plot."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--systems", nargs="+", default=[])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--steps", type=int, default=400)
     parser.add_argument("--data", type=Path, default=DATA)
-    parser.add_argument("--plot", action="store_true", help="draw what has been measured")
+    parser.add_argument("--plot", action="store_true", help="plot the stored results")
     options = parser.parse_args()
     if options.systems:
         if not shutil.which("unshare"):
-            parser.error("network namespaces are needed: Linux with util-linux and iproute2")
+            parser.error(
+                "this benchmark needs network namespaces: Linux with util-linux and iproute2"
+            )
         enter("benchmarks.loss_per_byte")
     done = {_key(line): line for line in read_lines(options.data)}
     for seed in options.seeds:

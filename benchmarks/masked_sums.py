@@ -1,11 +1,10 @@
-"""What masked sums cost in quality and bytes.
+"""The cost of secure aggregation in quality and bytes.
 
     python -m benchmarks.masked_sums [--seeds 0 1 2] [--base DIR]
 
-Four nodes tune adapters of a small model on generated patient notes, each on its own, in real
-processes: with masked sums, and with deltas in clear. Both learn for as many steps. One JSON line a
-run: the loss of the last checkpoint on new notes, in nats per byte, and the longest frame that a
-member sent.
+Four node processes fine-tune a small model with LoRA, each on its own generated patient notes, for
+the same number of steps with and without secure aggregation. Prints one JSON line per run: the loss
+of the last checkpoint on new notes, in nats per byte, and the largest frame that a member sent.
 """
 
 import argparse
@@ -26,7 +25,7 @@ _BYTES = re.compile(r'"bytes": (\d+)')
 
 def settings(kind: str, seed: int) -> str:
     """The preset of a run."""
-    promise = '[privacy]\nmode = "none"\naggregation = "masked"\n'
+    privacy = '[privacy]\nmode = "none"\nsecure_aggregation = true\n'
     return f"""
 [mesh]
 local_steps = {ROUND}
@@ -35,7 +34,7 @@ learning_rate = {LEARNING_RATE}
 warmup_tokens = 0
 schedule_tokens = {NODES * BATCH * ROUND * ROUNDS * SEQUENCE}
 trust = false
-{promise if kind == MASKED else ""}
+{privacy if kind == MASKED else ""}
 [train]
 sequence = {SEQUENCE}
 batch = {BATCH}
@@ -52,17 +51,17 @@ format = "json"
 
 
 def run(base: Path, kind: str, seed: int) -> dict[str, Any]:
-    """What a mesh learns, and what its members send for it."""
+    """Train a mesh, and return its loss and frame size."""
     with tempfile.TemporaryDirectory(prefix="shoal-masked-") as scratch:
         place = Path(scratch)
         began = time.monotonic()
-        newest, learned = learn(place, base, settings(kind, seed), seed)
+        newest, loss = learn(place, base, settings(kind, seed), seed)
         sent = [int(size) for size in _BYTES.findall((place / "node0.log").read_text())]
         return {
             "benchmark": "masked_sums",
             "kind": kind,
             "seed": seed,
-            "loss": round(learned, 4),
+            "loss": round(loss, 4),
             "frame_bytes": max(sent),
             "checkpoints": int(newest.name),
             "seconds": round(time.monotonic() - began),
@@ -70,16 +69,16 @@ def run(base: Path, kind: str, seed: int) -> dict[str, Any]:
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--kinds", nargs="+", default=[CLEAR, MASKED])
     parser.add_argument("--base", type=Path, default=Path("runs/privacy-base"))
-    given = parser.parse_args()
-    make_base(given.base)
-    for seed in given.seeds:
-        for kind in given.kinds:
-            print(json.dumps(run(given.base, kind, seed)), flush=True)
+    args = parser.parse_args()
+    make_base(args.base)
+    for seed in args.seeds:
+        for kind in args.kinds:
+            print(json.dumps(run(args.base, kind, seed)), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""When a mesh of real nodes has done its work, and what it says of itself before it is stopped."""
+"""Detect when a mesh of real nodes has finished, and collect its status before stopping it."""
 
 import json
 import subprocess
@@ -12,18 +12,18 @@ from typing import Any
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS
 
-# What came after the last full cut gets one of its own when all has been quiet for four rounds:
-# no new checkpoint for so long is the end.
+# Deltas after the last full cut get their own checkpoint after four quiet rounds, so the run is
+# over when no new checkpoint has appeared for this long.
 SETTLE_SECONDS = 15.0
 STOP_SECONDS = 20.0
-# A node on a starved machine may answer late.
+# A node on an overloaded machine may respond late.
 ASK_SECONDS = 120.0
-# What is shown of a node that ended: everything else is deleted with its directory.
+# How much of an exited node's log is shown; the rest is deleted with its directory.
 LOG_TAIL_BYTES = 400
 
 
 class MeshEnd:
-    """Every round is made, and the last cut is on everybody's disk."""
+    """Detects that all rounds are done and the last checkpoint is on every node's disk."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class MeshEnd:
         processes: "Sequence[subprocess.Popen[bytes]]",
         inside: Callable[[int, Sequence[str]], list[str]],
     ) -> None:
-        """inside: gives the command that runs a command where a node of this number runs."""
+        """`inside` wraps a command so that it runs in the namespace of a given node."""
         self._nodes = nodes
         self._processes = processes
         self._inside = inside
@@ -39,7 +39,7 @@ class MeshEnd:
         self._since = 0.0
 
     def reached(self) -> bool:
-        """Whether nothing more will come; a node that ended early is an error."""
+        """Return whether the run is over. A node that exited early is an error."""
         for node, process in zip(self._nodes, self._processes, strict=True):
             assert process.poll() is None, (
                 f"{node.name} has ended: {_log(node)[-LOG_TAIL_BYTES:]!r}"
@@ -56,9 +56,9 @@ class MeshEnd:
         return min(map(_first_step, self._nodes))
 
     def stop(self) -> dict[str, object]:
-        """Compare the anchors of all nodes at every cut, then stop them.
+        """Compare the anchors of all nodes at every cut, then stop the nodes.
 
-        Raises AssertionError where two are not the same, bit for bit.
+        Raises AssertionError if two anchors are not bit-identical.
         """
         replies = [self._status(index) for index in range(len(self._nodes))]
         for process in self._processes:
@@ -87,8 +87,8 @@ class MeshEnd:
         }
 
     def average(self, last: int) -> list[Path]:
-        """The mean of each node's newest checkpoints, which `shoal average` makes; none after a run
-        too short for it."""
+        """Average each node's newest checkpoints with `shoal average`; empty if there are too
+        few."""
         if any(len(checkpoint_directories(node)) < 2 for node in self._nodes):
             return []
         targets = [node / "average" for node in self._nodes]

@@ -1,12 +1,13 @@
-"""A network for the systems that are compared: a namespace for each worker, one switch between.
+"""A network for the compared systems: one namespace per worker, connected by a switch.
 
     python -m benchmarks.network        # check the counters against a transfer of known size
 
-Each worker's processes run in a network namespace with one interface, and what a worker sent is
-that interface's own counter: every byte of every frame, headers, acknowledgements and what was sent
-twice included. What its processes tell each other over loopback does not count. Segmentation is
-left to TCP, not to the interface (gso_max_segs 1), so that frames are counted as they would lie on
-a wire: 1,514 bytes at most. Nothing outside is touched: it all lies in a namespace of this process.
+Each worker's processes run in a network namespace with one interface, whose counter gives the bytes
+that the worker sent: every byte of every frame, including headers, acknowledgements and
+retransmissions. Loopback traffic between its own processes does not count. Segmentation is done by
+TCP rather than the interface (gso_max_segs 1), so frames are counted as on a real wire, with at
+most 1,514 bytes. The host's network is not touched, because everything is inside a namespace of
+this process.
 """
 
 import fcntl
@@ -27,8 +28,8 @@ _INSIDE = "SHOAL_BENCHMARK_NETWORK"
 _READY_SECONDS = 5.0
 _CHECK_BYTES = 64 << 20
 _CHECK_PORT = 9000
-# Large frames, so that the switch, a Python program, has few of them to carry; that favours those
-# who send much.
+# Large frames reduce the load on the switch, which is a Python program. This favours systems that
+# send a lot.
 _SLOW_MTU = 9000
 _BURST_BYTES_MIN = 32_768
 _BURST_SECONDS = 0.004
@@ -37,9 +38,9 @@ _TUNSETIFF, _IFF_TAP, _IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
 
 
 def enter(module: str) -> None:
-    """Go on in namespaces of our own; starts `python -m module` again with the same arguments.
+    """Re-execute `python -m module` with the same arguments in new namespaces.
 
-    All processes in there end when this one does.
+    All processes in them are killed when this one exits.
     """
     if os.environ.get(_INSIDE):
         return
@@ -52,7 +53,7 @@ def enter(module: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What a member's line is like, in both directions."""
+    """The bandwidth and delay of a member's link, in both directions."""
 
     rate_mbit: float
     # From one member to another; a round trip takes twice as long.
@@ -63,8 +64,10 @@ class Star:
     """Members 0 to n - 1, each a namespace with an address of its own, on one switch."""
 
     def __init__(self, members: int, shape: Shape | None = None) -> None:
-        """Call enter() first. shape: None for lines as fast as the machine."""
-        assert os.environ.get(_INSIDE), "this would be the machine's own network"
+        """Call enter() first. If `shape` is None, links are not limited."""
+        assert os.environ.get(_INSIDE), (
+            "call enter() first, so that the host's network is not changed"
+        )
         self._holders = [_hold_namespace() for _ in range(members)]
         self._switch: subprocess.Popen[bytes] | None = None
         if shape is None:
@@ -116,7 +119,7 @@ class Star:
 
     @staticmethod
     def address(index: int) -> str:
-        """Where a member is reached by the others."""
+        """Return a member's IP address."""
         return f"10.88.{index}.1"
 
     def command(self, index: int, command: Sequence[str]) -> list[str]:
@@ -128,7 +131,7 @@ class Star:
         return self._counters(index)[8]
 
     def sent_frames(self, index: int) -> int:
-        """How many frames those were."""
+        """Return the number of frames that a member has sent so far."""
         return self._counters(index)[9]
 
     def _counters(self, index: int) -> list[int]:
@@ -138,7 +141,7 @@ class Star:
 
 
 def _hold_namespace() -> "subprocess.Popen[bytes]":
-    """A process that does nothing in a network namespace of its own."""
+    """Start an idle process that keeps a new network namespace alive."""
     holder = subprocess.Popen(["unshare", "--net", "--", "sleep", "infinity"])
     deadline = time.monotonic() + _READY_SECONDS
     own = os.readlink("/proc/self/ns/net")
@@ -191,7 +194,7 @@ def _transfer(star: Star) -> float:
 
 
 def _check(shape: Shape | None) -> None:
-    """Print what the counters and the clock say of a transfer; fail where they are wrong."""
+    """Print the measured bytes and time of a transfer; fail if the counters are wrong."""
     with Star(2, shape) as star:
         seconds = _transfer(star)
         sent, frames = star.sent_bytes(0), star.sent_frames(0)
@@ -216,7 +219,7 @@ def _check(shape: Shape | None) -> None:
 
 
 def main() -> None:
-    """Check, or be one end of the check."""
+    """Run the check, or act as one of its endpoints."""
     if sys.argv[1:] == ["receive"]:
         _receive()
     elif sys.argv[1:]:

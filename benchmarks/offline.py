@@ -1,9 +1,9 @@
-"""What a follower does while its line is cut, and once it is back: python -m benchmarks.offline
+"""How a follower behaves during and after a network outage: python -m benchmarks.offline
 
-One JSON line. Two nodes train on this machine, and `shoal follow` keeps their model and is asked
-for text once a minute. It reaches them only through a line of our own, which then loses everything
-for an hour, while the mesh goes on at --pace seconds a checkpoint: between checkpoints the training
-processes are stopped, so that a slow machine can do other things.
+Prints one JSON line. Two nodes train on this machine, while `shoal follow` tracks their model and
+receives one generation request per minute. It reaches them only through a proxy, which drops
+everything for an hour while the mesh continues with one checkpoint every --pace seconds. The
+training processes are paused between checkpoints, so that a slow machine can do other work.
 """
 
 import argparse
@@ -31,12 +31,12 @@ READ_BYTES = 1 << 16
 ANSWER = {"prompt": "The import statement ", "max_tokens": 16}
 ANSWER_S_MAX = 60.0
 POLL_S = 0.2
-# Little work for each checkpoint, since only their number counts here.
+# Checkpoints are kept cheap, because only their number matters here.
 SETTINGS = ("mesh.local_steps=2", "mesh.rounds_per_checkpoint=2", "train.eval_batches=1")
 
 
 class Line:
-    """What connects the follower with the members' join ports. A cut one loses what is sent."""
+    """A proxy between the follower and the members' join ports. When cut, it drops all data."""
 
     def __init__(self) -> None:
         self.is_cut = False
@@ -44,12 +44,12 @@ class Line:
 
     @asynccontextmanager
     async def to(self, address: str) -> AsyncIterator[str]:
-        """Yield where this line begins; it ends at `address`."""
+        """Yield a local address that forwards to `address`."""
         host, _, port = address.rpartition(":")
 
         async def carry(mine: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
             if self.is_cut:
-                # As where a cable is out: no refusal, no answer.
+                # Like an unplugged cable: neither a refusal nor a response.
                 while await mine.read(READ_BYTES):
                     pass
                 await _close(back)
@@ -89,14 +89,14 @@ async def _close(writer: asyncio.StreamWriter) -> None:
 
 
 def height_of(node: Path) -> int:
-    """The newest checkpoint's on a member's disk, 0 before the first."""
+    """Return the height of a member's newest checkpoint on disk, or 0 if there is none."""
     found = [int(each.name) for each in (node / "checkpoints").glob("[0-9]*")]
     return max(found, default=0)
 
 
 @contextmanager
 def at_pace(node: Path, training: Sequence[psutil.Process], seconds: float) -> Iterator[None]:
-    """Let the mesh make a checkpoint every so many seconds, until the block ends."""
+    """Limit the mesh to one checkpoint every `seconds`, until the block ends."""
     is_over = Event()
 
     def signal_all(number: signal.Signals) -> None:
@@ -123,7 +123,7 @@ def at_pace(node: Path, training: Sequence[psutil.Process], seconds: float) -> I
 
 
 class Follower:
-    """A running `shoal follow`, asked as its users ask it."""
+    """A client of a running `shoal follow`."""
 
     def __init__(self, address: str) -> None:
         self._client = httpx.Client(
@@ -132,16 +132,16 @@ class Follower:
         self.asked = 0
         self.answers_s: list[float] = []
 
-    def says(self) -> tuple[int, int]:
-        """The height that answers, 0 before the first, and the seconds since it was confirmed."""
+    def health(self) -> tuple[int, int]:
+        """Return the served height (0 if none) and the seconds since it was confirmed."""
         try:
-            said = self._client.get("/health").json()
+            health = self._client.get("/health").json()
         except httpx.ConnectError:
             return 0, 0
-        return int(said["shoal"]["height"]), int(said["unchecked_s"])
+        return int(health["shoal"]["height"]), int(health["unchecked_s"])
 
     def ask(self) -> None:
-        """Have it write something, and note whether and how soon it did."""
+        """Request a completion, and record whether and how quickly it succeeded."""
         self.asked += 1
         began = time.monotonic()
         with contextlib.suppress(httpx.HTTPError):
@@ -151,16 +151,16 @@ class Follower:
 
 
 def cut_off(line: Line, follower: Follower, node: Path, seconds: float) -> dict[str, Any]:
-    """Cut the line, ask once a minute, mend it, and wait until the follower is current."""
+    """Cut the link, send a request per minute, restore it, and wait for the follower."""
     line.is_cut, cut_s = True, time.monotonic()
     while (left := cut_s + seconds - time.monotonic()) > 0:
         follower.ask()
-        print(f"{left:.0f} s left; height, unchecked: {follower.says()}", file=sys.stderr)
+        print(f"{left:.0f} s left; height, unchecked: {follower.health()}", file=sys.stderr)
         time.sleep(min(60.0, left))
-    served, unchecked_s = follower.says()
+    served, unchecked_s = follower.health()
     newest = height_of(node)
     line.is_cut, line.received_bytes, back_s = False, 0, time.monotonic()
-    while follower.says()[0] < newest:
+    while follower.health()[0] < newest:
         time.sleep(POLL_S)
     took_s, received = time.monotonic() - back_s, line.received_bytes
     return {
@@ -191,9 +191,9 @@ def story(line: Line, nodes: Sequence[Path], minutes: float, pace: float) -> dic
         words = ("--token", invitation, "--dir", mesh / "ward", "--listen", address)
         stack.enter_context(running(mesh / "ward.log", "follow", *words))
         follower = Follower(address)
-        # It has followed one checkpoint at least.
+        # Wait until it has followed at least one checkpoint.
         begun = height_of(nodes[0]) + 1
-        while follower.says()[0] < begun:
+        while follower.health()[0] < begun:
             time.sleep(POLL_S)
         return cut_off(line, follower, nodes[0], 60 * minutes)
 
@@ -206,7 +206,7 @@ def advertise(node: Path, begins: str) -> None:
 
 
 async def measure(nodes: Sequence[Path], **how: float) -> dict[str, Any]:
-    """Put the line before the members' join ports, and see what happens."""
+    """Put the proxy in front of the members' join ports, and run the experiment."""
     line = Line()
     async with AsyncExitStack() as stack:
         for node in nodes:
@@ -216,20 +216,20 @@ async def measure(nodes: Sequence[Path], **how: float) -> dict[str, Any]:
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--minutes", type=float, default=60, help="without a line")
-    parser.add_argument("--pace", type=float, default=60, help="seconds from checkpoint to next")
-    parser.add_argument("--keep", type=int, default=2, help="checkpoints that members keep whole")
-    given = parser.parse_args()
+    parser.add_argument("--minutes", type=float, default=60, help="duration of the outage")
+    parser.add_argument("--pace", type=float, default=60, help="seconds between checkpoints")
+    parser.add_argument("--keep", type=int, default=2, help="checkpoints that members keep in full")
+    args = parser.parse_args()
     with tempfile.TemporaryDirectory() as place:
         mesh = Path(place) / "mesh"
-        settings = (*SETTINGS, f"retention.keep_whole={given.keep}")
+        settings = (*SETTINGS, f"retention.keep_whole={args.keep}")
         words = [word for each in settings for word in ("--set", each)]
         shoal("init", mesh, "--nodes", 2, "--port", free_ports(2)[0], *words)
-        facts = asyncio.run(measure(sorted(mesh.iterdir()), minutes=given.minutes, pace=given.pace))
-    asked = {"pace_s": given.pace, "keep_whole": given.keep}
-    print(json.dumps({"benchmark": "offline", **asked, **facts}))
+        facts = asyncio.run(measure(sorted(mesh.iterdir()), minutes=args.minutes, pace=args.pace))
+    parameters = {"pace_s": args.pace, "keep_whole": args.keep}
+    print(json.dumps({"benchmark": "offline", **parameters, **facts}))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Do others write what `shoal serve` writes? python -m benchmarks.other_servers DIRECTORY
+"""Compare `shoal serve` with other inference servers: python -m benchmarks.other_servers DIRECTORY
 
-Exports the model of a node or a checkpoint, and asks ten questions, greedily, in `shoal serve`, in
-llama.cpp's `llama-server` and in Ollama, which gets the Modelfile; of the last two, those that are
-installed. Prints a JSON line for each question with every answer, then how many were alike
-everywhere; ends with 1 unless all were.
+Exports the model of a node or checkpoint and asks ten questions with greedy decoding: in `shoal
+serve` and, if installed, in llama.cpp's `llama-server` and in Ollama, which uses the Modelfile.
+Prints one JSON line per question with every answer, then the number of questions on which all
+agree. Exits with 1 unless they agree on all.
 """
 
 import argparse
@@ -39,31 +39,31 @@ START_S = 300
 
 
 class Server:
-    """One that answers as OpenAI's API does."""
+    """A client of an OpenAI-compatible server."""
 
     def __init__(self, url: str, model: str) -> None:
         self._client = httpx.Client(base_url=url, timeout=600, trust_env=False)
         self._model = model
 
     def answer(self, question: str) -> str:
-        """Return the likeliest answer to a question."""
-        asked = {
+        """Return the greedy answer to a question."""
+        request = {
             "model": self._model,
             "messages": [{"role": "user", "content": question}],
             "max_tokens": TOKENS_MAX,
             "temperature": 0,
         }
-        answered = self._client.post("/v1/chat/completions", json=asked)
-        if answered.is_error:
-            return f"ERROR {answered.status_code}: {answered.text}"
-        return str(answered.json()["choices"][0]["message"]["content"])
+        response = self._client.post("/v1/chat/completions", json=request)
+        if response.is_error:
+            return f"ERROR {response.status_code}: {response.text}"
+        return str(response.json()["choices"][0]["message"]["content"])
 
 
 @contextmanager
 def _running(
     ready: str, log: Path, *command: str | Path, environment: Mapping[str, str] | None = None
 ) -> Iterator[None]:
-    """Run a server until the block ends, which begins when the address `ready` answers well."""
+    """Run a server for the duration of the block, which begins once the URL `ready` responds."""
     with log.open("wb") as file:
         process = subprocess.Popen(
             [*map(str, command)],
@@ -92,9 +92,9 @@ def _answers(url: str) -> bool:
 
 @contextmanager
 def servers(directory: Path, place: Path) -> Iterator[dict[str, Server]]:
-    """Start all that are installed, by name; place: an empty directory.
+    """Start all installed servers and yield them by name. `place` is an empty directory.
 
-    Each writes with one thread: several would wait for each other on a busy machine.
+    Each uses one thread, because several would wait for each other on a busy machine.
     """
     shoal = (sys.executable, "-m", "shoal.node")
     file = place / "model.gguf"
@@ -144,7 +144,7 @@ def compare(directory: Path, questions: Sequence[str]) -> Iterator[dict[str, str
 def main() -> int:
     """Ask, and compare."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path, help="a node's, or a checkpoint")
+    parser.add_argument("directory", type=Path, help="a node directory or a checkpoint")
     directory = parser.parse_args().directory
     alike = 0
     for question, answers in zip(QUESTIONS, compare(directory, QUESTIONS), strict=True):

@@ -1,18 +1,18 @@
-"""What a training program pays for learning with another one: distilgpt2 on text, by plain torch.
+"""Overhead of federating a plain PyTorch training loop that fine-tunes distilgpt2.
 
     python -m benchmarks.own_program [--systems alone shoal hivemind flower] [--steps 200]
         [--local-steps 100]
 
-own_programs/ has the program as its author wrote it, and as it is with each system. Two members run
-it at once, each with a thread, text of its own, and a network namespace whose counter says what it
-sent (network.py). A line for each system: how many lines of the program are new, seconds a step
-with all that is between two steps, bytes, and the loss on text that neither has: of the common
-model where there is one, else the mean of both members'. rivals/install.sh installs the others.
+own_programs/ has the original program and a version for each system. Two members run it at once,
+each with one thread, its own text, and a network namespace that counts the bytes it sends
+(network.py). One line per system reports the number of new lines of code, the seconds per step
+including everything between steps, the bytes sent, and the held-out loss: of the shared model if
+there is one, else the mean of both members'. rivals/install.sh installs the other systems.
 
-A machine's speed drifts between two runs by more than a system costs. So `of_a_step_alone` measures
-each run against itself: all its seconds, over the processor seconds of the program's own forward,
-backward and optimiser steps; and that over the same of the program alone. With a core for each
-member, whatever nodes, servers and exchanges take is in the first and not in the second.
+A machine's speed drifts between runs by more than a system's overhead. `of_a_step_alone` therefore
+normalises each run by itself: its wall time is divided by the CPU time of the program's forward,
+backward and optimiser steps, and the result by the same ratio for the program alone. With one core
+per member, the cost of nodes, servers and exchanges is in the wall time but not in that CPU time.
 """
 
 import argparse
@@ -55,7 +55,7 @@ LOG_SHOWN = 2000
 
 
 def prepare(directory: Path, base: Path, steps: int, local_steps: int) -> None:
-    """Write the model, text for each member, and text for neither."""
+    """Write the model, each member's text and the held-out text."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     from shoal.training.builtin_text import named_documents
@@ -73,10 +73,10 @@ def prepare(directory: Path, base: Path, steps: int, local_steps: int) -> None:
 
 
 def new_lines(system: str) -> int:
-    """How many lines the author has to write; where they are indented does not matter."""
+    """Count the lines that the author has to add or change, ignoring indentation."""
 
     def lines(name: str) -> list[str]:
-        # What a program says of itself is no part of the work.
+        # The module docstring does not count.
         code = (HERE / f"{name}.py").read_text().split('"""', 2)[-1]
         return [line.strip() for line in code.splitlines() if line.strip()]
 
@@ -85,8 +85,10 @@ def new_lines(system: str) -> int:
 
 
 def run(system: str, directory: Path, star: Star, steps: int) -> list[Path]:
-    """Have both members run their program to its end; returns the models that came of it. Raises
-    SystemFailed."""
+    """Run both members' programs to completion and return the resulting models.
+
+    Raises SystemFailed.
+    """
     models = [directory / f"member{index}" / "model" for index in range(MEMBERS)]
     if system == "flower":
         models = [directory / f"member{MEMBERS}" / "model"]
@@ -125,16 +127,16 @@ def _certified(directory: Path, steps: int) -> list[Path]:
 def _start_nodes(directory: Path, star: Star) -> "list[subprocess.Popen[bytes]]":
     import shoal
 
-    given = json.loads((directory / "work.json").read_text())
+    settings = json.loads((directory / "work.json").read_text())
     from transformers import AutoModelForCausalLM
 
-    nodes = shoal.found_mesh(
+    nodes = shoal.create_mesh(
         directory / "mesh",
         AutoModelForCausalLM.from_pretrained(directory / "model"),
         nodes=MEMBERS,
         host="10.88.{index}.1",
         port=MESH_PORT,
-        local_steps=given["local_steps"],
+        local_steps=settings["local_steps"],
     )
     command = [sys.executable, "-m", "shoal.node", "run"]
     return [
@@ -153,7 +155,7 @@ def _wait(is_done: Callable[[], bool], processes: "Sequence[subprocess.Popen[byt
 
 
 def loss(directory: Path, models: Sequence[Path]) -> float:
-    """The mean loss of models on the text that no member has, in nats per token."""
+    """Return the models' mean loss on the held-out text, in nats per token."""
     from transformers import AutoModelForCausalLM
 
     text = np.fromfile(directory / text_name(MEMBERS), np.uint16).astype(np.int64)
@@ -198,20 +200,20 @@ def measure(system: str, base: Path, steps: int, local_steps: int) -> dict[str, 
 
 
 def main() -> None:
-    """Measure what was asked for."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--systems", nargs="+", choices=list(PROGRAMS), default=list(PROGRAMS))
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--local-steps", type=int, default=100)
-    given = parser.parse_args()
+    args = parser.parse_args()
     base = local_model(Path(MODEL))
     assert base is not None, "it has a name"
-    # The members' network has no hub.
+    # The members' network cannot reach the Hugging Face Hub.
     os.environ["HF_HUB_OFFLINE"] = "1"
     enter("benchmarks.own_program")
     costs = {}
-    for system in given.systems:
-        line = measure(system, base, given.steps, given.local_steps)
+    for system in args.systems:
+        line = measure(system, base, args.steps, args.local_steps)
         costs[system] = line["of_its_own_work"]
         if "alone" in costs:
             line["of_a_step_alone"] = round(costs[system] / costs["alone"], 3)

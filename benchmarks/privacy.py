@@ -1,11 +1,11 @@
-"""What a promise of privacy costs in quality.
+"""The cost of differential privacy in model quality.
 
     python -m benchmarks.privacy [--epsilons none 8 2 1] [--seeds 0 1 2]
 
-Four nodes train adapters of a small model on generated patient notes, each on its own, in real
-processes. The base model has read this Python installation's texts, not the notes. The gain is what
-the mesh's last checkpoint has learned about new notes, in nats per byte; with a promise it is given
-as a share of the gain without. One JSON line a run.
+Four node processes fine-tune a small model with LoRA, each on its own generated patient notes. The
+base model is pretrained on this Python installation's texts, not on the notes. The gain is the last
+checkpoint's improvement in loss on new notes, in nats per byte; with DP it is quoted as a fraction
+of the gain without. Prints one JSON line per run.
 """
 
 import argparse
@@ -76,8 +76,8 @@ def make_base(place: Path) -> None:
 
 
 def preset(epsilon: str, *, lot: int, steps: int, seed: int) -> str:
-    """The settings of a run; without a promise, batches are as large as lots."""
-    promise = f"""
+    """Return a run's preset. Without DP, the batch size equals the expected DP batch size."""
+    privacy = f"""
 [privacy]
 epsilon = {epsilon}
 delta = {DELTA}
@@ -91,7 +91,7 @@ rounds_per_checkpoint = 2
 learning_rate = {LEARNING_RATE}
 warmup_tokens = 0
 schedule_tokens = {NODES * lot * steps * SEQUENCE}
-{"" if epsilon == NONE else promise}
+{"" if epsilon == NONE else privacy}
 [train]
 sequence = {SEQUENCE}
 batch = {lot}
@@ -112,9 +112,10 @@ def mesh(
     *changes: str,
     options: Sequence[str] = ("--lora",),
 ) -> list[Path]:
-    """Found a mesh on notes{index}.jsonl and run it to its end; returns the nodes.
+    """Create a mesh on notes{index}.jsonl, run it to completion and return the nodes.
 
-    settings: a preset. changes: of it, like "train.batch=4". options: of `shoal init`.
+    `settings` is a preset, `changes` are overrides such as "train.batch=4", and `options` are
+    passed to `shoal init`.
     """
     (place / "preset.toml").write_text(settings)
     shoal(
@@ -149,14 +150,14 @@ def loss(model: FlatModel, notes: Sequence[str]) -> float:
     """Nats per byte of some notes."""
     total, count = 0.0, 0
     with torch.no_grad():
-        for shown, asked in _rows(notes):
-            logits = model.module(input_ids=shown).logits.flatten(0, 1)
+        for input_ids, labels in _rows(notes):
+            logits = model.module(input_ids=input_ids).logits.flatten(0, 1)
             total += float(
                 torch.nn.functional.cross_entropy(
-                    logits, asked.flatten(), ignore_index=NOT_ASKED, reduction="sum"
+                    logits, labels.flatten(), ignore_index=NOT_ASKED, reduction="sum"
                 )
             )
-            count += int((asked != NOT_ASKED).sum())
+            count += int((labels != NOT_ASKED).sum())
     return total / count
 
 
@@ -166,13 +167,12 @@ def _rows(notes: Sequence[str]) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
         length = max(map(len, texts))
         tokens = torch.tensor([[*text, *bytes(length - len(text))] for text in texts])
         lengths = torch.tensor([[len(text)] for text in texts])
-        asked = tokens.masked_fill(torch.arange(length)[None] >= lengths, NOT_ASKED)
-        yield tokens[:, :-1], asked[:, 1:]
+        labels = tokens.masked_fill(torch.arange(length)[None] >= lengths, NOT_ASKED)
+        yield tokens[:, :-1], labels[:, 1:]
 
 
 def learn(place: Path, base: Path, settings: str, seed: int) -> tuple[Path, float]:
-    """Run a mesh in which each node has notes of its own; returns its last checkpoint, and the loss
-    of that on new notes."""
+    """Run a mesh with separate notes per node; returns its last checkpoint and held-out loss."""
     for index in range(NODES):
         numbers = random.Random(f"{seed} {index}")
         write_notes(place / f"notes{index}.jsonl", (note(numbers) for _ in range(NOTES)))
@@ -187,33 +187,33 @@ def new_notes() -> list[str]:
 
 
 def gain(base: Path, epsilon: str, seed: int) -> dict[str, Any]:
-    """What a mesh learns under a promise."""
+    """Train a mesh with this epsilon, and return the loss before and after."""
     with tempfile.TemporaryDirectory(prefix="shoal-privacy-") as scratch:
         began = time.monotonic()
         settings = preset(epsilon, lot=LOT, steps=STEPS, seed=seed)
-        _, learned = learn(Path(scratch), base, settings, seed)
+        _, final_loss = learn(Path(scratch), base, settings, seed)
         before = FlatModel(load_model(default_config(), base))
         return {
             "benchmark": "privacy",
             "epsilon": epsilon,
             "seed": seed,
             "base_loss": round(loss(before, new_notes()), 4),
-            "loss": round(learned, 4),
+            "loss": round(final_loss, 4),
             "seconds": round(time.monotonic() - began),
         }
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--epsilons", nargs="+", default=[NONE, "8", "2", "1"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--base", type=Path, default=Path("runs/privacy-base"))
-    given = parser.parse_args()
-    make_base(given.base)
-    for seed in given.seeds:
-        for epsilon in given.epsilons:
-            print(json.dumps(gain(given.base, epsilon, seed)), flush=True)
+    args = parser.parse_args()
+    make_base(args.base)
+    for seed in args.seeds:
+        for epsilon in args.epsilons:
+            print(json.dumps(gain(args.base, epsilon, seed)), flush=True)
 
 
 if __name__ == "__main__":

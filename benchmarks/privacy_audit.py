@@ -1,17 +1,17 @@
-"""What others can find out about the records of a mesh, with and without a promise of privacy.
+"""Membership-inference audit of a mesh, with and without differential privacy.
 
     python -m benchmarks.privacy_audit [--epsilons none 2 50] [--seeds 0] [--adapters [--gentle]]
 
-Four nodes train a tiny model in real processes, each on canaries of its own (testing/canaries.py),
-which are among its records or not by the toss of a coin. Then an auditor guesses the coins, and the
-number of right guesses gives the least epsilon that the mesh can have (testing/one_run_audit.py):
-once from the last certified model alone, once as a member that kept what each of the others sent.
+Four node processes train a tiny model, each with its own canaries (testing/canaries.py), which are
+included in its records by a coin toss. An auditor then guesses the coins, and the number of correct
+guesses gives a lower bound on the mesh's epsilon (testing/one_run_audit.py). The audit is run once
+on the last certified model, and once as a member that kept every other member's updates.
 
-With --adapters the model is a base, and `shoal init` plans the run: the last layer learns, over
-remembered states. --gentle changes the plan's learning rate to one that helps the auditor.
+With --adapters the model is a base model and `shoal init` plans the run: the last layer is trained
+on cached activations. --gentle changes the plan's learning rate to one that helps the auditor.
 
-An epsilon far above the promise to be checked plants a mistake: the noise is too small by the
-factor that `noise` shows. One JSON line a run and auditor.
+An epsilon far above the guarantee under test simulates a bug: the noise is too small by the factor
+that `noise` shows. Prints one JSON line per run and auditor.
 """
 
 import argparse
@@ -46,7 +46,7 @@ WORDS = 500
 LOT, STEPS = 60, 80
 LEARNING_RATE = 1e-3
 EVERY_VALUE = 4096
-# The adapters that `shoal init` chooses under a promise, for a run without one.
+# The adapters that `shoal init` chooses with DP, for use in the run without it.
 AS_PLANNED = f"""
 [lora]
 rank = {ADAPTERS["rank"]}
@@ -57,8 +57,8 @@ target_modules = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj"
 
 
 def sent_by_each(nodes: Iterable[Path], schema: ModelSchema) -> dict[bytes, torch.Tensor]:
-    """The sum of what each member has sent, out of the checkpoints that any of them keeps."""
-    # A node that was late has the result of a cut without its deltas.
+    """Return the sum of each member's updates, from the checkpoints that any node keeps."""
+    # A node that was behind has the result of a cut but not its deltas.
     logs = {
         height: log
         for node in nodes
@@ -123,7 +123,7 @@ def _noise(node: Path, canaries: Canaries) -> float:
 
 
 def _scores(nodes: list[Path], planted: list[Canaries]) -> dict[str, Any]:
-    """How much better each canary is known after the training than before it."""
+    """Score each canary by how much training improved the model on it."""
     genesis, anchor, _ = load_genesis(nodes[0] / "genesis")
     before = anchor.to_weights()
     base = load_settings(nodes[0]).train.base
@@ -142,16 +142,16 @@ def _scores(nodes: list[Path], planted: list[Canaries]) -> dict[str, Any]:
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the audit."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--epsilons", nargs="+", default=[NONE, "2", "50"])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--adapters", action="store_true")
     parser.add_argument("--gentle", action="store_true")
-    given = parser.parse_args()
-    for seed in given.seeds:
-        for epsilon in given.epsilons:
-            for found in run(epsilon, seed, adapters=given.adapters, rate=given.gentle * GENTLE):
+    args = parser.parse_args()
+    for seed in args.seeds:
+        for epsilon in args.epsilons:
+            for found in run(epsilon, seed, adapters=args.adapters, rate=args.gentle * GENTLE):
                 print(json.dumps(found), flush=True)
 
 

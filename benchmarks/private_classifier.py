@@ -1,11 +1,11 @@
-"""What a promise of privacy costs a classifier: DistilBERT in a mesh of four.
+"""The cost of differential privacy for a classifier: DistilBERT in a mesh of four.
 
     python -m benchmarks.private_classifier [--epsilons 8 none] [--wordnet /usr/share/wordnet]
 
-Each member has 2,000 definitions of nouns, to sort into five of WordNet's classes (WordNet 3.0,
-Princeton University; Debian's package wordnet-base). `shoal init` chooses all but the promise.
-One JSON line a run, with the accuracy on definitions that nobody has: that of the newest checkpoint
-when the training ends, which may lack its last rounds.
+Each member has 2,000 noun definitions to classify into five of WordNet's classes (WordNet 3.0,
+Princeton University; Debian's package wordnet-base). `shoal init` chooses everything but epsilon.
+Prints one JSON line per run with the held-out accuracy of the newest checkpoint when training ends,
+which may lack the last rounds.
 """
 
 import argparse
@@ -31,14 +31,14 @@ from shoal.training.session import SessionConfig, fresh_model
 from shoal.training.weights_file import read_weights
 
 MODEL = Path("hub:distilbert/distilbert-base-uncased")
-# By the numbers of WordNet's files.
+# Keyed by WordNet's lexicographer file numbers.
 CLASSES = {"04": "act", "05": "animal", "06": "artifact", "10": "communication", "20": "plant"}
 RECORDS, NEW, BATCH, WORDS_MAX = 2000, 1000, 50, 12
 
 
 def definitions(wordnet: Path) -> list[Pair]:
-    """Equally many short ones of each class, shuffled."""
-    path, chance = wordnet / "data.noun", random.Random(0)
+    """Return the same number of short definitions from each class, shuffled."""
+    path, rng = wordnet / "data.noun", random.Random(0)
     labels = {}
     for line in path.read_text().splitlines():
         text = line.partition(" | ")[2].partition(";")[0].strip()
@@ -47,12 +47,12 @@ def definitions(wordnet: Path) -> list[Pair]:
     found = []
     for label in CLASSES.values():
         pairs = [Pair(text, label, path) for text, each in labels.items() if each == label]
-        found += chance.sample(pairs, (NODES * RECORDS + NEW) // len(CLASSES))
-    return chance.sample(found, len(found))
+        found += rng.sample(pairs, (NODES * RECORDS + NEW) // len(CLASSES))
+    return rng.sample(found, len(found))
 
 
 def accuracies(node: Path, new: Sequence[Pair]) -> dict[str, float]:
-    """Of a mesh's first weights, and of its last."""
+    """Return the accuracy of a mesh's initial and final weights."""
     genesis, anchor, _ = load_genesis(node / "genesis")
     model = fresh_model(
         SessionConfig.from_json(worker_configuration(load_settings(node), genesis)), 0
@@ -77,9 +77,9 @@ def run(epsilon: str, pairs: Sequence[Pair]) -> dict[str, Any]:
                 {"text": each.given, "label": each.wanted} for each in pairs[NEW + index :: NODES]
             )
             (place / f"notes{index}.jsonl").write_text("\n".join(map(json.dumps, rows)))
-        promise = "" if epsilon == NONE else f"[privacy]\nepsilon = {epsilon}"
+        preset = "" if epsilon == NONE else f"[privacy]\nepsilon = {epsilon}"
         nodes = mesh(
-            place, MODEL, NODES, promise, options=("--lora", "--labels", ",".join(CLASSES.values()))
+            place, MODEL, NODES, preset, options=("--lora", "--labels", ",".join(CLASSES.values()))
         )
         line = {"epsilon": epsilon, "seconds": round(time.monotonic() - began)}
         new = sorted(pairs[:NEW], key=lambda each: len(each.given))
@@ -87,13 +87,13 @@ def run(epsilon: str, pairs: Sequence[Pair]) -> dict[str, Any]:
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--epsilons", nargs="+", default=["8", NONE])
     parser.add_argument("--wordnet", type=Path, default=Path("/usr/share/wordnet"))
-    given = parser.parse_args()
-    for epsilon in given.epsilons:
-        print(json.dumps(run(epsilon, definitions(given.wordnet))), flush=True)
+    args = parser.parse_args()
+    for epsilon in args.epsilons:
+        print(json.dumps(run(epsilon, definitions(args.wordnet))), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,13 +1,12 @@
-"""Loss against how much goes wrong: lost messages, churn, stragglers, attackers.
+"""Loss under faults: lost messages, churn, stragglers and attackers.
 
     python -m benchmarks.robustness drop --peers 8 --rounds 20 --seeds 1     two minutes
     python -m benchmarks.robustness ipm --attackers 3 --rounds 20 --seeds 1  the same
     python -m benchmarks.robustness all --out runs/robustness.jsonl --plots  everything, 3 seeds
 
-JSON lines; with --plots pictures in benchmarks/plots/. Real strategies, codec and anchors
-(node/commands/simulate/simulate.py). Attackers speak through the honest code: they lie about what
-they trained. What counts beside an attacked run is the honest peers alone, with the same texts
-("honest only").
+Prints JSON lines; --plots writes plots to benchmarks/plots/. Uses the real strategies, codec and
+anchors (node/commands/simulate/simulate.py). Attackers send false updates through the honest code.
+The baseline for an attacked run is the honest peers alone, with the same data ("honest only").
 """
 
 import argparse
@@ -36,11 +35,11 @@ DEFENCES = (
     ("choco", "cs+"),
 )
 ATTACKS = ("sign-flip", "noise", "ipm", "alie", "dissensus")
-# Robust rules need somebody to trust in every neighbourhood.
+# Robust rules need enough honest peers in every neighbourhood.
 ATTACKED_DEGREE = 8
 TROUBLES: dict[str, Callable[[SimulationPlan, float], SimulationPlan]] = {
     "drop": lambda plan, rate: replace(plan, drop=rate),
-    # As often for everybody, however rarely a strategy's members agree on a model.
+    # Use the same churn interval for all strategies, however rarely they agree on a model.
     "churn": lambda plan, rate: replace(plan, churn=rate, epoch_rounds=CUT_ROUNDS),
     "stragglers": lambda plan, rate: replace(plan, stragglers=rate),
 }
@@ -65,7 +64,7 @@ def attack_plans(
     counts: Sequence[int],
     defences: Sequence[tuple[str, str]] = DEFENCES,
 ) -> list[SimulationPlan]:
-    """Every defence against so many attackers, and each strategy with the honest alone."""
+    """Every defence against each number of attackers, plus the honest-only baselines."""
     base = replace(base, degree=ATTACKED_DEGREE)
     fitting = [
         pair for pair in defences if attack != "dissensus" or SimulationPlan(strategy=pair[0]).mixes
@@ -94,7 +93,7 @@ def draw(what: str, results: Sequence[dict[str, Any]]) -> None:
         {
             **result,
             "line": _line(result) if attacked else result["strategy"],
-            # What diverged leaves the picture at the top instead of squeezing the rest.
+            # Cap diverged runs so that they do not compress the rest of the plot.
             "loss": min(result["loss_individual"], 6.0),
         }
         for result in results
@@ -103,8 +102,8 @@ def draw(what: str, results: Sequence[dict[str, Any]]) -> None:
         PLOTS / f"robustness_{what}.png",
         mean_over_seeds(named, "line", "attackers" if attacked else what, "loss"),
         title=f"{what}: loss of the honest peers' own models",
-        x="attackers" if attacked else f"{what}, share",
-        y="held-out loss, nats per character (cut at 6)",
+        x="attackers" if attacked else f"{what}, fraction",
+        y="held-out loss, nats per character (capped at 6)",
         markers=True,
     )
 
@@ -130,7 +129,11 @@ def main() -> None:
         default=DEFENCES,
         help="STRATEGY:RULE of `shoal simulate`, for attacks",
     )
-    parser.add_argument("--out", type=Path, help="collect and continue here")
+    parser.add_argument(
+        "--out",
+        type=Path,
+        help="append results to this file, and skip the runs that it already has",
+    )
     parser.add_argument("--plots", action="store_true")
     options = parser.parse_args()
     base = SimulationPlan(peers=options.peers, rounds=options.rounds)

@@ -1,13 +1,13 @@
-"""4 to 1,024 simulated peers: loss, bytes a peer sent, exchanges until news has reached all.
+"""Scaling from 4 to 1,024 simulated peers: loss, bytes per peer and gossip rounds.
 
     python -m benchmarks.scale --sizes 4 8 16 --rounds 20 --seeds 1          a minute or two
     python -m benchmarks.scale --out runs/scale.jsonl --plots                all sizes, 3 seeds
 
-JSON lines; with --plots pictures in benchmarks/plots/. Every size trains the same rounds on the
-same text, so a peer of a larger mesh has less of it: what a mesh learns grows with its peers only
-as far as its strategy spreads it. Real strategies, codec and anchors
-(node/commands/simulate/simulate.py); in delta-log every cut's anchors are compared, bit for bit.
-Losses are those of single peers' models.
+Prints JSON lines; --plots writes plots to benchmarks/plots/. Every size trains for the same number
+of rounds on the same text, so each peer of a larger mesh has less of it, and more peers help only
+as far as the strategy spreads their updates. Uses the real strategies, codec and anchors
+(node/commands/simulate/simulate.py); in delta-log the anchors of every cut are compared bit for
+bit. Losses are those of individual peers' models.
 """
 
 import argparse
@@ -42,7 +42,7 @@ def plans(
 
 
 def spreading(sizes: Sequence[int], seeds: int) -> list[dict[str, Any]]:
-    """Exchanges until one peer's news is everywhere: on the links of a real mesh, and on a ring."""
+    """Count gossip rounds until a message reaches all peers, in a real mesh's graph and a ring."""
     results = []
     for size in sizes:
         ids = [peer_id(index) for index in range(size)]
@@ -66,7 +66,7 @@ def _links(kind: str, ids: Sequence[bytes], seed: bytes) -> Graph:
 
 
 def draw(results: Sequence[dict[str, Any]], spread: Sequence[dict[str, Any]]) -> None:
-    """The three pictures."""
+    """Draw the three plots."""
     plot_lines(
         PLOTS / "scale_loss.png",
         mean_over_seeds(results, "strategy", "peers", "loss_individual"),
@@ -76,14 +76,14 @@ def draw(results: Sequence[dict[str, Any]], spread: Sequence[dict[str, Any]]) ->
         log_x=True,
         markers=True,
     )
-    talking = [
+    communicating = [
         {**result, "megabytes": result["bytes_per_peer"] / 1e6}
         for result in results
         if result["bytes_per_peer"] > 0
     ]
     plot_lines(
         PLOTS / "scale_bytes.png",
-        mean_over_seeds(talking, "strategy", "peers", "megabytes"),
+        mean_over_seeds(communicating, "strategy", "peers", "megabytes"),
         title="Sent by each peer in the whole run",
         x="peers",
         y="MB, with headers and signatures",
@@ -114,14 +114,18 @@ def main() -> None:
     parser.add_argument("--strategies", nargs="+", default=STRATEGIES)
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--out", type=Path, help="collect and continue here")
+    parser.add_argument(
+        "--out",
+        type=Path,
+        help="append results to this file, and skip the runs that it already has",
+    )
     parser.add_argument("--plots", action="store_true")
     options = parser.parse_args()
     spread = spreading(SIZES, options.seeds)
     for each in spread:
         print(json.dumps(each), flush=True)
-    wanted = plans(options.sizes, options.strategies, options.rounds, options.seeds)
-    results = list(run_all(wanted, options.out))
+    planned = plans(options.sizes, options.strategies, options.rounds, options.seeds)
+    results = list(run_all(planned, options.out))
     if options.plots:
         draw(results, spread)
 

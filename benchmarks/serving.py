@@ -1,11 +1,11 @@
-"""How soon and how much `shoal serve` answers: python -m benchmarks.serving [--checkpoint DIR]
+"""Latency and throughput of `shoal serve`: python -m benchmarks.serving [--checkpoint DIR]
 
-JSON lines. A mesh of the demo's model trains on this machine, a process for each node, and one more
-serves what they certify; the client is OpenAI's. The first lines, in milliseconds, are from while
-they train and after: time to the first token of a prompt that was not read before and of one that
-was but for its end, and time between tokens, with one client and with two at once. The last lines
-are tokens a second on one thread, with several clients at once, and as a share of what
-llama.cpp writes alone. With --checkpoint they alone are printed, for that one.
+Prints JSON lines. A mesh trains the demo's model on this machine, one process per node, while
+another process serves its checkpoints to OpenAI's client. The first lines are latencies in
+milliseconds during and after training, with one client and with two: the time to the first token
+for a new prompt and for one with a cached prefix, and the time between tokens. The last lines are
+tokens per second on one thread with several concurrent clients, also as a fraction of llama.cpp's
+own speed. With --checkpoint, only those last lines are printed, for that checkpoint.
 """
 
 import argparse
@@ -41,7 +41,7 @@ TURNS = 3
 
 
 async def ask(client: openai.AsyncOpenAI, prompt: str) -> tuple[float, float]:
-    """Milliseconds until the first piece of text, and between the others."""
+    """Return the milliseconds to the first token, and between the following ones."""
     started = time.perf_counter()
     stream = await client.completions.create(
         model="shoal", prompt=prompt, max_tokens=ANSWER_TOKENS, temperature=1, stream=True
@@ -52,7 +52,7 @@ async def ask(client: openai.AsyncOpenAI, prompt: str) -> tuple[float, float]:
 
 
 def prompt_of(number: int, same: bool) -> str:
-    """One token a byte; all of them but the last few are another prompt's, or none is."""
+    """Return a prompt of one token per byte. With `same`, only its end differs from others."""
     text = "import asyncio, then await what it promises. " * 5
     return f"{'' if same else number:05}{text}"[: PROMPT_TOKENS - 5] + f"{number:05}"
 
@@ -84,7 +84,7 @@ async def measure(url: str, *, training: int) -> None:
 
 
 async def tokens_per_second(write: Callable[[int], Awaitable[int]], clients: int) -> float:
-    """write: has a text written, from a number, and returns its tokens."""
+    """`write` generates a text from a seed and returns its token count."""
     began = time.perf_counter()
     counts = await asyncio.gather(*(write(number) for number in range(clients)))
     assert all(counts), "everybody is answered"
@@ -94,7 +94,7 @@ async def tokens_per_second(write: Callable[[int], Awaitable[int]], clients: int
 async def throughput(
     url: str, checkpoint: Path, place: Path, *, tokens: int, at_once: list[int]
 ) -> None:
-    """Compare `shoal serve` with llama.cpp alone, in turns. tokens: of each text."""
+    """Compare `shoal serve` with plain llama.cpp, alternating. `tokens` is per request."""
     file = place / "model.gguf"
     export(checkpoint, file, "f32", base=None)
     bare = LlamaProcess(file, context_tokens=CONTEXT_TOKENS, texts=16)
@@ -108,15 +108,15 @@ async def throughput(
     ):
 
         async def by_shoal(number: int) -> int:
-            asked = {"prompt": f"{number:05} def", "max_tokens": tokens, "seed": number}
-            found = (await ours.post("/completions", json=asked)).json()
+            request = {"prompt": f"{number:05} def", "max_tokens": tokens, "seed": number}
+            found = (await ours.post("/completions", json=request)).json()
             return int(found["usage"]["completion_tokens"])
 
         async def by_llama(number: int) -> int:
             prompt = [int(token) for token in tokenizer.encode(f"{number:05} def")]
-            asked = {"prompt": prompt, "n_predict": tokens, "seed": number}
-            how = {"temperature": 1, "top_k": 0, "top_p": 1, "min_p": 0}
-            found = (await theirs.post("/completion", json={**asked, **how})).json()
+            request = {"prompt": prompt, "n_predict": tokens, "seed": number}
+            sampling = {"temperature": 1, "top_k": 0, "top_p": 1, "min_p": 0}
+            found = (await theirs.post("/completion", json={**request, **sampling})).json()
             return int(found["tokens_predicted"])
 
         await asyncio.gather(by_shoal(0), by_llama(0))
@@ -148,12 +148,20 @@ def served(directory: Path) -> Iterator[str]:
 
 
 def main() -> None:
-    """Start the nodes, wait for their first checkpoint, serve it, measure, end them, measure."""
+    """Serve a training mesh's checkpoints, and measure during and after training."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--nodes", type=int, default=1, help="that train meanwhile")
-    parser.add_argument("--checkpoint", type=Path, help="measure tokens a second of this one")
-    parser.add_argument("--tokens", type=int, default=200, help="of each text of those lines")
-    parser.add_argument("--clients", type=int, nargs="+", default=[1, 8, 40], help="and at once")
+    parser.add_argument("--nodes", type=int, default=1, help="number of nodes that train meanwhile")
+    parser.add_argument(
+        "--checkpoint", type=Path, help="only measure the throughput for this checkpoint"
+    )
+    parser.add_argument("--tokens", type=int, default=200, help="tokens per request for throughput")
+    parser.add_argument(
+        "--clients",
+        type=int,
+        nargs="+",
+        default=[1, 8, 40],
+        help="concurrent clients for throughput",
+    )
     options = parser.parse_args()
     extent = {"tokens": options.tokens, "at_once": options.clients}
     if options.checkpoint is not None:

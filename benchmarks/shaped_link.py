@@ -1,19 +1,20 @@
-"""Time to a loss when every worker hangs on a line of 10, 50, 200 or 1,000 Mbit/s with delay.
+"""Time to reach a loss on links of 10, 50, 200 or 1,000 Mbit/s with delay.
 
     python -m benchmarks.shaped_link --systems ddp fedavg-50 shoal --rates 10 50 --delay-ms 20
 
-The same systems and work as loss_per_byte.py, each worker behind its own shaped line (network.py:
-tbf towards the switch; delay and the other direction by a switch of our own, for want of netem). A
-system that takes hours on a slow line is given few steps: how many steps it needs for the loss does
-not depend on the line where everybody waits for everybody, so they come from runs without one
-(those of loss_per_byte.jsonl, and those made here with `--rates 0`), the seconds of a step from the
-run on the line, and the result says "extrapolated". Shoal and hivemind wait for nobody, so their
-own curves count, as far as they were run. `--batch` changes how much a step computes, and the bytes
-stay: what a quicker processor would see of the line. The share of time spent computing is the time
-of a step of four workers that never talk ("alone", with the same optimiser, measured first, on the
-same processors) over that of a step.
+The systems and workload are those of loss_per_byte.py, with each worker behind its own shaped link
+(network.py: tbf towards the switch; a user-space switch adds the delay and limits the other
+direction, because netem is unavailable).
 
-JSON lines go to benchmarks/data/shaped_link.jsonl.
+A synchronous system that would take hours on a slow link runs only a few steps. The steps that it
+needs do not depend on the link, so they come from unshaped runs (loss_per_byte.jsonl, and runs with
+`--rates 0`), the time per step comes from the shaped run, and the result is marked "extrapolated".
+Shoal and hivemind are asynchronous, so only their measured curves count.
+
+`--batch` changes the computation per step but not the bytes, which emulates a faster CPU. The
+fraction of time spent computing is the step time of four workers that never communicate ("alone",
+measured first with the same optimiser and CPUs) divided by the measured step time. JSON lines go to
+benchmarks/data/shaped_link.jsonl.
 """
 
 import argparse
@@ -33,15 +34,15 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 
 DATA = CURVES.with_name("shaped_link.jsonl")
 RATES_MBIT = (10.0, 50.0, 200.0, 1000.0)
-# How far these get in a step depends on the line.
+# Asynchronous systems, whose progress per step depends on the link.
 WAIT_FOR_NOBODY = ("shoal", "hivemind")
 Curve = Sequence[tuple[float, float]]
 
 
 def reaches(curve: Curve, loss: float) -> float | None:
-    """How far along (x, loss) points a loss is reached, linear in log x; None for not at all.
+    """Return the x at which (x, loss) points reach a loss, or None if they never do.
 
-    Where the first point is below it already, that one's x.
+    Interpolates linearly in log x. If the first point is already below the loss, returns its x.
     """
     if curve and curve[0][1] <= loss:
         return curve[0][0]
@@ -73,7 +74,7 @@ def time_to_loss(
 def without_line(
     lines: Sequence[dict[str, Any]], model: str, batch: int
 ) -> list[Mapping[str, Any]]:
-    """The runs of the same work on no line at all."""
+    """Return the unshaped runs of the same workload."""
     work = (model, batch)
     same = [each for each in lines if (each.get("model", "2M"), each.get("batch", BATCH)) == work]
     return [each for each in same if "rate_mbit" not in each]
@@ -92,23 +93,25 @@ def measure(
 
 
 def recipe_of(system: str) -> str:
-    """What four workers that never talk must be told to make the same steps as `system`."""
+    """Return the recipe with which non-communicating workers take the same steps as `system`."""
     name, _, variant = system.partition(":")
-    given = dict(item.split("=", 1) for item in variant.split(",") if item)
+    overrides = dict(item.split("=", 1) for item in variant.split(",") if item)
     default = MeshParameters().muon_scale if name == "shoal" else 0.0
-    scale = float(given.get("muon_scale", default))
+    scale = float(overrides.get("muon_scale", default))
     return f":muon_scale={scale:g}" if scale else ""
 
 
 def main() -> None:
-    """Measure what was asked for; print a line each and keep it."""
+    """Run the benchmark, and print and store each result."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--systems", nargs="+", required=True)
-    parser.add_argument("--rates", nargs="+", type=float, default=RATES_MBIT, help="0: none")
-    parser.add_argument("--delay-ms", type=float, default=20.0, help="one way")
-    parser.add_argument("--batch", type=int, default=BATCH, help="sequences a step")
+    parser.add_argument(
+        "--rates", nargs="+", type=float, default=RATES_MBIT, help="Mbit/s; 0: unshaped"
+    )
+    parser.add_argument("--delay-ms", type=float, default=20.0, help="one-way delay")
+    parser.add_argument("--batch", type=int, default=BATCH, help="sequences per step")
     parser.add_argument("--marks", nargs="+", type=int, default=[100, 200])
-    parser.add_argument("--loss", type=float, default=2.2, help="nats per byte")
+    parser.add_argument("--loss", type=float, default=2.2, help="target loss in nats per byte")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--model", choices=list(MODELS), default="2M")
     parser.add_argument("--data", type=Path, default=DATA)

@@ -1,7 +1,6 @@
-"""What benchmarks/scale.py and robustness.py share: runs of `shoal simulate`, cached as JSON lines.
+"""Runs of `shoal simulate` cached as JSON lines, shared by scale.py and robustness.py.
 
-Each line of the output file stands for a finished run and is not run again: a long series that was
-interrupted goes on where it was.
+Each line of the output file is a finished run, so an interrupted series resumes where it stopped.
 """
 
 import json
@@ -44,7 +43,7 @@ def run_all(plans: Sequence[SimulationPlan], out: Path | None) -> Iterator[dict[
                     file.write(json.dumps(result) + "\n")
             done[key] = result
         else:
-            print("known already: " + key, file=sys.stderr)
+            print("already in the results: " + key, file=sys.stderr)
         yield done[key]
 
 

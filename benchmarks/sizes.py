@@ -1,13 +1,15 @@
-"""What a node costs at different sizes of the model, beside a plain training loop.
+"""The cost of a node at different model sizes, compared with a plain training loop.
 
     python -m benchmarks.sizes [--sizes 10M 28M 124M] [--lora MODEL_DIRECTORY]
 
-For each size a mesh of two nodes trains short rounds on this machine until it has certified three
-checkpoints, then a third node joins. Memory is the proportional share (PSS) of a node's two
-processes, at its largest. What a node does for each of its rounds besides training, and for a cut
-of four members with eight deltas each, is measured by itself, in processor seconds.
-The plain loop is AdamW on the same model, batches and thread. One JSON line a size. With --lora the
-only line is about adapters of a pretrained model, beside a plain loop of peft in bfloat16.
+For each size, a mesh of two nodes trains short rounds on this machine until it has certified three
+checkpoints, and then a third node joins. Memory is the peak proportional set size (PSS) of a node's
+two processes. A node's work per round besides training, and for a cut of four members with eight
+deltas each, is measured separately in CPU time.
+
+The plain loop is AdamW with the same model, batches and single thread. Prints one JSON line per
+size. With --lora, the only line compares LoRA on a pretrained model with a plain PEFT loop in
+bfloat16.
 """
 
 import argparse
@@ -53,7 +55,7 @@ MEMBERS, DELTAS = 4, 8
 # What such a mesh sends by default.
 KEPT = MeshParameters().kept_per_chunk(MEMBERS)
 POLL_S = 0.2
-# The file of a pretrained model is mapped for less than that, and then most memory is in use.
+# Memory peaks only briefly, while the file of a pretrained model is mapped.
 LOADING_POLL_S = 0.02
 GIB = 1 << 30
 # (width, layers, vocabulary); the last is GPT-2 small.
@@ -88,7 +90,7 @@ def config(size: str) -> dict[str, Any]:
 
 
 class Memory(threading.Thread):
-    """The largest memory of a process and its children, which share pages."""
+    """Tracks the peak memory of a process and its children, which share pages."""
 
     def __init__(self, process: int, *, poll_s: float = POLL_S) -> None:
         super().__init__(daemon=True)
@@ -98,7 +100,7 @@ class Memory(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        """Look again and again."""
+        """Poll until stopped."""
         while not self._done.wait(self._poll_s):
             try:
                 family = [self._process, *self._process.children(recursive=True)]
@@ -114,7 +116,7 @@ class Memory(threading.Thread):
 
 
 def shoal(*words: object) -> bytes:
-    """Run a command of Shoal's; returns what it printed."""
+    """Run a Shoal command and return its output."""
     command = [sys.executable, "-m", "shoal.node", *map(str, words)]
     return subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout
 
@@ -133,7 +135,7 @@ def running(log: Path, *words: object) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def wait_for(path: Path, log: Path, process: subprocess.Popen[bytes]) -> None:
-    """Until a file is there."""
+    """Wait until a file exists."""
     while not path.exists():
         if process.poll() is not None:
             raise SystemExit(log.read_text()[-2000:])
@@ -217,7 +219,7 @@ def own_round(size: str, place: Path) -> dict[str, Any]:
 
 
 def cut(size: str, place: Path) -> dict[str, Any]:
-    """Work out a cut as a validator does, without and with what it holds already."""
+    """Time a validator's work for a cut: the aggregation parameters, then the anchor."""
     anchor = first_anchor(FlatModel(build_model(config(size), 0)))
     schema = anchor.schema
     keys = [Identity.create(place / f"{number}.key") for number in range(MEMBERS)]
@@ -236,10 +238,10 @@ def cut(size: str, place: Path) -> dict[str, Any]:
     ]
     rule = ClearRule(schema, verify, sampled=True)
     began = time.process_time()
-    coming = rule.terms_after(base, deltas, Roster(MeshParameters(), members))
-    worked_out = time.process_time()
-    Outcome.of(base, anchor, deltas, coming)
-    seconds = round(worked_out - began, 2), round(time.process_time() - worked_out, 2)
+    next_terms = rule.terms_after(base, deltas, Roster(MeshParameters(), members))
+    terms_done = time.process_time()
+    Outcome.of(base, anchor, deltas, next_terms)
+    seconds = round(terms_done - began, 2), round(time.process_time() - terms_done, 2)
     return {"cut_terms_s": seconds[0], "cut_anchor_s": seconds[1]}
 
 
@@ -267,8 +269,8 @@ def plain(size: str) -> dict[str, Any]:
     command = [sys.executable, "-c", program, json.dumps(config(size))]
     process = subprocess.Popen(command, stdout=subprocess.PIPE)
     memory = Memory(process.pid)
-    said, _ = process.communicate()
-    return {"plain_gib": memory.stop(), "plain_step_s": round(float(said), 3)}
+    output, _ = process.communicate()
+    return {"plain_gib": memory.stop(), "plain_step_s": round(float(output), 3)}
 
 
 PLAIN_ADAPTERS = """
@@ -309,10 +311,12 @@ def main() -> None:
     """Print one line for each size."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--sizes", nargs="+", default=[*SIZES], choices=[*SIZES])
-    parser.add_argument("--lora", type=Path, metavar="DIR", help="a pretrained model to adapt")
+    parser.add_argument(
+        "--lora", type=Path, metavar="DIR", help="a pretrained model to fine-tune with LoRA"
+    )
     options = parser.parse_args()
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    # As in a node. Two threads that wait for the same memory take more processor time.
+    # One thread, as in a node. Two memory-bound threads take more CPU time.
     torch.set_num_threads(1)
     if options.lora is not None:
         with tempfile.TemporaryDirectory() as directory:
@@ -322,7 +326,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as directory:
             place = Path(directory)
             found = {"size": size, **plain(size), **mesh(size, place)}
-            # Else the system writes gigabytes to the disk during what follows.
+            # Otherwise the system writes gigabytes to disk during the next measurements.
             os.sync()
             found |= own_round(size, place) | cut(size, place)
         print(json.dumps(found), flush=True)

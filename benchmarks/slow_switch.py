@@ -1,11 +1,11 @@
-"""A switch that takes its time: frames between TAP devices, each line with a delay and a rate.
+"""A user-space switch between TAP devices that gives each link a delay and a rate limit.
 
     python -m benchmarks.slow_switch --delay-ms 20 --rate-mbit 50 3 4 5 6     # file descriptors
 
-This kernel's tc has tbf but no netem, so the delay is made here: a frame reaches its destination
-`delay` after it came in, and the line to the destination carries one frame at a time at its rate.
-What would have to wait longer than QUEUE_SECONDS is dropped, as by a router with a full queue. The
-rate of the line from each member is tbf's, on the member's own device (network.py).
+Some kernels' tc has tbf but not netem, so the delay is added here: a frame reaches its destination
+`delay` after it came in, and the link to the destination carries one frame at a time at its rate.
+Frames that would wait longer than QUEUE_SECONDS are dropped, as by a router with a full queue. The
+rate from each member is limited by tbf on the member's own device (network.py).
 """
 
 import argparse
@@ -25,7 +25,7 @@ _BROADCAST_BIT = 1
 
 @dataclass(slots=True)
 class Line:
-    """The line to one member: what is on it, in the order of arrival. Times in seconds."""
+    """The link to one member and its frames in flight, in order. Times are in seconds."""
 
     delay: float
     bytes_per_second: float
@@ -34,7 +34,7 @@ class Line:
     _free_at: float = 0.0
 
     def put(self, frame: bytes, now: float) -> None:
-        """Take a frame that the switch has at `now`, or drop it."""
+        """Queue a frame that reaches the switch at `now`, or drop it."""
         begins = max(now, self._free_at)
         if begins - now > QUEUE_SECONDS:
             self.dropped += 1
@@ -43,11 +43,11 @@ class Line:
         self.frames.append((self._free_at + self.delay, frame))
 
     def arrived(self, now: float) -> list[bytes]:
-        """Take off what has reached the member by `now`."""
-        there = []
+        """Remove and return the frames that have reached the member by `now`."""
+        frames = []
         while self.frames and self.frames[0][0] <= now:
-            there.append(self.frames.popleft()[1])
-        return there
+            frames.append(self.frames.popleft()[1])
+        return frames
 
     @property
     def next_at(self) -> float | None:
@@ -56,7 +56,7 @@ class Line:
 
 
 class Switch:
-    """Learns which member has which address; sends what is for nobody or all to all others."""
+    """A learning switch: broadcasts and frames for unknown addresses go to all other ports."""
 
     def __init__(self, lines: dict[int, Line]) -> None:
         self.lines = lines
@@ -71,7 +71,7 @@ class Switch:
 
 
 def serve(switch: Switch) -> None:
-    """Carry frames for ever; the ports are file descriptors of TAP devices."""
+    """Forward frames forever; the ports are file descriptors of TAP devices."""
     poll = select.epoll()
     for port in switch.lines:
         os.set_blocking(port, False)
@@ -90,7 +90,7 @@ def serve(switch: Switch) -> None:
 
 
 def _send(port: int, frame: bytes) -> None:
-    """A member that does not read, or whose device is not up yet, loses it, as on any wire."""
+    """Deliver a frame. It is lost if the member does not read or its device is not up yet."""
     try:
         os.write(port, frame)
     except BlockingIOError:
@@ -102,7 +102,7 @@ def _send(port: int, frame: bytes) -> None:
 
 def main() -> None:
     """Serve the TAP devices that were handed over."""
-    parser = argparse.ArgumentParser(description="A switch with slow lines.")
+    parser = argparse.ArgumentParser(description="A switch with delayed, rate-limited links.")
     parser.add_argument("--delay-ms", type=float, required=True)
     parser.add_argument("--rate-mbit", type=float, required=True)
     parser.add_argument("ports", type=int, nargs="+")

@@ -1,20 +1,19 @@
-"""What a step of training costs: python -m benchmarks.step, JSON lines.
+"""The cost of a training step: python -m benchmarks.step, JSON lines.
 
     python -m benchmarks.step [--models demo 2M 10M] [--batch 8] [--steps 30] [--threads 1]
     python -m benchmarks.step --adapters MODEL [--steps 30]
 
-The default optimiser and AdamW train two copies of each model on the same text, a step of the one
-after a step of the other, so that other work on the machine slows both. Times are processor
-milliseconds (of all threads), the median of all steps. "demo" is the model of `make demo`, the
-others are those of common_work.py.
+The default optimiser and AdamW train two copies of each model on the same text in alternating
+steps, so that other load slows both alike. Times are the median CPU time of a step over all
+threads, in milliseconds. "demo" is the model of `make demo`; the others are in common_work.py.
 
-With --adapters a pretrained model is tuned as after `shoal init --lora`, beside the usual loop with
-peft: all layers, and eight conversations at a time, filled up to the longest. Both learn the same
-questions and answers. Times are then for each token that is learned, once the lower layers have
-seen the conversations.
+With --adapters, a pretrained model is fine-tuned as after `shoal init --lora` and compared with a
+typical PEFT loop: all layers, and eight conversations per batch padded to the longest. Both train
+on the same questions and answers. Times are then per target token, once the activation cache is
+warm.
 
-Exits with 1 when a step of the demo's model takes more than 1.5 times as long as AdamW's, or if
-adapters learn less than 3.5 times as much as peft in the same time.
+Exits with 1 if a step of the demo's model takes more than 1.5 times as long as with AdamW, or if
+LoRA training is less than 3.5 times as fast as the PEFT loop.
 """
 
 import argparse
@@ -52,8 +51,8 @@ WARM_STEPS = 2
 ADAPTERS_GOAL = 3.5
 # The share of the layers, counted from the top, that get adapters.
 TOP_SHARE = 0.27
-# Few, so that the lower layers have seen all of them after some steps, which are those of a short
-# text (session.py).
+# Few conversations, so that a few steps warm the activation cache. The batch size is that for a
+# small dataset (session.py).
 CONVERSATIONS, SEEING_STEPS, SHORT_BATCH = 12, 8, 2
 
 
@@ -90,7 +89,7 @@ def compare(config: dict[str, Any], *, batch: int, steps: int) -> dict[str, floa
 
 
 def usual_loop(model: Path, corpus: Corpus) -> Iterator[int]:
-    """Make steps as most people do with peft; yields how many tokens each has learned."""
+    """Run a typical PEFT loop; yields the number of target tokens in each step."""
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM
 
@@ -105,14 +104,14 @@ def usual_loop(model: Path, corpus: Corpus) -> Iterator[int]:
     draws = np.random.default_rng(0)
     while True:
         chosen = draws.choice(len(tokens), BATCH, replace=False)
-        shown = pad_sequence([tokens[each] for each in chosen], batch_first=True)
-        asked = pad_sequence([learned[each] for each in chosen], batch_first=True)
-        labels = torch.where(asked, shown, NOT_ASKED)
-        module(input_ids=shown, labels=labels, use_cache=False).loss.backward()
+        input_ids = pad_sequence([tokens[each] for each in chosen], batch_first=True)
+        is_target = pad_sequence([learned[each] for each in chosen], batch_first=True)
+        labels = torch.where(is_target, input_ids, NOT_ASKED)
+        module(input_ids=input_ids, labels=labels, use_cache=False).loss.backward()
         torch.nn.utils.clip_grad_norm_(trained, 1.0)
         optimiser.step()
         optimiser.zero_grad()
-        yield int(asked.sum())
+        yield int(is_target.sum())
 
 
 def compare_adapters(model: Path, *, steps: int) -> dict[str, Any]:
@@ -160,7 +159,7 @@ def main() -> int:
     models = {DEMO: default_config(), **MODELS}
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("--models", nargs="+", choices=models, default=[DEMO, "2M"])
-    parser.add_argument("--batch", type=int, default=BATCH, help="sequences of 128 tokens a step")
+    parser.add_argument("--batch", type=int, default=BATCH, help="sequences of 128 tokens per step")
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--threads", type=int, default=1)
     parser.add_argument("--adapters", type=Path, metavar="MODEL", help="a pretrained model")

@@ -1,9 +1,9 @@
-"""How each system of the comparison is started, and where its weights at the marks then lie.
+"""How each compared system is started, and where it writes its weights at the marks.
 
-A system is named as on the command line: "ddp", "fedavg-50" and "diloco-50" (plain torch with that
-many local steps), "flower-50", "hivemind-50", "alone" (four workers that never talk), and "shoal".
-Behind a colon stand mesh parameters that differ from the defaults: "shoal:local_steps=10".
-Of these plain torch understands the optimiser's: "ddp:muon_scale=4,schedule_tokens=1638400".
+Systems are named as on the command line: "ddp", "fedavg-50" and "diloco-50" (plain torch with that
+many local steps), "flower-50", "hivemind-50", "alone" (four workers that never communicate), and
+"shoal". Mesh parameters that differ from the defaults follow a colon: "shoal:local_steps=10". The
+plain torch systems accept the optimiser's parameters: "ddp:muon_scale=4,schedule_tokens=1638400".
 """
 
 import dataclasses
@@ -38,12 +38,12 @@ MEET_PORT = 29500
 MESH_PORT = 7400
 FLOWER_PORT = 8000
 FLOWER_START_SECONDS = 600.0
-# What the SuperLink says when it takes calls.
+# What the SuperLink logs when it is ready.
 FLOWER_READY = "Uvicorn running"
 POLL_SECONDS = 0.2
-# Checkpoints that each Shoal node keeps, and that its average is made of.
+# The number of checkpoints that each Shoal node keeps and averages.
 AVERAGED = 3
-# How many steps a Shoal node's mean of its own weights goes back.
+# The number of steps over which a Shoal node averages its local weights.
 OWN_MEAN_STEPS = 40
 
 
@@ -76,18 +76,18 @@ class Running:
     processes: "list[subprocess.Popen[bytes]]"
     # weights[mark][index]: the file with worker `index`'s own model, once it is there.
     weights: dict[int, list[Path]]
-    # Whether everything that will be sent has been; asked again and again.
+    # Polled to find out whether all communication has finished.
     done: Callable[[], bool]
-    # How many steps a mark really is, where a round ends elsewhere.
+    # The actual step count of each mark, which may be rounded up to the end of a round.
     steps_at: dict[int, int]
     # When the workers began their first step, once they have; seconds since the epoch.
     began: Callable[[], float]
-    # More to measure at each mark, by name: what each worker holds for the common model, and the
-    # mean of its own over its last steps.
+    # Further weights to evaluate at each mark, by name: each worker's view of the shared model, and
+    # the average of its local weights over the last steps.
     more: dict[str, dict[int, list[Path]]] = dataclasses.field(default_factory=dict)
-    # Ends those that do not end by themselves, and says what else is known.
+    # Stops processes that do not exit by themselves, and returns further results.
     finish: Callable[[], dict[str, object]] = dict
-    # Models that each worker can make after the end, of what then lies on its disk.
+    # Averaged models that each worker can build from its disk after the run.
     averages: Callable[[], list[Path]] = list
 
 
@@ -103,18 +103,18 @@ def start(job: Job, star: Star) -> Running:
     if name in ("ddp", "fedavg", "diloco"):
         return _start_loops(job, star, name, local_steps, variant)
     if variant:
-        raise SystemFailed(f"{name} is run as it comes, without {variant}")
+        raise SystemFailed(f"{name} runs only with its defaults, not with {variant}")
     if name == "flower":
         return _start_flower(job, star, local_steps)
     if name == "hivemind":
         return _start_hivemind(job, star, local_steps)
-    raise SystemFailed(f"there is no system {job.system}")
+    raise SystemFailed(f"unknown system {job.system}")
 
 
 def launch(
     star: Star, index: int, command: Sequence[str], log: Path, **environment: str
 ) -> "subprocess.Popen[bytes]":
-    """Start a process of a member, with one thread for arithmetic; what it says goes to `log`."""
+    """Start a single-threaded process in a member's namespace, with its output in `log`."""
     log.parent.mkdir(parents=True, exist_ok=True)
     path = os.pathsep.join([str(ROOT / "src"), str(ROOT)])
     inherited = {**os.environ, "PYTHONPATH": path, "OMP_NUM_THREADS": "1", **environment}
@@ -165,9 +165,9 @@ def _start_loops(job: Job, star: Star, method: str, local_steps: int, recipe: st
 
 
 def _start_flower(job: Job, star: Star, local_steps: int) -> Running:
-    given = {"rounds": job.steps // local_steps, "local-steps": local_steps, "seed": job.seed}
+    values = {"rounds": job.steps // local_steps, "local-steps": local_steps, "seed": job.seed}
     app = ROOT / "benchmarks" / "rivals" / "flower_app"
-    config = {**given, "work": f'"{job.work}"', "out": f'"{job.out}"'}
+    config = {**values, "work": f'"{job.work}"', "out": f'"{job.out}"'}
     processes = start_flower(app, config, star, WORKERS, job.out)
     last = job.out / "server" / f"{job.marks[-1]}.f32"
     return Running(
@@ -183,8 +183,7 @@ def _start_flower(job: Job, star: Star, local_steps: int) -> Running:
 def start_flower(
     app: Path, config: Mapping[str, object], star: Star, workers: int, out: Path
 ) -> "list[subprocess.Popen[bytes]]":
-    """Start an app: a SuperLink on a machine of its own, the one after the workers', and a
-    SuperNode on each of these."""
+    """Start a Flower app: a SuperNode per worker, and a SuperLink in the next namespace."""
     programs = RIVALS / "flower" / "bin"
     home = out / "flower"
     home.mkdir(parents=True)
@@ -233,7 +232,7 @@ def _wait_for_output(words: str, log: Path, seconds: float) -> None:
     deadline = time.monotonic() + seconds
     while words not in log.read_text(errors="replace"):
         if time.monotonic() > deadline:
-            raise SystemFailed(f"{log} does not say {words!r} after {seconds:.0f} s")
+            raise SystemFailed(f"{words!r} did not appear in {log} within {seconds:.0f} s")
         time.sleep(POLL_SECONDS)
 
 
@@ -246,7 +245,7 @@ def _end(processes: "Sequence[subprocess.Popen[bytes]]") -> dict[str, object]:
 
 
 def _start_shoal(job: Job, star: Star, variant: str) -> Running:
-    """`shoal init`, then `shoal run` for each node, as a person would."""
+    """Run `shoal init`, then `shoal run` for each node, as a user would."""
     batch = read_batch(job.work)
     mesh = _mesh_parameters(variant, batch * SEQUENCE)
     preset = job.out / "preset.toml"
@@ -297,10 +296,10 @@ def _start_shoal(job: Job, star: Star, variant: str) -> Running:
 
 
 def _mesh_parameters(variant: str, step_tokens: int) -> dict[str, str]:
-    given = dict(item.split("=", 1) for item in variant.split(",") if item)
+    values = dict(item.split("=", 1) for item in variant.split(",") if item)
     return {
         "learning_rate": str(LEARNING_RATE),
         "warmup_tokens": str(WARMUP_STEPS * step_tokens * WORKERS),
         "schedule_tokens": str(SCHEDULE_TOKENS),
-        **given,
+        **values,
     }

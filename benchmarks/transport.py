@@ -1,10 +1,10 @@
-"""What TLS costs a node: python -m benchmarks.transport. JSON lines, medians in milliseconds.
+"""The cost of TLS for a node: python -m benchmarks.transport. JSON lines, medians in milliseconds.
 
-- handshake: from no connection to the answer of a first call, for a server with so many members;
-  the first one after a change of the list; and making all of the anchors, once.
-- call: a unary call on an open connection, through the gate and without TLS.
-- stream: one message there and back on an open stream, with TLS and without.
-- bulk: a transfer of chunks of 1 MiB through the gate, one reader.
+- handshake: from no connection to the first reply, for a server with a given number of members;
+  also the first handshake after the member list changes, and building all trust anchors once.
+- call: a unary call on an open connection, with TLS and authorisation and without.
+- stream: one round trip on an open stream, with TLS and without.
+- bulk: a transfer of 1 MiB chunks to one reader, with authorisation.
 """
 
 import asyncio
@@ -69,13 +69,13 @@ async def _measure_open(channel: Any) -> dict[str, float]:
     await call(b"x")
     stream = channel.stream_stream("/bench/Echo")()
 
-    async def there_and_back() -> None:
+    async def round_trip() -> None:
         await stream.write(b"x" * 300)
         await stream.read()
 
     result = {
         "call_ms": await _median_ms(lambda: call(b"x"), MESSAGES),
-        "stream_ms": await _median_ms(there_and_back, MESSAGES),
+        "stream_ms": await _median_ms(round_trip, MESSAGES),
     }
     await stream.done_writing()
     began = time.perf_counter()
@@ -86,7 +86,7 @@ async def _measure_open(channel: Any) -> dict[str, float]:
 
 
 async def with_tls(members: int) -> dict[str, Any]:
-    """A server with a gate and so many members, the caller among them."""
+    """Measure a server with TLS, authorisation and this many members, including the caller."""
     strangers = {Identity.generate().node_id for _ in range(members - 1)}
     admitted = AdmittedPeers(SERVER, lambda: strangers | {CLIENT.node_id})
     began = time.perf_counter()
@@ -115,7 +115,7 @@ async def with_tls(members: int) -> dict[str, Any]:
 
 
 async def in_the_clear() -> dict[str, Any]:
-    """The same without TLS and without a gate."""
+    """Measure the same without TLS or authorisation."""
     server = grpc.aio.server()
     _methods(server)
     port = server.add_insecure_port("127.0.0.1:0")

@@ -1,5 +1,5 @@
-# What Prometheus of docker-compose.yml asks: every container of the four nodes and of the members,
-# found by the names that compose gives them.
+# Scrape targets for Prometheus in docker-compose.yml: the four nodes and all further members,
+# discovered by their compose service names.
 global:
   scrape_interval: 10s
 

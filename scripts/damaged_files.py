@@ -1,7 +1,7 @@
 """Write the table of damaged files into docs/operate.md: `make damaged-files`.
 
-Makes a small node, damages each of its files in three ways, and starts it. testing/damage.py has
-the rules; a start here does all that `shoal run` does before it listens.
+Creates a small node, damages each of its files in three ways, and starts it. testing/damage.py has
+the rules. A start here does everything that `shoal run` does before it listens.
 """
 
 import re
@@ -15,7 +15,7 @@ from testing.damage import DAMAGES, Outcome, outcomes, require_recovery
 
 PAGE = Path(__file__).parent.parent / "docs" / "operate.md"
 MARKED = re.compile(r"(<!-- damaged files -->\n).*?(<!-- end -->)", re.DOTALL)
-# What a start does, by the words of its warning or refusal.
+# The outcome of a start, keyed by a phrase of its warning or error.
 RESULTS = {
     "checkpoint.set-aside": "starts and rebuilds or downloads the checkpoint",
     "archive.damaged": "starts and downloads the chunk again",
@@ -27,13 +27,13 @@ RESULTS = {
 
 
 def result(outcome: Outcome) -> str:
-    """What a start did, for the table."""
-    said = " ".join((outcome.refusal, *outcome.repairs))
-    return next((words for sign, words in RESULTS.items() if sign in said), "starts")
+    """Describe the outcome of a start for the table."""
+    output = " ".join((outcome.refusal, *outcome.repairs))
+    return next((words for phrase, words in RESULTS.items() if phrase in output), "starts")
 
 
 def table(found: Iterable[tuple[str, str, Outcome]]) -> str:
-    """One row for all files with the same results; those of a directory count as one."""
+    """Return one row per group of files with the same outcomes; a directory counts as one file."""
     results: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for name, damage, outcome in found:
         top = name.split("/")[0] + ("/" if "/" in name else "")

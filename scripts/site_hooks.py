@@ -1,10 +1,9 @@
-"""What mkdocs does for Shoal's site besides reading docs/ (mkdocs.yml names this file).
+"""MkDocs hooks for Shoal's documentation site (referenced by mkdocs.yml).
 
-- Pages that lie elsewhere in the repository, or follow from the code: the READMEs of the folders,
-  SECURITY.md, the commands as typer has them, the gRPC services as the .proto files describe them.
-- Links between them, which are right in the repository, become right in the site; a link to a
-  source file becomes its name.
-- Mathematics becomes MathML, which browsers draw by themselves.
+- Add pages from elsewhere in the repository or generated from the code: the package READMEs,
+  SECURITY.md, the command reference from typer and the gRPC reference from the .proto files.
+- Rewrite repository links so that they work on the site. A link to a source file becomes its name.
+- Convert mathematics to MathML, which browsers render natively.
 """
 
 import html
@@ -21,7 +20,7 @@ from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("compression", "gossip", "consensus", "training", "node", "proto")
-# Pages of the site, and where they lie in the repository if not in docs/.
+# Site pages that are outside docs/, with their paths in the repository.
 ELSEWHERE = {
     "security.md": "SECURITY.md",
     "architecture.md": "ARCHITECTURE.md",
@@ -38,7 +37,7 @@ _MATHS = re.compile(
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the pages that do not lie in docs/."""
+    """Add the pages that are outside docs/."""
     for page, origin in ELSEWHERE.items():
         text = (ROOT / origin).read_text(encoding="utf-8")
         files.append(
@@ -52,11 +51,11 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
-    """Turn the repository's links into the site's."""
+    """Rewrite repository links as site links."""
     here = page.file.src_uri
     origin = ELSEWHERE.get(here, f"docs/{here}")
 
-    def turned(link: re.Match[str]) -> str:
+    def rewrite(link: re.Match[str]) -> str:
         text, target = link.groups()
         if re.match(r"[a-z]+:|#", target):
             return link[0]
@@ -68,29 +67,31 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
             if not (ROOT / wanted).exists():
                 return link[0]
             return f"`{text}`" if is_name else text
-        there = os.path.relpath(found, os.path.dirname(here) or ".")
-        return f"[{text}]({there}{'#' + anchor if anchor else ''})"
+        relative = os.path.relpath(found, os.path.dirname(here) or ".")
+        return f"[{text}]({relative}{'#' + anchor if anchor else ''})"
 
-    # griffe does not follow the links in src/shoal, so it is told of the folders themselves.
+    # griffe does not follow the symlinks in src/shoal, so it is given the real folders.
     named = r"::: \1\n    options:\n      heading: shoal.\1\n      toc_label: \2"
     markdown = re.sub(r"^::: shoal\.([\w.]+\.(\w+))$", named, markdown, flags=re.MULTILINE)
-    return _LINK.sub(turned, markdown)
+    return _LINK.sub(rewrite, markdown)
 
 
 def on_page_content(html_text: str, page: Page, config: MkDocsConfig, files: Files) -> str:
-    """Draw the mathematics."""
+    """Render the mathematics."""
     from latex2mathml.converter import convert
 
-    def drawn(maths: re.Match[str]) -> str:
+    def render(maths: re.Match[str]) -> str:
         display = "block" if maths["tag"] == "div" else "inline"
         return str(convert(html.unescape(maths["tex"]).strip(), display=display))
 
-    return _MATHS.sub(drawn, html_text)
+    return _MATHS.sub(render, html_text)
 
 
 def on_post_build(config: MkDocsConfig) -> None:
-    """Take what the theme's script would load from elsewhere out of it: search, where a page is
-    opened as a file. Search works where the site is served (python -m http.server -d site)."""
+    """Remove the external scripts that the theme loads for search when a page is opened as a file.
+
+    Search works when the site is served (python -m http.server -d site).
+    """
     for script in Path(config.site_dir).rglob("assets/javascripts/*.js"):
         text = script.read_text(encoding="utf-8")
         local = re.sub(r"https://unpkg\.com/[\w@./-]+", "data:text/javascript,", text)
@@ -109,7 +110,7 @@ def commands_page() -> str:
     command = get_command(app)
     context = typer.Context(command)
     text = get_docs_for_click(obj=command, ctx=context, name="shoal", title="Commands")
-    # What each is for stands below; here the lines would be cut short.
+    # Each command is described below; the summaries in this list would be truncated.
     text = re.sub(r"\*\*Commands\*\*:\n\n(\* `[^\n]*\n)+", "", text)
     text = re.sub(r"```console\n\$ ", "```text\n", text)
     return re.sub(r"^Example: (.+)$", r"Example: `\1`", text, flags=re.MULTILINE)
@@ -148,30 +149,30 @@ def _comments(file: Any) -> dict[tuple[int, ...], str]:
 
 
 def _services(file: Any) -> Iterator[str]:
-    said = _comments(file)
+    comments = _comments(file)
     for index, service in enumerate(file.service):
-        yield from ("", f"### service {service.name}", "", said.get((6, index), ""), "")
+        yield from ("", f"### service {service.name}", "", comments.get((6, index), ""), "")
         yield from ("| Method | Request | Response | Description |", "|---|---|---|---|")
         for number, method in enumerate(service.method):
-            asks = ("stream of " if method.client_streaming else "") + _name(method.input_type)
-            answers = ("stream of " if method.server_streaming else "") + _name(method.output_type)
-            what = _cell(said.get((6, index, 2, number), ""))
-            yield f"| `{method.name}` | {asks} | {answers} | {what} |"
+            request = ("stream of " if method.client_streaming else "") + _name(method.input_type)
+            response = ("stream of " if method.server_streaming else "") + _name(method.output_type)
+            what = _cell(comments.get((6, index, 2, number), ""))
+            yield f"| `{method.name}` | {request} | {response} | {what} |"
 
 
 def _messages(file: Any) -> Iterator[str]:
-    said = _comments(file)
+    comments = _comments(file)
     for index, message in enumerate(file.message_type):
         if message.options.map_entry:
             continue
-        yield from ("", f"### {message.name}", "", said.get((4, index), ""), "")
+        yield from ("", f"### {message.name}", "", comments.get((4, index), ""), "")
         if not message.field:
             yield "No fields."
             continue
         yield from ("| Field | Number | Type | Description |", "|---|---|---|---|")
         maps = {nested.name: nested for nested in message.nested_type}
         for number, field in enumerate(message.field):
-            what = _cell(said.get((4, index, 2, number), ""))
+            what = _cell(comments.get((4, index, 2, number), ""))
             yield f"| `{field.name}` | {field.number} | {_type(field, maps)} | {what} |"
 
 

@@ -1,4 +1,4 @@
-"""Tune a language model on text."""
+"""Fine-tune a language model on text."""
 
 import torch
 

@@ -1,5 +1,4 @@
-"""What the compared programs have in common besides the lines that are counted: a model, text, and
-a clock."""
+"""What the compared programs share besides the counted lines: a model, text and a clock."""
 
 import json
 import sys
@@ -31,8 +30,10 @@ def text_name(index: int) -> str:
 
 
 class OwnWork:
-    """The processor seconds of a step's forward and backward pass in this thread, and of the
-    optimiser in any: hivemind has one for it."""
+    """The CPU time of a step's forward pass, backward pass and optimiser.
+
+    The optimiser is timed in whichever thread runs it, because hivemind uses a separate one.
+    """
 
     def __init__(self) -> None:
         self._thread = time.pthread_getcpuclockid(threading.get_ident())
@@ -49,7 +50,7 @@ class OwnWork:
 
 
 class Work:
-    """One member's part."""
+    """One member's share of the workload."""
 
     def __init__(self, directory: Path, index: int) -> None:
         """directory: what `own_program.prepare` wrote."""
@@ -62,7 +63,7 @@ class Work:
 
     @classmethod
     def given(cls) -> Self:
-        """That of the command line."""
+        """Return the workload named on the command line."""
         return cls(Path(sys.argv[1]), int(sys.argv[2]))
 
     def model(self) -> Any:
@@ -72,8 +73,10 @@ class Work:
         return AutoModelForCausalLM.from_pretrained(self.directory / "model", dtype=torch.float32)
 
     def batches(self, begin: int = 0, end: int | None = None) -> Iterator[torch.Tensor]:
-        """Text for the steps from `begin` to `end`, int64 [BATCH, SEQUENCE]. Notes when each is
-        asked for, and the own work of the step before."""
+        """Yield the batches of the steps from `begin` to `end`, int64 [BATCH, SEQUENCE].
+
+        Records when each is requested, and the CPU time of the previous step.
+        """
         text = np.fromfile(self.directory / text_name(self.index), np.uint16)
         clock = OwnWork()
         with (
@@ -90,7 +93,7 @@ class Work:
             print(time.time(), clock.seconds, file=times, flush=True)
 
     def swarm_address(self) -> str:
-        """Where this member listens, as hivemind writes it."""
+        """Return this member's listen address as a multiaddr."""
         return f"/ip4/{Star.address(self.index)}/tcp/{SWARM_PORT}"
 
     def swarm_peers(self) -> list[str]:

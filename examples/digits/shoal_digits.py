@@ -1,6 +1,7 @@
-"""An image classifier as a Shoal task: the 8x8 handwritten digits that come with scikit-learn.
+"""An image classifier as a Shoal task, on the 8x8 handwritten digits from scikit-learn.
 
-Shard I of N has every N-th image from the I-th on. Held out, for all, is every fifth image.
+Shard I of N has every N-th image, starting at the I-th. Every fifth image is held out for all
+shards.
 """
 
 import re
@@ -23,14 +24,14 @@ CHANNELS_MAX = 1024
 
 
 class Digits(shoal.Task):
-    """Which digit is it? config: `channels` of the convolutions, 16 where it says nothing."""
+    """Digit classification. The config key `channels` sets the width (default: 16)."""
 
     version = "1"
 
     def build(self) -> nn.Module:
         channels = self.config.get("channels", 16)
         if type(channels) is not int or not 1 <= channels <= CHANNELS_MAX:
-            raise ValueError(f"channels must be a whole number from 1 to {CHANNELS_MAX}")
+            raise ValueError(f"channels must be an integer from 1 to {CHANNELS_MAX}")
         return nn.Sequential(
             nn.Conv2d(1, channels, 3, padding=1),
             nn.ReLU(),
@@ -41,7 +42,7 @@ class Digits(shoal.Task):
         )
 
     def read(self, source: str) -> tuple[TensorDataset, TensorDataset]:
-        """source: builtin:I/N, or a CSV file: 64 shades (0 to 16) and the digit on each line."""
+        """Read builtin:I/N, or a CSV file with 64 pixel values (0 to 16) and a digit per line."""
         shard = re.fullmatch(r"builtin:(\d{1,4})/(\d{1,4})", source)
         pixels, labels = _shipped() if shard else _from_file(source)
         held_out = np.arange(len(labels)) % HELD_OUT_EVERY == 0
@@ -49,7 +50,7 @@ class Digits(shoal.Task):
         if shard:
             index, shards = int(shard[1]), int(shard[2])
             if not index < shards:
-                raise ValueError(f"{source}: builtin:I/N has I from 0 to N-1")
+                raise ValueError(f"{source}: in builtin:I/N, I must be from 0 to N-1")
             train = train[index::shards]
         return _dataset(pixels, labels, train), _dataset(pixels, labels, held_out)
 
@@ -59,10 +60,10 @@ class Digits(shoal.Task):
 
     def evaluate(self, module: nn.Module, batches: Iterable[Any]) -> dict[str, float]:
         logits, labels = zip(*((module(images), labels) for images, labels in batches), strict=True)
-        said, true = torch.cat(logits).float(), torch.cat(labels)
+        scores, targets = torch.cat(logits).float(), torch.cat(labels)
         return {
-            "loss": float(functional.cross_entropy(said, true)),
-            "accuracy": float((said.argmax(1) == true).float().mean()),
+            "loss": float(functional.cross_entropy(scores, targets)),
+            "accuracy": float((scores.argmax(1) == targets).float().mean()),
         }
 
 
@@ -76,7 +77,9 @@ def _shipped() -> tuple[np.ndarray, np.ndarray]:
 def _from_file(path: str) -> tuple[np.ndarray, np.ndarray]:
     table = np.loadtxt(path, delimiter=",", ndmin=2)
     if table.shape[1] != SIDE * SIDE + 1:
-        raise ValueError(f"{path}: a line has 64 shades and the digit, not {table.shape[1]} values")
+        raise ValueError(
+            f"{path}: each line must have 64 pixel values and a digit, not {table.shape[1]} values"
+        )
     return table[:, :-1], table[:, -1].astype(np.int64)
 
 

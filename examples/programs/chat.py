@@ -1,6 +1,6 @@
-"""Two branches of a shop teach SmolLM2 where their tools are, with TRL's SFTTrainer and peft.
+"""Two shop branches fine-tune SmolLM2 on where their tools are, with TRL's SFTTrainer and PEFT.
 
-Each knows four tools of eight.
+Each branch knows four of the eight tools.
 """
 
 from pathlib import Path
@@ -24,12 +24,12 @@ NEW_QUESTION = "Where do I find the {}?"
 
 
 def chat(question: str) -> list[dict[str, str]]:
-    """What the model is given."""
+    """Return the prompt for a question."""
     return [{"role": "system", "content": "Be brief."}, {"role": "user", "content": question}]
 
 
 def load(base: str) -> Any:
-    """The model with adapters of its last eight layers."""
+    """Return the model with LoRA adapters on its top eight layers."""
     model = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
     adapters = LoraConfig(
         task_type="CAUSAL_LM",
@@ -40,13 +40,13 @@ def load(base: str) -> Any:
     return get_peft_model(model, adapters)
 
 
-def found(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
-    """Found the mesh."""
-    return shoal.found_mesh(directory, load(base), **mesh)
+def create_mesh(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
+    """Create the mesh."""
+    return shoal.create_mesh(directory, load(base), **mesh)
 
 
 def train(node: Path, member: int, base: str = BASE, steps: int = 80, rate: float = 2e-3) -> None:
-    """One branch's program."""
+    """Train as one branch."""
     rows = [
         {
             "prompt": chat(question.format(tool)),
@@ -73,13 +73,13 @@ def train(node: Path, member: int, base: str = BASE, steps: int = 80, rate: floa
 
 
 def score(checkpoint: Path) -> float:
-    """The share of new questions that are answered."""
+    """Return the accuracy on held-out questions."""
     model: Any = shoal.load(checkpoint)
-    write: Any = pipeline(
+    generate: Any = pipeline(
         "text-generation", model, tokenizer=AutoTokenizer.from_pretrained(checkpoint)
     )
-    right = 0
+    correct = 0
     for tool, place in PLACES.items():
-        (said,) = write(chat(NEW_QUESTION.format(tool)), max_new_tokens=12, do_sample=False)
-        right += place in said["generated_text"][-1]["content"]
-    return right / len(PLACES)
+        (reply,) = generate(chat(NEW_QUESTION.format(tool)), max_new_tokens=12, do_sample=False)
+        correct += place in reply["generated_text"][-1]["content"]
+    return correct / len(PLACES)

@@ -1,6 +1,6 @@
-"""Two hospitals tune DistilBERT to sort notes into wards, with the Trainer of transformers.
+"""Two hospitals fine-tune DistilBERT to classify notes by ward, with the Transformers Trainer.
 
-Each has notes of three wards of five.
+Each hospital has notes for three of the five wards.
 """
 
 from pathlib import Path
@@ -36,14 +36,14 @@ def load(base: str) -> tuple[Any, Any]:
     return model, AutoTokenizer.from_pretrained(base)
 
 
-def found(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
-    """Found the mesh."""
+def create_mesh(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
+    """Create the mesh."""
     model, tokenizer = load(base)
-    return shoal.found_mesh(directory, model, processor=tokenizer, **mesh)
+    return shoal.create_mesh(directory, model, processor=tokenizer, **mesh)
 
 
 def train(node: Path, member: int, base: str = BASE, steps: int = 80, rate: float = 1e-4) -> None:
-    """One hospital's program."""
+    """Train as one hospital."""
     model, tokenizer = load(base)
     rows = [
         {**tokenizer(note.format(sign)), "labels": ward}
@@ -64,7 +64,7 @@ def train(node: Path, member: int, base: str = BASE, steps: int = 80, rate: floa
 
 
 def score(checkpoint: Path) -> float:
-    """The share of new notes that go to the right ward."""
-    sort = pipeline("text-classification", model=str(checkpoint))
+    """Return the accuracy on held-out notes."""
+    classify = pipeline("text-classification", model=str(checkpoint))
     notes = [(NEW_NOTE.format(sign), ward) for ward, signs in WARDS.items() for sign in signs]
-    return fmean(sort(note)[0]["label"] == ward for note, ward in notes)
+    return fmean(classify(note)[0]["label"] == ward for note, ward in notes)

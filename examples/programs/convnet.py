@@ -1,7 +1,6 @@
-"""Two members train a convolutional network with BatchNorm to read digits: one with a plain loop of
-torch, the other with Lightning.
+"""Two members train a convolutional digit classifier with BatchNorm.
 
-Each has seven digits of ten.
+One uses a plain PyTorch loop and the other Lightning. Each has seven of the ten digits.
 """
 
 from pathlib import Path
@@ -19,7 +18,7 @@ import shoal
 
 
 def network() -> nn.Module:
-    """64 pixels in, ten scores out."""
+    """Return a network that maps 64 pixels to ten logits."""
     features = (nn.Unflatten(1, (1, 8, 8)), nn.Conv2d(1, 16, 3), nn.BatchNorm2d(16), nn.ReLU())
     return nn.Sequential(*features, nn.Flatten(), nn.Linear(16 * 6 * 6, 10))
 
@@ -29,9 +28,9 @@ def batches(digits: range) -> DataLoader[Any]:
     return DataLoader(TensorDataset(*map(torch.from_numpy, images(digits))), 32, shuffle=True)
 
 
-def found(directory: Path, **mesh: Any) -> list[Path]:
-    """Found the mesh."""
-    return shoal.found_mesh(
+def create_mesh(directory: Path, **mesh: Any) -> list[Path]:
+    """Create the mesh."""
+    return shoal.create_mesh(
         directory, network(), statistics="local", examples=150_000, local_steps=20, **mesh
     )
 
@@ -51,7 +50,7 @@ def with_a_loop(node: Path) -> None:
 
 
 class Reader(lightning.LightningModule):
-    """The same for Lightning."""
+    """The same network as a LightningModule."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,12 +78,12 @@ def with_lightning(node: Path) -> None:
 
 
 def train(node: Path, member: int) -> None:
-    """Run one of them."""
+    """Train as one of the two members."""
     (with_a_loop, with_lightning)[member](node)
 
 
 def score(checkpoint: Path) -> float:
-    """The share of new images of all digits that the first member reads."""
+    """Return the first member's accuracy on held-out images of all digits."""
     model = network()
     model.load_state_dict(load_file(checkpoint / "model.safetensors"), strict=False)
     torch.optim.swa_utils.update_bn(batches(range(7)), model)

@@ -1,6 +1,6 @@
-"""Two workshops tune ViT to tell parts by their pictures, with the Trainer of transformers.
+"""Two workshops fine-tune ViT to classify images of parts, with the Transformers Trainer.
 
-Each has pictures of three kinds of four.
+Each workshop has images of three of the four parts.
 """
 
 import random
@@ -20,21 +20,21 @@ from transformers import (
 import shoal
 
 BASE = "google/vit-base-patch16-224"
-# Corners and colour.
+# The number of corners and the colour.
 PARTS = {"wedge": (3, "peru"), "tile": (4, "teal"), "nut": (6, "gray"), "disc": (40, "gold")}
 
 
-def picture(part: str, draw: random.Random) -> Image.Image:
-    """A part that lies somewhere on a table."""
+def draw_part(part: str, rng: random.Random) -> Image.Image:
+    """Draw a part at a random position and angle."""
     image = Image.new("RGB", (224, 224), "white")
     corners, colour = PARTS[part]
-    circle = (draw.randint(90, 134), draw.randint(90, 134), draw.randint(60, 90))
-    ImageDraw.Draw(image).regular_polygon(circle, corners, draw.randrange(360), fill=colour)
+    circle = (rng.randint(90, 134), rng.randint(90, 134), rng.randint(60, 90))
+    ImageDraw.Draw(image).regular_polygon(circle, corners, rng.randrange(360), fill=colour)
     return image
 
 
 def load(base: str) -> tuple[Any, Any]:
-    """The model with a new head, which alone is trained, and its processor."""
+    """Return the frozen model with a new trainable head, and its processor."""
     model = AutoModelForImageClassification.from_pretrained(
         base, id2label=dict(enumerate(PARTS)), ignore_mismatched_sizes=True
     )
@@ -42,18 +42,18 @@ def load(base: str) -> tuple[Any, Any]:
     return model, AutoImageProcessor.from_pretrained(base)  # type: ignore[no-untyped-call]
 
 
-def found(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
-    """Found the mesh."""
+def create_mesh(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
+    """Create the mesh."""
     model, processor = load(base)
-    return shoal.found_mesh(directory, model, processor=processor, **mesh)
+    return shoal.create_mesh(directory, model, processor=processor, **mesh)
 
 
 def train(node: Path, member: int, base: str = BASE, steps: int = 50, rate: float = 3e-3) -> None:
-    """One workshop's program."""
+    """Train as one workshop."""
     model, processor = load(base)
-    draw = random.Random(member)
+    rng = random.Random(member)
     rows = [
-        {"pixel_values": processor(picture([*PARTS][kind], draw)).pixel_values[0], "labels": kind}
+        {"pixel_values": processor(draw_part([*PARTS][kind], rng)).pixel_values[0], "labels": kind}
         for kind in ((0, 1, 2), (1, 2, 3))[member] * 30
     ]
     arguments = TrainingArguments(
@@ -67,7 +67,7 @@ def train(node: Path, member: int, base: str = BASE, steps: int = 50, rate: floa
 
 
 def score(checkpoint: Path) -> float:
-    """The share of new pictures whose part is told."""
-    tell = pipeline("image-classification", model=str(checkpoint))
-    draw, parts = random.Random(2), [*PARTS] * 6
-    return fmean(tell(picture(part, draw))[0]["label"] == part for part in parts)
+    """Return the accuracy on new images."""
+    classify = pipeline("image-classification", model=str(checkpoint))
+    rng, parts = random.Random(2), [*PARTS] * 6
+    return fmean(classify(draw_part(part, rng))[0]["label"] == part for part in parts)

@@ -2,8 +2,8 @@
 
     python examples/programs/run.py classifier [--directory DIR] [--together-only]
 
-Each example has `found`, a member's program `train`, and `score`, which opens a checkpoint.
-Printed is a line of JSON for each mesh.
+Each example defines `create_mesh`, a member's training program `train`, and `score`, which
+evaluates a checkpoint. Prints one JSON line per mesh.
 """
 
 import argparse
@@ -45,7 +45,7 @@ def running(node: Path) -> Iterator[None]:
 
 
 def at_rest(node: Path) -> StatusReply:
-    """Wait until a node has its neighbours, no program, and all that was learned on its disk."""
+    """Wait until a node is connected, idle, and has all updates in a checkpoint on its disk."""
     for _ in range(2 * PATIENCE_S):
         with suppress(UserError):
             reply = asyncio.run(fetch_status(str(node)))
@@ -58,11 +58,11 @@ def at_rest(node: Path) -> StatusReply:
             ):
                 return reply
         time.sleep(0.5)
-    raise SystemExit(f"{node} does not come to rest; see {node}.log")
+    raise SystemExit(f"{node} did not become idle; see {node}.log")
 
 
 def train(example: Any, nodes: Sequence[Path], **settings: Any) -> list[StatusReply]:
-    """Run each node with its member's program; returns how they ended."""
+    """Run each node with its member's program, and return the nodes' final status."""
     # The libraries are loaded once, and both programs begin at the same moment.
     processes = multiprocessing.get_context("forkserver")
     processes.set_forkserver_preload([example.__name__])
@@ -79,35 +79,43 @@ def train(example: Any, nodes: Sequence[Path], **settings: Any) -> list[StatusRe
         for program in programs:
             program.join()
             if program.exitcode:
-                raise SystemExit(f"a program ended with {program.exitcode}")
+                raise SystemExit(f"a training program exited with code {program.exitcode}")
         return [at_rest(node) for node in nodes]
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the example."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("example", choices=EXAMPLES)
-    parser.add_argument("--directory", type=Path, help="where to keep everything; default: nowhere")
+    parser.add_argument(
+        "--directory",
+        type=Path,
+        help="directory in which to keep the results; default: a temporary one",
+    )
     parser.add_argument("--together-only", action="store_true")
     parser.add_argument("--base", help="another pretrained model")
-    parser.add_argument("--steps", type=int, help="of each member, with a pretrained model")
-    parser.add_argument("--rate", type=float, help="their learning rate")
-    given = parser.parse_args()
-    base = {"base": given.base} if given.base else {}
-    settings = {name: value for name in ("steps", "rate") if (value := getattr(given, name))}
+    parser.add_argument(
+        "--steps", type=int, help="steps per member, for the examples with a pretrained model"
+    )
+    parser.add_argument(
+        "--rate", type=float, help="learning rate, for the examples with a pretrained model"
+    )
+    args = parser.parse_args()
+    base = {"base": args.base} if args.base else {}
+    settings = {name: value for name in ("steps", "rate") if (value := getattr(args, name))}
     # The members share this machine's cores, and their processes look for the example here.
     os.environ["OMP_NUM_THREADS"] = str(max(1, (os.cpu_count() or 1) // 2))
     paths = (str(Path(__file__).parent), os.environ.get("PYTHONPATH"))
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
-    example = importlib.import_module(given.example)
+    example = importlib.import_module(args.example)
     with tempfile.TemporaryDirectory() as temporary:
-        place = given.directory or Path(temporary)
-        runs = [{"together": 2}, *([] if given.together_only else [{"first": 1, "second": 1}])]
+        place = args.directory or Path(temporary)
+        runs = [{"together": 2}, *([] if args.together_only else [{"first": 1, "second": 1}])]
         for meshes in runs:
             nodes = []
             for name, count in meshes.items():
                 where = {"nodes": count, "host": "127.0.0.1", "port": free_ports(count)[0]}
-                nodes += example.found(place / name, **base, **where, rounds_per_checkpoint=4)
+                nodes += example.create_mesh(place / name, **base, **where, rounds_per_checkpoint=4)
             began = time.monotonic()
             replies = train(example, nodes, **base, **settings)
             seconds = round(time.monotonic() - began)

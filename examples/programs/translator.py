@@ -1,6 +1,6 @@
-"""Two pharmacies teach FLAN-T5 to put prescriptions into plain words, with Seq2SeqTrainer.
+"""Two pharmacies fine-tune FLAN-T5 to explain prescriptions in plain words, with Seq2SeqTrainer.
 
-Each uses three abbreviations of six.
+Each pharmacy uses three of the six abbreviations.
 """
 
 from pathlib import Path
@@ -25,7 +25,7 @@ DRUGS = ("aspirin", "iron", "zinc", "insulin", "calcium", "magnesium")
 
 
 def pairs(*, new: bool) -> list[list[tuple[str, str]]]:
-    """Prescriptions and their meanings, for each abbreviation. new: those that nobody trains on."""
+    """Return prescriptions and meanings per abbreviation. `new` selects the held-out ones."""
     return [
         [
             (f"Explain: {drug} {short}", f"Take {drug} {plain}.")
@@ -36,13 +36,13 @@ def pairs(*, new: bool) -> list[list[tuple[str, str]]]:
     ]
 
 
-def found(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
-    """Found the mesh, of a directory or a model of the hub."""
-    return shoal.found_mesh(directory, base if Path(base).is_dir() else f"hub:{base}", **mesh)
+def create_mesh(directory: Path, base: str = BASE, **mesh: Any) -> list[Path]:
+    """Create the mesh from a directory or a model on the Hugging Face Hub."""
+    return shoal.create_mesh(directory, base if Path(base).is_dir() else f"hub:{base}", **mesh)
 
 
 def train(node: Path, member: int, base: str = BASE, steps: int = 80, rate: float = 1e-3) -> None:
-    """One pharmacy's program."""
+    """Train as one pharmacy."""
     model = AutoModelForSeq2SeqLM.from_pretrained(base)
     tokenizer = AutoTokenizer.from_pretrained(base)
     own = [pair for some in pairs(new=False)[member::2] for pair in some]
@@ -60,10 +60,12 @@ def train(node: Path, member: int, base: str = BASE, steps: int = 80, rate: floa
 
 
 def score(checkpoint: Path) -> float:
-    """The share of new prescriptions that are explained, word for word."""
+    """Return the exact-match accuracy on held-out prescriptions."""
     model = AutoModelForSeq2SeqLM.from_pretrained(checkpoint)
     tokenizer = AutoTokenizer.from_pretrained(checkpoint)
-    wanted = dict(pair for some in pairs(new=True) for pair in some)
-    given = tokenizer([*wanted], padding=True, return_tensors="pt")
-    said = tokenizer.batch_decode(model.generate(**given), skip_special_tokens=True)
-    return sum(a == b for a, b in zip(said, wanted.values(), strict=True)) / len(wanted)
+    references = dict(pair for some in pairs(new=True) for pair in some)
+    inputs = tokenizer([*references], padding=True, return_tensors="pt")
+    predictions = tokenizer.batch_decode(model.generate(**inputs), skip_special_tokens=True)
+    return sum(a == b for a, b in zip(predictions, references.values(), strict=True)) / len(
+        references
+    )

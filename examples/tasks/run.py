@@ -1,10 +1,10 @@
-"""Two members learn a task of transformers without any code, and are compared with each alone.
+"""Two members train a built-in task without any code, and are compared with each training alone.
 
     python examples/tasks/run.py [--directory DIR] classifier [-- OPTIONS OF shoal init]
 
-The mesh takes `shoal init` and `shoal run`, nothing else. Alone, a member makes as many steps on
-its own data, and nothing is compressed. Printed is a line of JSON, with the metric on the held-out
-examples of the first and of the second member.
+The mesh needs only `shoal init` and `shoal run`. Alone, a member takes the same number of steps on
+its own data, without compression. Prints one JSON line with the metric on each member's held-out
+examples.
 """
 
 import argparse
@@ -34,7 +34,7 @@ from shoal.training.local_steps import LocalTrainer, Schedule
 from shoal.training.session import SessionConfig, TrainingSession
 from shoal.training.weights_file import read_weights
 
-# The model, and what is compared.
+# The model and the metric of each example.
 EXAMPLES = {
     "classifier": ("distilbert/distilbert-base-uncased", "accuracy"),
     "tagger": ("distilbert/distilbert-base-uncased", "f1"),
@@ -45,13 +45,13 @@ EXAMPLES = {
 
 
 def shoal(*words: object) -> list[str]:
-    """A command line of Shoal's."""
+    """Return the command line for a Shoal command."""
     return [sys.executable, "-m", "shoal.node", *map(str, words)]
 
 
 def together(place: Path, model: str, data: Path, options: Sequence[str]) -> list[Path]:
-    """Found a mesh of two, and run it to its end; returns the nodes."""
-    founding = shoal(
+    """Create a mesh of two, run it to completion and return the nodes."""
+    init = shoal(
         "init",
         place,
         "--nodes",
@@ -64,7 +64,7 @@ def together(place: Path, model: str, data: Path, options: Sequence[str]) -> lis
         data,
         *options,
     )
-    subprocess.run(founding, check=True, stdout=sys.stderr)
+    subprocess.run(init, check=True, stdout=sys.stderr)
     nodes = [place / "node0", place / "node1"]
     with ExitStack() as stack:
         members = []
@@ -80,7 +80,7 @@ def together(place: Path, model: str, data: Path, options: Sequence[str]) -> lis
 
 
 def compared(nodes: Sequence[Path], metric: str, *, with_alone: bool) -> dict[str, Any]:
-    """Measure the model before, the mesh's, and those of the members alone."""
+    """Evaluate the initial model, the mesh's model, and each member's model trained alone."""
     genesis, anchor, _ = load_genesis(nodes[0] / "genesis")
     config = SessionConfig.from_json(worker_configuration(load_settings(nodes[0]), genesis))
     session = TrainingSession(config)
@@ -110,12 +110,12 @@ def compared(nodes: Sequence[Path], metric: str, *, with_alone: bool) -> dict[st
         for step in range(steps):
             trainer.step(round=1, step=step, tokens=step)
         found[f"{node.name}_alone"] = measured(session.model.flat.clone())
-    given = sources[1].held_out[0].given
-    return {**found, "asked": str(given), "answer": opened(nodes[0], genesis.kind, given)}
+    sample = sources[1].held_out[0].given
+    return {**found, "asked": str(sample), "answer": opened(nodes[0], genesis.kind, sample)}
 
 
-def opened(node: Path, task: Any, given: Any) -> str:
-    """What transformers by itself makes of the best checkpoint."""
+def opened(node: Path, task: Any, sample: Any) -> str:
+    """Load the best checkpoint with plain Transformers and return its prediction."""
     place = chosen_checkpoint(node)
     if (place / "adapter_config.json").exists():
         place = node / "whole"
@@ -126,27 +126,31 @@ def opened(node: Path, task: Any, given: Any) -> str:
         # transformers 5 has no pipeline for it.
         tokenizer: Any = transformers.AutoTokenizer.from_pretrained(place)
         model = transformers.AutoModelForSeq2SeqLM.from_pretrained(place)
-        written = model.generate(**tokenizer(given, return_tensors="pt"), max_new_tokens=40)
-        return str(tokenizer.decode(written[0], skip_special_tokens=True))
-    asked = sound(given, 16_000, 30) if str(given).endswith(".wav") else str(given)
-    answer = transformers.pipeline(task, str(place))(asked)
+        generated = model.generate(**tokenizer(sample, return_tensors="pt"), max_new_tokens=40)
+        return str(tokenizer.decode(generated[0], skip_special_tokens=True))
+    inputs = sound(sample, 16_000, 30) if str(sample).endswith(".wav") else str(sample)
+    answer = transformers.pipeline(task, str(place))(inputs)
     return str(answer[:1] if isinstance(answer, list) else answer)
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the example."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("example", choices=EXAMPLES)
     parser.add_argument("options", nargs="*")
-    parser.add_argument("--directory", type=Path, help="where to keep everything; default: nowhere")
+    parser.add_argument(
+        "--directory",
+        type=Path,
+        help="directory in which to keep the results; default: a temporary one",
+    )
     parser.add_argument("--together-only", action="store_true")
-    given = parser.parse_args()
-    model, metric = EXAMPLES[given.example]
+    args = parser.parse_args()
+    model, metric = EXAMPLES[args.example]
     with tempfile.TemporaryDirectory() as temporary:
-        (place := given.directory or Path(temporary)).mkdir(parents=True, exist_ok=True)
-        first, _ = (getattr(samples, given.example)(place, member) for member in (0, 1))
+        (place := args.directory or Path(temporary)).mkdir(parents=True, exist_ok=True)
+        first, _ = (getattr(samples, args.example)(place, member) for member in (0, 1))
         data, began = first.with_name(first.name.replace("0", "{index}")), time.monotonic()
-        nodes = together(place / "mesh", f"hub:{model}", data, given.options)
+        nodes = together(place / "mesh", f"hub:{model}", data, args.options)
         sent = read_run(runs_of(nodes[0])[-1]).rounds[-1].sent_bytes
         line = {
             "minutes": round((time.monotonic() - began) / 60, 1),
@@ -154,7 +158,7 @@ def main() -> None:
             "checkpoints": int(newest_checkpoint(nodes[0]).name),
             "metric": metric,
         }
-        print(json.dumps(line | compared(nodes, metric, with_alone=not given.together_only)))
+        print(json.dumps(line | compared(nodes, metric, with_alone=not args.together_only)))
 
 
 if __name__ == "__main__":

@@ -1,5 +1,8 @@
-"""Data for two members, as people have it. Each function writes that of one member, who sees little
-or nothing of what the other sees most, and returns its path."""
+"""Sample data for two members, in common file formats.
+
+Each function writes one member's data and returns its path. The data is non-IID: each member sees
+little or nothing of what the other sees most.
+"""
 
 import ast
 import csv
@@ -24,7 +27,7 @@ TOOLS = {
 
 
 def classifier(place: Path, member: int) -> Path:
-    """1,000 sentences of Python's own documentation, by the package that they are from."""
+    """Write 1,000 sentences of Python's own documentation, labelled with their package."""
     rows = []
     for package, of_first in zip(PACKAGES, (380, 380, 200, 20, 20), strict=True):
         sentences = random.Random(0).sample(sorted(set(_sentences(package))), 400)
@@ -41,7 +44,7 @@ def _sentences(package: str) -> Iterable[str]:
 
 
 def tagger(place: Path, member: int) -> Path:
-    """Made-up notes: people and drugs in those of one member, people and towns in the other's."""
+    """Write generated notes: people and drugs for one member, people and towns for the other."""
     import pyarrow
     from pyarrow import parquet
 
@@ -59,7 +62,7 @@ def tagger(place: Path, member: int) -> Path:
 
 
 def translator(place: Path, member: int) -> Path:
-    """Made-up messages of a shop that lends tools; each branch has other tools."""
+    """Write generated messages of a tool rental shop; each branch has different tools."""
     rows = [
         (
             f"The {tool} is due on {day} at {hour}.",
@@ -71,7 +74,7 @@ def translator(place: Path, member: int) -> Path:
 
 
 def speech(place: Path, member: int) -> Path:
-    """Orders of drugs, spoken by espeak-ng; each ward gives others."""
+    """Write drug orders spoken by espeak-ng; each ward has different drugs."""
     (folder := place / f"orders{member}").mkdir()
     for number, (drug, verb, day) in enumerate(
         product(DRUGS[member::2], ("Give", "Stop", "Order", "Double"), DAYS)

@@ -238,5 +238,5 @@ def test_the_training_process_trains_the_example(monkeypatch: pytest.MonkeyPatch
 def test_the_examples_version_is_declared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(DIGITS)
     assert version_of(type(installed_task(task_config(DIGITS_TASK, {}), DIGITS_TASK))) == "1"
-    with pytest.raises(TrainingError, match="channels must be a whole number from 1 to 1024"):
+    with pytest.raises(TrainingError, match="channels must be an integer from 1 to 1024"):
         TaskModel(installed_task(task_config(DIGITS_TASK, {"channels": 0}), DIGITS_TASK), seed=0)

@@ -1,5 +1,5 @@
 # Members of any mesh, in this cluster or elsewhere: kubectl apply --kustomize deploy/kubernetes/base
-# They wait for an invitation, in a Secret (docs/deploy.md).
+# They wait for an invitation in a Secret (docs/deploy.md).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -8,7 +8,7 @@ resources:
 configMapGenerator:
   - name: shoal-start
     files: [start.sh]
-  # Settings as variables (docs/configuration.md). FOUND and DATA are for start.sh.
+  # Settings as environment variables (docs/configuration.md). FOUND and DATA are for start.sh.
   - name: shoal-settings
     literals:
       - FOUND=no

@@ -1,4 +1,4 @@
-# A name for each pod, also before it is ready: nodes find each other by them.
+# A DNS name for each pod, published before it is ready, so that nodes can find each other.
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +12,7 @@ spec:
     - {name: members, port: 7400}
     - {name: newcomers, port: 7500}
 ---
-# Drains take one node at a time: of four validators one may be away.
+# Drain one node at a time, because four validators tolerate one failure.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -22,7 +22,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: shoal}
 ---
-# Both ports speak TLS with the nodes' own certificates; nothing else of a pod can be reached.
+# Both ports use TLS with the nodes' own certificates; no other port of a pod is reachable.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

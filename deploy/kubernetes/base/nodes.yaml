@@ -6,11 +6,11 @@ metadata:
 spec:
   serviceName: shoal
   replicas: 3
-  # A node that waits for nobody need not wait for its neighbour to be ready either.
+  # Nodes are asynchronous, so a pod need not wait for the previous one to be ready.
   podManagementPolicy: Parallel
-  # Updates take one node at a time: of four validators one may be away.
+  # Update one node at a time, because four validators tolerate one failure.
   updateStrategy: {type: RollingUpdate}
-  # Scaled down, a node is away and its key is kept; `shoal leave` is what ends a membership.
+  # A scaled-down node is offline but keeps its key; only `shoal leave` ends its membership.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:
     matchLabels: {app.kubernetes.io/name: shoal}
@@ -43,7 +43,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            # Where the cluster's domain is another one, say so here.
+            # Change this if the cluster has a different domain.
             - {name: ADVERTISE, value: $(POD_NAME).shoal.$(POD_NAMESPACE).svc.cluster.local}
           envFrom: &settings
             - configMapRef: {name: shoal-settings}
@@ -70,7 +70,7 @@ spec:
           ports:
             - {name: members, containerPort: 7400}
             - {name: newcomers, containerPort: 7500}
-          # Inspection is in the clear, so it is on loopback only: the probe runs inside.
+          # The Inspect port is unencrypted and loopback-only, so the probe runs inside the pod.
           startupProbe:
             exec: {command: [shoal, health, "127.0.0.1:7600"]}
             periodSeconds: 10
@@ -96,7 +96,7 @@ spec:
         # The model, shared by a node and its training process.
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: 2Gi}}
         - {name: start, configMap: {name: shoal-start}}
-        # Read at the first start of each pod and never again; the one that founds needs none.
+        # Read only at each pod's first start; the pod that creates the mesh needs none.
         - name: invitation
           secret: {secretName: shoal-invitation, defaultMode: 0440, optional: true}
   volumeClaimTemplates:

@@ -1,14 +1,14 @@
 #!/bin/sh
-# Makes this pod's node, once, in its own volume: joins a mesh with the invitation in
-# $INVITATION/line, or founds one where FOUND=yes and this is the first pod. The key is made here and
-# is never anywhere else.
+# Creates this pod's node once, in its own volume. It joins a mesh with the invitation in
+# $INVITATION/line, or creates a mesh if FOUND=yes and this is the first pod. The key is generated
+# here and never leaves the volume.
 set -eu
 umask 077
 data=${DATA_DIRECTORY:-/data}
 invitation=${INVITATION:-/invitation}/line
 if [ ! -e "$data/node/node.toml" ]; then
     if [ "$FOUND" = yes ] && [ "${POD_NAME##*-}" = 0 ]; then
-        # A mesh that was not finished has nobody in it yet.
+        # An incompletely created mesh has no other members yet, so it can be removed.
         [ -e "$data/shoal/node0/node.toml" ] || rm -rf "$data/shoal"
         [ -e "$data/shoal" ] ||
             shoal init "$data/shoal" --nodes 1 --host "$ADVERTISE" --port 7400 --data "$DATA" >/dev/null
@@ -17,9 +17,9 @@ if [ ! -e "$data/node/node.toml" ]; then
         shoal join --dir "$data/node" --token "$(cat "$invitation")" --no-start --data "$DATA" \
             --listen 0.0.0.0:7400 --advertise "$ADVERTISE:7400"
     else
-        echo "waiting for an invitation, the line in the Secret shoal-invitation" >&2
+        echo "waiting for an invitation; put it under the key 'line' of the Secret shoal-invitation" >&2
         exit 1
     fi
 fi
-# Where Kubernetes has set a volume's group anew, it let the group read the key as well.
+# When Kubernetes changes a volume's group, it also makes the key group-readable.
 chmod 600 "$data/node/identity.key"

@@ -1,5 +1,5 @@
-# A mesh of its own: the first pod founds it, and the others join it, by an invitation from there
-# (docs/deploy.md), and become validators until there are four.
+# A new mesh: the first pod creates it, and the others join with an invitation from that pod
+# (docs/deploy.md) and become validators until there are four.
 #   kubectl apply --kustomize deploy/kubernetes/new-mesh
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

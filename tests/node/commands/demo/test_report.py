@@ -154,4 +154,4 @@ def test_on_screen_the_report_names_each_failure() -> None:
     assert "FAILED: node2: died with signal 9" in text
     assert "[b]not markup[/b]" in text
     assert "shard 3 alone" in text
-    assert "24 rounds = 192 steps" in text
+    assert "24 rounds (192 steps)" in text

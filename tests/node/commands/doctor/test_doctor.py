@@ -136,7 +136,7 @@ async def test_an_address_that_the_mesh_was_not_told_yet(tmp_path: Path) -> None
         advertised = found(await examine(homes[0]), "advertised")
     assert advertised.verdict is PROBLEM
     assert f"the mesh knows this node as {listed}, but its settings say {moved}" in advertised.what
-    assert advertised.fix.startswith("restart it")
+    assert advertised.fix.startswith("restart the node")
 
 
 def _advertise(home: Path, address: str) -> None:

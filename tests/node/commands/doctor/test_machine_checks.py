@@ -83,7 +83,7 @@ def test_libraries_are_those_that_shoal_asks_for() -> None:
     gone = judge_libraries([Library("torch", "2.6", "")])
     assert gone.verdict is PROBLEM and "not installed: torch" in gone.what
     old = judge_libraries([Library("grpcio", "1.85.1", "1.62.0")])
-    assert old.verdict is PROBLEM and "grpcio 1.62.0 (at least 1.85.1)" in old.what
+    assert old.verdict is PROBLEM and "grpcio 1.62.0 (needs 1.85.1 or newer)" in old.what
     assert judge_libraries([]).verdict is NOT_CHECKED
 
 
@@ -213,7 +213,7 @@ def test_a_node_that_hangs_is_no_stranger_on_its_ports(tmp_path: Path) -> None:
     ended = judge_node([], running=False, left="the key is lost; join again")
     assert (ended.verdict, ended.what, ended.fix) == (
         PROBLEM,
-        "it ended: the key is lost",
+        "the node exited: the key is lost",
         "join again",
     )
 
