@@ -15,6 +15,13 @@ from safetensors.torch import save_file
 from benchmarks.federated.learner import Tensors, chunks, collate, length
 from benchmarks.federated.pretrained import Encoder, layers_of
 
+# The modules of a layer that treat each token by itself once attention is done, by model type.
+AFTER_ATTENTION = {
+    "bert": ("attention.output",),
+    "distilbert": ("attention.out_lin", "ffn"),
+    "vit": ("attention.o_proj", "mlp"),
+}
+
 
 def cached(learner: Encoder, encoded: Sequence[Tensors], path: Path) -> tuple[list[Tensors], float]:
     """Return the examples with their activations, and the CPU seconds that computing them took."""
@@ -40,11 +47,11 @@ def skip_frozen_layers(model: Any) -> None:
     for layer in layers_of(model):
         if not _is_trained(layer):
             layer.forward = _unchanged
-    if model.config.model_type == "vit":
-        # The head reads only the first of 197 tokens, so the last layer need not finish the rest.
-        last = layers_of(model)[-1]
-        for module in (last.attention.o_proj, last.mlp):
-            module.register_forward_pre_hook(lambda _, inputs: inputs[0][:, :1])
+    if type(model).__name__.endswith(("SequenceClassification", "ImageClassification")):
+        # The head reads only the first token, so the last layer need not finish the others.
+        for name in AFTER_ATTENTION.get(model.config.model_type, ()):
+            module = layers_of(model)[-1].get_submodule(name)
+            module.register_forward_pre_hook(lambda _, inputs: tuple(x[:, :1] for x in inputs))
 
 
 def _compute(learner: Encoder, encoded: Sequence[Tensors], path: Path) -> None:

@@ -102,6 +102,8 @@ def collate(examples: Sequence[Tensors]) -> Tensors:
     batch = {}
     for name, first in examples[0].items():
         column = [example[name] for example in examples]
-        padding = IGNORED if name == "labels" else 0
-        batch[name] = pad_sequence(column, True, padding) if first.dim() else torch.stack(column)
+        if first.dim() and "input_ids" in examples[0]:
+            batch[name] = pad_sequence(column, True, IGNORED if name == "labels" else 0)
+        else:
+            batch[name] = torch.stack(column)
     return batch

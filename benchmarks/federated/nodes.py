@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import os
 import shutil
 import time
@@ -13,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.federated.experiment import Experiment
+from benchmarks.federated.fedavg import LOCAL_STEPS
 from benchmarks.federated.pretrained import Encoder, Pretrained
 from benchmarks.federated.processes import Process
 from benchmarks.federated.results import Result
@@ -20,11 +22,13 @@ from benchmarks.federated.rows import MEMBERS, Row
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, chosen_checkpoint
+from shoal.node.storage.genesis import load_genesis
 from shoal.node.telemetry.status_client import as_plain, fetch_status
 
 POLL_S = 0.25
 # Answering costs the nodes CPU time, so they are asked for their status less often.
-STATUS_S = 2.0
+STATUS_S, ENDING_STATUS_S = 2.0, 0.75
+QUIET_S = 30.0
 RUN_MAX_S = 3600
 
 
@@ -66,6 +70,22 @@ class Mesh:
         """Wait until these processes have ended."""
         self.wait(lambda: not any(process.is_running() for process in processes))
 
+    def wait_until_idle(self, processes: Sequence[Process]) -> None:
+        """Wait until nodes whose run has no end have stopped training and making checkpoints."""
+
+        def has_finished(process: Process) -> bool:
+            status = self.statuses.get(process)
+            return status is not None and status["training"]["state"] == "finished"
+
+        self.wait(lambda: all(map(has_finished, processes)))
+        finished = time.time()
+
+        def is_quiet() -> bool:
+            written = [path.stat().st_mtime for path in self.nodes[0].glob("checkpoints")]
+            return time.time() - max(finished, *written, 0.0) >= QUIET_S
+
+        self.wait(lambda: bool(checkpoint_directories(self.nodes[0])) and is_quiet())
+
     def wait(self, condition: Callable[[], bool]) -> None:
         """Watch the nodes until a condition holds."""
         is_met = False
@@ -78,7 +98,9 @@ class Mesh:
             for process in self._processes:
                 process.check()
             self._keep_checkpoints()
-            if time.monotonic() - self._asked >= STATUS_S:
+            # A node that is done exits soon, and its last status has the final figures.
+            is_ending = any(self.statuses[p]["run"]["done"] for p in running if p in self.statuses)
+            if time.monotonic() - self._asked >= (ENDING_STATUS_S if is_ending else STATUS_S):
                 self._ask([process for process in running if process in self._running])
 
     def _start(self, log: Path, *words: object) -> Process:
@@ -126,7 +148,8 @@ def run_shoal(experiment: Experiment, row: Row, seed: int, options: Sequence[str
         "bytes": sum(sum(status["sent_bytes"].values()) for status in statuses),
         "seconds": seconds,
         "height": int(best.name),
-        "reported": _reported(statuses[-1], learner.metric),
+        "has_end": bool(statuses[-1]["run"]["length"]),
+        **_reported(statuses[-1], learner.metric),
     }
     if milestone is not None and is_timed:
         result["milestone_cpu_s"] = None
@@ -141,12 +164,21 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     options = [*(f"--set={each}" for each in ("train.threads=1", *row.settings)), *options]
     founders, ports = 1 if row.joins_late else MEMBERS, free_ports(MEMBERS)
     # A mesh needs its labels named if not all data is there yet, or if the data is private.
-    names_labels = row.joins_late or any("epsilon" in each for each in options)
-    labels = ["--labels", ",".join(learner.labels)] if names_labels else []
+    is_private = any("privacy.epsilon" in each for each in options)
+    labels = ["--labels", ",".join(learner.labels)] if row.joins_late or is_private else []
     mesh.command(
         "init", first.parent, "--nodes", founders, "--host", "127.0.0.1", "--port", ports[0],
         "--data", data, *learner.init_options(), *labels, *options,
     )  # fmt: skip
+    genesis = load_genesis(first / "genesis")[0]
+    if not genesis.parameters.ends:
+        # Differential privacy ends training when its budget is spent. Otherwise the rounds are
+        # limited to the baselines' number of epochs.
+        steps = learner.epochs * len(experiment.data.train) / (MEMBERS * learner.batch)
+        rounds = math.ceil(steps / (genesis.parameters.local_steps or LOCAL_STEPS))
+        limit = [] if is_private else [f"--set=train.max_rounds={rounds}"]
+        mesh.wait_until_idle([mesh.node(node, "run", node, *limit) for node in mesh.nodes])
+        return
     mesh.finish([mesh.node(node, "run", node, "--until-done") for node in mesh.nodes[:founders]])
     if not row.joins_late:
         return
@@ -183,8 +215,14 @@ def _merged(learner: Pretrained, checkpoint: Path) -> Path:
     return merged
 
 
-def _reported(status: dict[str, Any], metric: str) -> float | None:
-    """The metric as the run itself reports it."""
-    metrics = {each["name"]: each["value"] for each in status["training"]["metrics"]}
-    value = metrics.get(f"held_out_{metric.lower()}", metrics.get(metric.lower()))
-    return None if value is None else round(value, 4)
+def _reported(status: dict[str, Any], metric: str) -> Result:
+    """The metric of the whole mesh as the run itself reports it, with its sample size."""
+    validation = status.get("validation", {})
+    metrics = {each["name"]: each["value"] for each in validation.get("metrics", ())}
+    if metrics.get(metric.lower()) is None:
+        return {"reported": None}
+    return {
+        "reported": round(metrics[metric.lower()], 4),
+        "reported_count": validation["count"],
+        "reported_height": validation["height"],
+    }

@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.federated import datasets
+from benchmarks.federated import datasets, example_tasks
 from benchmarks.federated.datasets import Data
 from benchmarks.federated.learner import Learner
 from benchmarks.federated.pretrained import (
@@ -60,17 +60,17 @@ BANKING77 = Workload(
 )
 DISTILBERT = Workload(
     "banking77-distilbert",
-    "Banking77 (1,540 examples), DistilBERT",
+    "Banking77 (1,000 examples), DistilBERT",
     "banking77",
-    partial(datasets.banking77, size=1540, spare=350),
+    partial(datasets.banking77, size=1000, spare=400),
     TextClassifier("distilbert/distilbert-base-uncased", epochs=3, batch=16),
     first_rate=1e-3,
 )
 NCBI = Workload(
     "ncbi",
-    "NCBI-disease NER (2,000 sentences), MiniLM",
+    "NCBI-disease NER (1,200 sentences), MiniLM",
     "ncbi-disease",
-    partial(datasets.ncbi_disease, size=2000, spare=400),
+    partial(datasets.ncbi_disease, size=1200, spare=400),
     Tagger(MINILM, epochs=3, batch=16),
     first_rate=1e-3,
     hardest_split=IID,
@@ -100,6 +100,22 @@ CLOTHING = Workload(
     ImageClassifier("google/vit-base-patch16-224", epochs=4, batch=8),
     first_rate=1e-3,
 )
+HEART = Workload(
+    "heart",
+    "Heart disease, logistic regression",
+    "heart-disease",
+    example_tasks.heart_disease,
+    example_tasks.Heart("heart", epochs=30, batch=8),
+    first_rate=1e-2,
+)
+MOVIES = Workload(
+    "movies",
+    "MovieTweetings 100K, bias model",
+    "movietweetings",
+    example_tasks.movietweetings,
+    example_tasks.Movies("movies", epochs=5, batch=512),
+    first_rate=3e-2,
+)
 
 _SECURE = ("privacy.mode=none", "privacy.aggregation=masked")
 ROWS = {
@@ -117,6 +133,8 @@ ROWS = {
         Row("ncbi", "IID", NCBI, IID),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
+        Row("heart", "by hospital", HEART, BY_GROUP),
+        Row("movies", "by user", MOVIES, BY_GROUP),
         Row("clothing", "disjoint labels", CLOTHING, BY_GROUP),
     )
 }

@@ -64,8 +64,8 @@ SOURCES = {
         "RodolfoViana/MovieTweetings",
         "004a80f1b271e900eea5a5e4b8b7ac6111db8095",
         "snapshots/100K/",
-        ("ratings.dat",),
-        "921b38d5884808faa352bf8691ec3484ca4c8a9cda9a621f6cd20d759c30529d",
+        ("movies.dat", "ratings.dat"),
+        "5578dd0c4c050dc7a90464c098a3f8e018c31eeaf65c1d8829515ca3a1ed6556",
     ),
     "clothing": Source(
         "alexeygrigorev/clothing-dataset-small",

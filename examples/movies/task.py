@@ -1,0 +1,104 @@
+"""Rating prediction as a Shoal task. Each member has the ratings of its own users.
+
+The model has parameters for movies only. A user is represented by their other ratings, which are
+an input, so no per-user parameter is ever sent to another member.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+import shoal
+
+# A user, a movie's number in the catalogue, and a rating from 0 to 10.
+Rating = tuple[int, int, int]
+# A movie, and other movies with the user's rating of each.
+Query = tuple[int, list[tuple[int, int]]]
+
+HISTORY = 32
+TYPICAL_RATING = 7.0
+# Ratings of the average user that are added to each history, so that short ones count for less.
+SHRINKAGE = 2.0
+# The weight of the L2 penalty, which keeps the biases of rarely rated movies small.
+PENALTY = 4e-5
+MOVIES_MAX = 10_000_000
+HELD_OUT_EVERY = 10
+
+
+class Recommender(nn.Module):
+    """The mean rating, plus the movie's bias, plus the user's mean deviation on other movies."""
+
+    def __init__(self, movies: int) -> None:
+        super().__init__()
+        self.mean = nn.Parameter(torch.tensor([TYPICAL_RATING]))
+        self.bias = nn.Parameter(torch.zeros(movies))
+
+    def forward(self, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+        mask = batch["mask"]
+        deviations = mask * (batch["seen_ratings"] - self.mean - self.bias[batch["seen"]])
+        user_bias = deviations.sum(1) / (mask.sum(1) + SHRINKAGE)
+        return self.mean + self.bias[batch["movie"]] + user_bias
+
+
+class Movies(shoal.Task):
+    """Predict a user's rating of a movie. config: `movies`, the size of the shared catalogue."""
+
+    version = "1"
+
+    def build(self) -> nn.Module:
+        movies = self.config.get("movies")
+        if type(movies) is not int or not 1 <= movies <= MOVIES_MAX:
+            raise ValueError(f"movies must be a whole number from 1 to {MOVIES_MAX:,}")
+        return Recommender(movies)
+
+    def read(self, source: str) -> tuple[Any, Any]:
+        """source: a CSV file without a header, with a user, a movie and a rating on each line."""
+        lines = (line.split(",") for line in Path(source).read_text().split())
+        train = [(int(user), int(movie), int(rating)) for user, movie, rating in lines]
+        held_out = train[::HELD_OUT_EVERY]
+        del train[::HELD_OUT_EVERY]
+        return _encoded(train, train), _encoded(held_out, train)
+
+    def loss(self, module: Any, batch: Any) -> torch.Tensor:
+        errors = module(batch) - batch["rating"]
+        loss: torch.Tensor = errors.square().mean() + PENALTY * module.bias.square().sum()
+        return loss
+
+    def evaluate(self, module: nn.Module, batches: Iterable[Any]) -> dict[str, float]:
+        errors = torch.cat([module(batch) - batch["rating"] for batch in batches])
+        loss = float(errors.square().mean())
+        return {"loss": loss, "rmse": math.sqrt(loss)}
+
+
+def queries(ratings: Sequence[Rating], known: Sequence[Rating]) -> list[Query]:
+    """For each rating, its movie and the same user's known ratings of other movies."""
+    histories = defaultdict(list)
+    for user, movie, rating in known:
+        histories[user].append((movie, rating))
+    return [
+        (movie, [each for each in histories[user][: HISTORY + 1] if each[0] != movie][:HISTORY])
+        for user, movie, _ in ratings
+    ]
+
+
+def encode(query: Query, rating: int) -> dict[str, torch.Tensor]:
+    """Return the tensors of one example, with the history padded to a fixed length."""
+    movie, history = query
+    padding = [0] * (HISTORY - len(history))
+    return {
+        "movie": torch.tensor(movie),
+        "seen": torch.tensor([seen for seen, _ in history] + padding),
+        "seen_ratings": torch.tensor([value for _, value in history] + padding),
+        "mask": torch.arange(HISTORY) < len(history),
+        "rating": torch.tensor(float(rating)),
+    }
+
+
+def _encoded(ratings: Sequence[Rating], known: Sequence[Rating]) -> list[dict[str, torch.Tensor]]:
+    pairs = zip(queries(ratings, known), ratings, strict=True)
+    return [encode(query, rating) for query, (_, _, rating) in pairs]
