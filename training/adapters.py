@@ -38,12 +38,11 @@ def adapted_model(
     bits: int = 16,
     device: torch.device | None = None,
 ) -> torch.nn.Module:
-    """Return the base in `directory`, frozen, with new adapters initialised from `seed`.
+    """Load the base model in `directory`, freeze it, and add adapters initialised from `seed`.
 
-    to_train: hold the base as `freeze` does, on `device` and in `bits`, to save memory. New
-    adapters do not change the model's output. Preserves the global random state. Raises
-    TrainingError as `load_model` and `freeze`, if the base has no such modules, and if peft is
-    missing.
+    If `to_train` is set, the base model is stored as by `freeze`, on `device` and in `bits`. New
+    adapters do not change the model's output. The global random state is preserved. Raises
+    TrainingError like `load_model` and `freeze`, and if the target modules or peft are missing.
     """
     _require_peft()
     module = load_model(config, directory, HELD_AS if to_train else torch.float32)
@@ -86,5 +85,5 @@ def _require_peft() -> None:
         import peft  # noqa: F401
     except ImportError:
         raise TrainingError(
-            "training adapters needs peft; pip install '.[lora]' in a clone of Shoal"
+            "training adapters needs peft; run pip install '.[lora]' in a clone of Shoal"
         ) from None

@@ -1,4 +1,4 @@
-"""What a model answers to questions that nobody trains on, so that people see it learn."""
+"""Generate sample answers to validation questions, so that users can watch the training."""
 
 import logging
 from collections.abc import Sequence
@@ -17,14 +17,14 @@ log = logging.getLogger("shoal")
 
 ANSWER_TOKENS = 32
 PROMPT_TOKENS = 512
-# Stands for any message, to find its place in a template.
+# A placeholder that locates the message in a rendered template.
 MESSAGE = "MESSAGE"
 
 
 def answers(model: FlatModel, tokenizer: Tokenizer, questions: Sequence[Question]) -> list[str]:
-    """Return the likeliest answer to each question, with the weights that the model has now.
+    """Return the greedy answer to each question, with the model's current weights.
 
-    "" for one that its template refuses, and for all if the model cannot write.
+    An answer is "" if the template rejects the question or the model cannot generate text.
     """
     prompts = [prompt(tokenizer, messages) for messages, _ in questions]
     texts = map(tokenizer.decode, continued(model, tokenizer, prompts, ANSWER_TOKENS))
@@ -48,10 +48,11 @@ def continued(
     *,
     sampled: bool = False,
 ) -> list[list[int]]:
-    """Return how the model goes on after each prompt: up to `most` tokens, with the one that ends
-    it. [] after an empty prompt, and for all if the model cannot write.
+    """Return up to `most` generated tokens for each prompt, including the stop token.
 
-    sampled: draw by torch's global random state instead of taking the likeliest."""
+    The result is [] for an empty prompt, and for all prompts if the model cannot generate text. If
+    `sampled` is set, tokens are sampled with torch's global random state instead of greedily.
+    """
     length = max(map(len, prompts), default=0)
     nothing: list[list[int]] = [[] for _ in prompts]
     if not length:
@@ -63,7 +64,7 @@ def continued(
     seen = torch.zeros((len(prompts), length), dtype=torch.long)
     for row, each in enumerate(prompts):
         if each:
-            # What fills a row comes after the beginning that all have.
+            # The padding goes after the common prefix.
             places = torch.arange(len(each))
             places[len(beginning) :] += length - len(each)
             shown[row, places] = torch.tensor(each)
@@ -90,8 +91,8 @@ def continued(
                 **how,
             )
     except (AttributeError, RuntimeError, TypeError, ValueError) as error:
-        # Not every model that can be trained can write.
-        log.warning("%s writes no answers: %r", type(module).__name__, error)
+        # Some trainable models do not support generation.
+        log.warning("%s cannot generate sample answers: %r", type(module).__name__, error)
         return nothing
     finally:
         module.train()
@@ -103,15 +104,15 @@ def continued(
 
 
 def _shared_beginning(prompts: Sequence[list[int]]) -> list[int]:
-    """What all begin with, such as the system message, without the last token of any."""
+    """Return the prompts' common prefix, such as the system message, excluding any last token."""
     first, last = min(prompts), max(prompts)
     most = min(map(len, prompts)) - 1
     return first[: next((place for place in range(most) if first[place] != last[place]), most)]
 
 
 def _state_after(module: Any, beginning: torch.Tensor, count: int) -> dict[str, Any]:
-    """Return what has `generate` go on from a beginning, int64 [1, length], in each of `count`
-    rows; {} if the model keeps no such state."""
+    """Return the arguments with which `generate` reuses the KV cache of a prefix [1, length] in
+    `count` rows, or {} if the model has no such cache."""
     from transformers import DynamicCache
 
     state = getattr(module(input_ids=beginning), "past_key_values", None)
@@ -122,18 +123,18 @@ def _state_after(module: Any, beginning: torch.Tensor, count: int) -> dict[str, 
 
 
 def prompt(tokenizer: Tokenizer, messages: list[Message]) -> list[int]:
-    """Return the tokens after which a model answers; [] if its template refuses the messages."""
+    """Return the generation prompt as tokens, or [] if the template rejects the messages."""
     try:
         text = (tokenizer.template or plain_chat)(messages, None, True)
     except TemplateRefusal:
         return []
-    # A template writes the tokens before a text itself.
+    # A template adds the BOS token itself.
     before = [] if tokenizer.template else list(tokenizer.begin)
     return [*before, *map(int, tokenizer.encode(text))]
 
 
 def before_question(tokenizer: Tokenizer) -> list[int]:
-    """Return the tokens after which a template has the user's first message; [] without one."""
+    """Return the template's tokens before the first user message, or [] if there are none."""
     if tokenizer.template is None:
         return []
     try:

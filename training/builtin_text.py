@@ -76,14 +76,14 @@ def builtin_documents(*, index: int, shards: int) -> list[str]:
     """
     if not 1 <= shards <= SHARDS_MAX or not 0 <= index < shards:
         raise TrainingError(
-            f'"builtin:{index}/{shards}" is not a shard; in builtin:I/N, I is from 0 to N-1 and '
-            f"N from 1 to {SHARDS_MAX}"
+            f'"builtin:{index}/{shards}" is not a valid shard; in builtin:I/N, I must be from 0 to '
+            f"N-1, and N from 1 to {SHARDS_MAX}"
         )
     shelf = _shelf()
     if not shelf:
         raise TrainingError(
             "this Python lacks the sources of its standard library, so there is no "
-            "built-in text; point data at a file or directory of text"
+            "built-in text; pass --data with a file or directory of text"
         )
     cuts = _cuts(shelf, shards)
     return [text for _, text in shelf[cuts[index] : cuts[index + 1]]]

@@ -1,8 +1,7 @@
-"""Write conversations as the text that a model is trained on, and mark their answers.
+"""Render conversations as training text, and locate the answers in it.
 
-The model's own template writes the text, as in `shoal serve`; models without one get one line
-"role: content" per message. An answer ends with the token at which the model stops, which is
-learned too.
+The model's own chat template renders the text, as in `shoal serve`. Models without one get a line
+"role: content" per message. An answer includes its stop token, so the model learns to stop.
 """
 
 from collections.abc import Callable
@@ -17,7 +16,7 @@ TEMPLATE = "chat_template.jinja"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 # Ends a turn in a chat without a template.
 PLAIN_CHAT_STOP = "\nuser:"
-# What `plain_chat` writes, for programs that want a template.
+# A template that is equivalent to `plain_chat`, for programs that require one.
 PLAIN_TEMPLATE = (
     "{% for message in messages %}{{ message['role'] + ': ' + message['content'] }}"
     "{% if not loop.last or add_generation_prompt %}{{ '\n' }}{% endif %}{% endfor %}"
@@ -25,9 +24,9 @@ PLAIN_TEMPLATE = (
 )
 # Templates may change the white space within an answer, so only its end is compared.
 COMPARED_CHARACTERS = 4
-# Where an answer is, in characters.
+# The character range of an answer.
 Span = tuple[int, int]
-# Writes messages and tools as text; the flag adds the beginning of an answer.
+# Renders messages and tools as text. The flag appends the generation prompt.
 Render = Callable[[list[Message], list[Any] | None, bool], str]
 
 
@@ -36,10 +35,10 @@ class TemplateRefusal(Exception):
 
 
 def open_template(directory: Path) -> Render | None:
-    """Return the chat template of the model in `directory`; None if it has none.
+    """Return the chat template of the model in `directory`, or None if it has none.
 
-    The template is a program by whoever created the model; transformers runs it in jinja's sandbox.
-    Raises TrainingError if it cannot be read; the function raises TemplateRefusal.
+    A template is untrusted code, so transformers runs it in Jinja's sandbox. Raises TrainingError
+    if it cannot be read. The returned function raises TemplateRefusal.
     """
     config = directory / TOKENIZER_CONFIG
     if not (directory / TEMPLATE).is_file() and not (
@@ -72,17 +71,17 @@ def open_template(directory: Path) -> Render | None:
 
 
 def plain_chat(messages: list[Message], tools: list[Any] | None = None, answer: bool = True) -> str:
-    """Write a conversation for models whose tokenizer has no chat template."""
+    """Render a conversation for a model whose tokenizer has no chat template."""
     del tools
     lines = [f"{message['role']}: {message['content']}" for message in messages]
     return "\n".join([*lines, "assistant:"] if answer else lines)
 
 
 def written(conversation: Conversation, render: Render) -> tuple[str, list[Span]]:
-    """Return a conversation's text, and where it has learned answers.
+    """Return a conversation's text and the ranges of the answers to train on.
 
-    An answer begins where the text for generating it ends. Some templates leave out the reasoning
-    of earlier answers, which are then not learned. Raises TemplateRefusal.
+    An answer begins where its generation prompt ends. Some templates omit the reasoning of earlier
+    answers, which are then excluded from the loss. Raises TemplateRefusal.
     """
     messages, learned, tools = conversation[:3]
     text = render(messages, tools, False)
@@ -103,19 +102,19 @@ def written(conversation: Conversation, render: Render) -> tuple[str, list[Span]
         if message["content"].strip()[-COMPARED_CHARACTERS:] in text[start:end]:
             spans.append((start, end))
     if not spans:
-        raise TemplateRefusal(f"it writes no {ASSISTANT} message as it was given")
+        raise TemplateRefusal(f"the chat template omits or alters the {ASSISTANT} messages")
     return text, spans
 
 
 def _require_calls(message: Message, text: str) -> None:
-    """Raise TemplateRefusal if the template drops a call: the model would learn to say nothing."""
+    """Raise TemplateRefusal if the template drops a tool call, leaving an empty answer."""
     for call in message.get("tool_calls", ()):
         if str(call["function"].get("name")) not in text:
-            raise TemplateRefusal("it cannot write tool calls")
+            raise TemplateRefusal("the chat template does not support tool calls")
 
 
 def _shared(one: str, other: str) -> int:
-    """The number of characters with which both begin."""
+    """Return the length of the common prefix."""
     if one.startswith(other):
         return len(other)
     low, high = 0, min(len(one), len(other)) + 1

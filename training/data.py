@@ -1,12 +1,13 @@
-"""A node's training data as tokens, with a held-out part that is only used for measurements.
+"""A node's tokenised data, split into training and validation (held-out) data.
 
-A document is held out if its SHA-256 is in the lowest 5 % of the range. That depends on its content
-alone: every node and every run holds out the same text, copies end up on the same side, and adding
-files does not move any document. Of less than 160 conversations that would be too few to measure
-anything, so those with the lowest hashes are held out, up to one in twelve.
+A document is held out if its SHA-256 is in the lowest 5 % of the range. Because that depends only
+on its content, every node and every run holds out the same documents, duplicates fall on the same
+side, and adding files moves no document. With fewer than 160 conversations that would leave too few
+for validation, so those with the lowest hashes are held out, up to one in twelve.
 
-The tokens of step s in round r follow from (seed, r, s) alone, so runs can be repeated, and a
-restarted node continues in its data.
+`Corpus.batch` samples with replacement, as a function of (seed, round, step), so runs are
+reproducible and a restarted node does not repeat its batches. shuffled_epochs.py samples without
+replacement.
 """
 
 import hashlib
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
 HELD_OUT_SHARE = 0.05
 # Documents with a lower hash are held out.
 THRESHOLD = int(HELD_OUT_SHARE * 2**64).to_bytes(8, "big")
-# How many conversations are held out at least, where that is one in so many or less.
+# At least LEAST_HELD_OUT conversations are held out, but no more than one in LEAST_OF.
 LEAST_HELD_OUT, LEAST_OF = 8, 12
 BATCH_BYTES = 1 << 20
 BATCH_DOCUMENTS = 1024
@@ -49,7 +50,7 @@ class Source(Protocol):
 
     @property
     def train(self) -> Sized:
-        """The part to train on."""
+        """The training split."""
 
     def batch(self, *, seed: int, round: int, step: int, batch: int, sequence: int) -> Any:
         """Return the data of one step, in the form that the model's loss takes."""
@@ -57,22 +58,22 @@ class Source(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Corpus:
-    """The tokens of one source, for training and held out."""
+    """The training and validation tokens of one source."""
 
     source: str
     train: Tokens
     held_out: Tokens
     # The largest token, if known: scanning large files would take too long.
     largest: int | None = None
-    # Of the tokens in both halves; None for one stream of text (encoding.py).
+    # The marks of both splits (encoding.py); None for a continuous stream of text.
     marks: tuple[Marks, Marks] | None = None
     summary: Summary = field(default_factory=Summary)
-    # Of each document to train on, a number that only those of the same record have, or in a shared
-    # text those with the same content; None for other text.
+    # An id for each training document, which identifies its record or, in a shared dataset, its
+    # content. None for other data.
     owners: Owners | None = None
     # Whether members share it (shared_text.py).
     is_shared: bool = False
-    # What is remembered of both halves (remembered_text.py).
+    # The activation caches of both splits (remembered_text.py).
     remembered: "tuple[RememberedText, RememberedText] | None" = None
     rehearsed: "Rehearsed | None" = None
 
@@ -87,8 +88,8 @@ class Corpus:
             # A sequence of separate documents may be incomplete.
             if self.marks is None and len(tokens) <= sequence:
                 raise TrainingError(
-                    f"{self.source}: too short: {len(tokens)} tokens {name}, {sequence + 1} are "
-                    "needed; add text or reduce sequence"
+                    f"{self.source}: too short: it has {len(tokens)} tokens {name}, but "
+                    f"{sequence + 1} are needed; add data or reduce train.sequence"
                 )
         largest = self.largest
         if largest is None:
@@ -96,13 +97,13 @@ class Corpus:
         if largest >= vocabulary_size:
             raise TrainingError(
                 f"{self.source}: the tokenizer gives token {largest}, but the model's vocabulary "
-                f"has {vocabulary_size}; they do not match"
+                f"has only {vocabulary_size}; use the tokenizer that belongs to this model"
             )
 
     def batch(
         self, *, seed: int, round: int, step: int, batch: int, sequence: int
     ) -> torch.Tensor | Packed:
-        """Return random training tokens: of one stream, int64 [batch, sequence + 1]."""
+        """Sample a batch with replacement. A stream gives int64 [batch, sequence + 1]."""
         draws = np.random.default_rng((seed, round, step))
         if self.marks is not None:
             text = None if self.remembered is None else self.remembered[0]
@@ -113,7 +114,7 @@ class Corpus:
         return windows(self.train, starts, sequence)
 
     def _draw(self, marks: Marks, draws: np.random.Generator, count: int) -> np.ndarray:
-        """Return the places of random learned tokens, some of which are rehearsals."""
+        """Return the indices of random target tokens, some of them in the replay data."""
         if self.rehearsed is None:
             return draw(marks, draws, count)
         end = self.rehearsed.begin
@@ -124,17 +125,17 @@ class Corpus:
 
 
 class Rehearsed(NamedTuple):
-    """What a model said before the training (rehearsal.py), behind the text that it learns."""
+    """The replay data (rehearsal.py), which is appended to the training split."""
 
-    # Where it begins in `Corpus.train`.
+    # Its first index in `Corpus.train`.
     begin: int
-    # Of the sequences that begin with a part of it.
+    # The share of sequences that begin in it.
     share: float
-    # For each of its tokens.
+    # The soft labels of its tokens.
     likely: Likely
 
     def asked_in(self, batch: Packed) -> Packed:
-        """Ask for all that the model might have said there."""
+        """Replace the batch's labels in the replay data by references to soft labels."""
         places = batch.places + 1 - self.begin
         is_said = (batch.asked != NOT_ASKED) & (places >= 0)
         asked = torch.where(is_said, NOT_ASKED - 1 - places, batch.asked)
@@ -157,11 +158,11 @@ def load(
     one_stream: bool = False,
     by_record: bool = False,
 ) -> Corpus:
-    """Read "builtin:I/N" or a file or directory of text.
+    """Load and tokenise "builtin:I/N", a file or a directory.
 
-    cache: directory for the tokens of files if they exceed `bound` bytes, reused until the files
-    change; None keeps them in memory. tell: as in FileDocuments. one_stream, by_record: as in
-    DocumentEncoder. Raises TrainingError if the data cannot be used.
+    cache: the directory for tokens that exceed `bound` bytes, reused until the files change; None
+    keeps them in memory. tell: see FileDocuments. one_stream, by_record: see DocumentEncoder.
+    Raises TrainingError if the data cannot be used.
     """
     documents = documents_of(source, tell)
     encoder = DocumentEncoder(tokenizer, one_stream=one_stream, by_record=by_record)
@@ -174,7 +175,9 @@ def load(
         raise TrainingError(f"{source}: {error}") from None
     if not len(found.train) or not len(found.held_out):
         why = next(iter(found.summary.left_out.items()), None)
-        raise TrainingError(f"{source}: holds no text{f'; {why[0]}: {why[1]}' if why else ''}")
+        raise TrainingError(
+            f"{source}: contains no usable text{f'; {why[0]}: {why[1]}' if why else ''}"
+        )
     return Corpus(
         source,
         found.train,
@@ -193,12 +196,14 @@ def documents_of(source: str, tell: Tell | None = None) -> Iterable[Document]:
         return FileDocuments.of(source, tell)
     shard = re.fullmatch(r"builtin:(\d{1,4})/(\d{1,4})", source)
     if shard is None:
-        raise TrainingError(f'"{source}" is not a shard; write builtin:I/N, like builtin:0/4')
+        raise TrainingError(
+            f'"{source}" is not a valid shard; use builtin:I/N, such as builtin:0/4'
+        )
     return builtin_documents(index=int(shard[1]), shards=int(shard[2]))
 
 
 def describe(documents: Iterable[Document], encoder: DocumentEncoder) -> Summary:
-    """Return what documents contain, without keeping them; raises TrainingError."""
+    """Summarise documents without keeping their tokens. Raises TrainingError."""
     return _collect(documents, encoder)[0]
 
 
@@ -225,13 +230,11 @@ def _split_files(
 def split_held_out(
     documents: Iterable[Document], encoder: DocumentEncoder, spool: Spool | None = None
 ) -> Split:
-    """Return the tokens of the documents to train on and of the held-out ones.
+    """Tokenise documents and split them into training and validation data.
 
-    If the hashes of a few documents would hold out too few or all of them, those with the smallest
-    hashes are held out; of a single text, its last 5 %.
-
-    documents: read again in these cases. spool: collects the tokens. Raises as `Spool.add` and
-    `Spool.finish`.
+    If the hash threshold would hold out too few documents or all of them, `documents` is read again
+    and those with the smallest hashes are held out. A single text has its last 5 % held out.
+    `spool` collects the tokens. Raises the errors of `Spool.add` and `Spool.finish`.
     """
     with closing(spool or Spool()) as spool:
         separates = encoder.by_record or encoder.tokenizer.separates
@@ -251,7 +254,7 @@ def split_held_out(
             summary, _ = _collect(documents, encoder, spool, lambda it: [it] <= last)
         if not all(spool.counts):
             if encoder.by_record and any(spool.counts):
-                raise _TooFew("all of it belongs to one record; privacy needs many of them")
+                raise _TooFew("all data belongs to one record, but differential privacy needs many")
             return Split(NOTHING, NOTHING, 0, None, summary)
         return spool.finish(summary)
 
@@ -261,7 +264,7 @@ def _cut(
 ) -> Split:
     """Hold out the end of the only document; raises _TooFew for a conversation."""
     if summary.conversations:
-        raise _TooFew("one conversation cannot be both learned and held out; add more")
+        raise _TooFew("there is only one conversation, which leaves none for validation; add more")
     encoded = (each for batch in batches(documents) for each in encoder.encode(batch))
     ((tokens, marks),) = encoded
     cut = len(tokens) - max(1, round(HELD_OUT_SHARE * len(tokens)))
@@ -270,7 +273,7 @@ def _cut(
 
 
 class _MarksNeeded(Exception):
-    """The source has conversations, while marks were not kept."""
+    """The source turned out to contain conversations, but no marks were stored."""
 
 
 def _collect(
@@ -279,8 +282,7 @@ def _collect(
     spool: Spool | None = None,
     is_held_out: Callable[[bytes], bool] = lambda digest: False,
 ) -> tuple[Summary, list[bytes]]:
-    """Add documents' tokens to the spool, if any; returns what they are, and their lowest hashes,
-    ascending."""
+    """Add the documents' tokens to the spool, if any. Return a summary and the lowest hashes."""
     summary, lowest = Summary(), list[bytes]()
     is_numbered = encoder.by_record or _is_shared(documents)
     encoder.refused.clear()

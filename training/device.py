@@ -8,8 +8,8 @@ import torch
 
 from shoal.training.errors import TrainingError
 
-# Vectors of the size of the model on a GPU that also keeps the node's residual: weights, gradient,
-# two moments, residual, where the round began, and the deltas of two more.
+# The model-sized vectors on a GPU that also keeps the node's residual: weights, gradient, two
+# moments, residual, the round's starting point, and two deltas.
 VECTORS = 8
 # The rest of the GPU is for activations.
 SHARE_MAX = 0.5
@@ -22,7 +22,7 @@ def pick_device(name: str) -> torch.device:
     TrainingError for other names, and for a GPU that is missing or too old.
     """
     if not re.fullmatch(r"auto|cpu|cuda(:\d{1,3})?", name):
-        raise TrainingError(f'there is no device "{name}"; use auto, cpu, cuda or cuda:N')
+        raise TrainingError(f'unknown device "{name}"; use auto, cpu, cuda or cuda:N')
     if name == "auto":
         return torch.device("cuda" if _has_usable_gpu() else "cpu")
     device = torch.device(name)
@@ -45,7 +45,7 @@ def multiplies_bfloat16(device: torch.device) -> bool:
 
 
 def keeps_residual(device: torch.device, parameters: int) -> bool:
-    """Whether a device is a GPU on which a model leaves room for its node's residual."""
+    """Whether the device is a GPU with enough memory for the model and the node's residual."""
     if device.type != "cuda":
         return False
     total = torch.cuda.get_device_properties(device).total_memory
@@ -66,13 +66,13 @@ def _has_usable_gpu() -> bool:
 
 
 def _has_code(index: int) -> bool:
-    """Whether torch was built for a GPU, or for older ones in a form that it can translate."""
+    """Whether torch has kernels for this GPU, or PTX code that it can compile for it."""
     own = torch.cuda.get_device_capability(index)
     for kind, digits in re.findall(r"(sm|compute)_(\d+)", " ".join(torch.cuda.get_arch_list())):
         built = divmod(int(digits), 10)
         if built <= own and (kind == "compute" or built[0] == own[0]):
             return True
-    # AMD's have other names.
+    # AMD's architectures have other names.
     return torch.version.hip is not None
 
 
@@ -91,6 +91,6 @@ def _require_cuda(name: str, index: int) -> None:
         )
     if not _has_code(index):
         raise TrainingError(
-            f"device {name} is too old: this torch has no code for it; use auto or cpu, or a torch "
-            "for an older CUDA"
+            f"device {name} is too old: this PyTorch build has no kernels for it; use auto or cpu, "
+            "or install a build for an older CUDA version"
         )

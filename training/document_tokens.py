@@ -1,8 +1,8 @@
 """The tokens before and after each document, for models with their own tokenizer.
 
-A tuned model only learns to stop if its training documents end with the token at which generation
-stops. That token is defined in several files of a model. The founder of a mesh determines it once
-and writes it to the model's configuration, so that all members use the same.
+A fine-tuned model learns to stop only if its training documents end with the token at which
+generation stops. Several files of a model may define that token. It is determined once, when the
+mesh is created, and written to the model's configuration so that all members use the same one.
 """
 
 import json
@@ -41,7 +41,9 @@ class DocumentTokens:
             if not isinstance(tokens, list) or len(tokens) > TOKENS_MAX:
                 raise TrainingError(f"{KEY} must have lists of at most {TOKENS_MAX} tokens")
             if not all(type(token) is int and 0 <= token < 2**32 for token in tokens):
-                raise TrainingError(f"{KEY} must have tokens, which are whole numbers")
+                raise TrainingError(
+                    f"{KEY} must contain token ids, which are non-negative integers"
+                )
         return cls(tuple(found["begin"]), tuple(found["end"]))
 
     @classmethod

@@ -1,6 +1,6 @@
-"""Documents as tokens, with marks: which tokens are learned, and where documents begin.
+"""Tokenise documents and mark their first tokens and their targets (tokens with a loss).
 
-The marks make it possible to learn answers alone, and to keep the documents in one sequence apart.
+The marks allow training on answers only, and keep packed documents separate.
 """
 
 import re
@@ -37,17 +37,17 @@ class DocumentEncoder:
     def __init__(
         self, tokenizer: Tokenizer, *, one_stream: bool = False, by_record: bool = False
     ) -> None:
-        """one_stream: for a masked model, which learns from all text and needs no marks.
-        by_record: keep the documents of each record apart from others, for privacy."""
+        """one_stream: for a masked model, which trains on all tokens and needs no marks. by_record:
+        keep each record's documents separate, for differential privacy."""
         self.tokenizer = tokenizer
         self.one_stream = one_stream
         self.by_record = by_record
-        # Why the template refused conversations, and how many.
+        # The number of conversations that the template rejected, by reason.
         self.refused: Counter[str] = Counter()
 
     @property
     def identity(self) -> str:
-        """A name that only encoders with the same results share, for the same source."""
+        """A fingerprint that is equal only for encoders with the same output."""
         return f"{self.tokenizer.identity} {self.one_stream}{' records' * self.by_record}"
 
     def encode(self, documents: Sequence[Document]) -> list[Encoded]:
@@ -90,7 +90,7 @@ class DocumentEncoder:
         length = len(text.rstrip())
         last = tokens[np.argmax(found.ends >= length)]
         if int(last) not in self.tokenizer.special:
-            # The text does not say itself that it ends.
+            # The rendered text has no stop token, so add one.
             after = np.asarray(self.tokenizer.document_end, tokens.dtype)
             tokens = np.concatenate([tokens, after])
             learned = np.append(learned, np.full(len(after), spans[-1][1] >= length))
@@ -102,7 +102,7 @@ class DocumentEncoder:
 
 
 def _whole(text: str) -> str:
-    """A text with U+FFFD for each half of a character, as programs leave them that cut an emoji."""
+    """Replace lone surrogates, which programs leave when they cut an emoji, by U+FFFD."""
     return _HALVES.sub("\ufffd", text)
 
 

@@ -1,8 +1,7 @@
 """The exception for errors that a user can fix.
 
-Errors caused by a user (a wrong path, too little text, a learning rate that makes training diverge)
-are TrainingErrors, with a message of one line: what is wrong, where, and what to do. Bugs are
-AssertionErrors.
+A wrong path, too little data or a diverging learning rate raises a TrainingError, whose one-line
+message says what is wrong, where, and what to do. Bugs raise AssertionError.
 """
 
 

@@ -1,7 +1,7 @@
-"""Measure a model: mean cross-entropy on held-out text.
+"""Evaluate a language model: the mean cross-entropy on validation data.
 
-The windows are spread evenly over the held-out tokens, so the result only depends on the text, the
-weights and the number of batches. For a masked model the same tokens are masked every time.
+The windows are spaced evenly over the validation tokens, so the result depends only on the data,
+the weights and the number of batches. A masked model gets the same masks every time.
 """
 
 from collections.abc import Iterable, Iterator
@@ -51,7 +51,7 @@ def held_out_loss(
             count += weight
     mean = float(total) / max(1, count)
     if not np.isfinite(mean):
-        raise TrainingError("the held-out loss is not a number: the weights to evaluate are broken")
+        raise TrainingError("the validation loss is not finite; the evaluated weights are invalid")
     return mean
 
 

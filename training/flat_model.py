@@ -41,7 +41,7 @@ KEPT_TENSORS = "kept_tensors"
 PIECE_VALUES = 1 << 20
 # In narrower models, the conversions to bfloat16 cost about as much as its products save.
 BFLOAT16_WIDTH = 256
-# Tolerated difference between logits, relative to the largest. GPUs compute in bfloat16.
+# The tolerance for logits, relative to the largest one. GPUs compute in bfloat16.
 ROUNDING = {"cpu": 1e-4, "cuda": 3e-2}
 # The prefix that peft adds to the names of adapter tensors in files, and a part that it removes.
 ADAPTER_PREFIX = "base_model.model."
@@ -83,16 +83,16 @@ class FlatModel:
         config: Any = getattr(self.module, "config", None)
         # None for a causal model.
         self.mask_token: int | None = int(config.mask_token_id) if masked else None
-        # Whether the loss may be computed for some tokens at a time; hooks on the output layer or
-        # on the whole see only a part of it then.
+        # Whether the loss may be computed in chunks of tokens. Hooks on the output layer or on the
+        # whole model then see only a part of the logits.
         self.in_parts = False
-        # Whether to put documents in one long row: flash attention separates them only there.
+        # Whether to pack all documents into one row, which flash attention needs to separate them.
         self.in_one_row = False
         self._adds_in_place = False
         # Whether the loss is computed with bfloat16 products.
         self.in_bfloat16 = self.device.type == "cuda"
         takes = inspect.signature(self.module.forward).parameters.values()
-        # Whether its output layer can be told for which tokens to compute anything.
+        # Whether the model can compute logits for selected positions only.
         self.picks_logits = any(each.name == "logits_to_keep" for each in takes)
         self.may_cache = any(
             each.name == "use_cache" or each.kind is each.VAR_KEYWORD for each in takes
@@ -161,12 +161,12 @@ class FlatModel:
         part: int = 0,
         parts: int = 1,
     ) -> torch.Tensor:
-        """Return the mean cross-entropy of the predicted tokens, in nats per token.
+        """Return the mean cross-entropy in nats per predicted token, as a scalar with a gradient.
 
-        A causal model predicts every next token, or those that `Packed` asks for; a masked one
-        those that `masks`, which is then required, selects among all but the last (masking.py).
-        windows: int64 [batch, sequence + 1]; the result is a scalar with a gradient. part, parts:
-        as rank and processes in `share_of_loss`.
+        `windows` is int64 [batch, sequence + 1] or a packed batch. A causal model predicts every
+        next token, or the labels of the packed batch. A masked model requires `masks`, which
+        selects the targets among all tokens but the last (masking.py). `part` and `parts` are
+        `rank` and `processes` in `share_of_loss`.
         """
         return self.share_of_loss(windows, masks, part, parts)
 
@@ -214,12 +214,12 @@ class FlatModel:
                 )
             count = int((asked != NOT_ASKED).sum())
             shown, asked = shown[rank::processes], asked[rank::processes]
-        # Few answers may leave nothing to learn in a batch.
+        # With sparse answers, a batch may have no target at all.
         count = max(1, count)
         shown = sent(shown, self.device)
         autocast = self.autocast()
         head = output_layer(self.module)
-        # Its own tensor for this gradient would be the largest of a step.
+        # A separate tensor for this gradient would be the largest allocation of a step.
         adding = adding_gradient(head if self._adds_in_place else None)
         if head is not None and self.in_parts and self.ends_with_output:
             places = learned_places(asked)
@@ -266,7 +266,8 @@ class FlatModel:
 
     @cached_property
     def ends_with_output(self) -> bool:
-        """Whether the logits are what the output layer makes; some models cap or scale them."""
+        """Whether the logits are the output layer's result unchanged. Some models cap or scale
+        it."""
         head = output_layer(self.module)
         if head is None:
             return False
@@ -278,8 +279,8 @@ class FlatModel:
             logits = self.logits(torch.zeros((1, 8), dtype=torch.long, device=self.device))
         finally:
             hook.remove()
-        # Values would not tell: a cap hardly changes the small logits of a new model. So it must be
-        # the same tensor, not changed in place either.
+        # Comparing values is not enough, because a cap hardly changes the small logits of a new
+        # model. Require the same tensor, with no in-place change.
         return [logits is output and logits._version == version for output, version in made] == [
             True
         ]
@@ -290,7 +291,8 @@ class FlatModel:
             further["use_cache"] = False
         was_training = self.module.training
         self.module.eval()
-        # float32 shows more, but neither flash attention nor a held base knows it.
+        # float32 is more precise, but neither flash attention nor a frozen base on a GPU supports
+        # it.
         coarse = self.device.type == "cuda" and (self.in_one_row or is_held(self.module))
         autocast = torch.autocast("cuda", torch.bfloat16, enabled=coarse)
         try:
@@ -301,26 +303,27 @@ class FlatModel:
             self.module.train(was_training)
 
     def checkpoint_activations(self) -> None:
-        """Keep no activations for the backward pass, but compute them again; raises TrainingError
-        if the model cannot."""
+        """Enable activation checkpointing. Raises TrainingError if the model does not support
+        it."""
         # Its name in transformers 5, and the one before.
         names = ("activation_checkpointing_enable", "gradient_checkpointing_enable")
         enable = next((getattr(self.module, n) for n in names if hasattr(self.module, n)), None)
         try:
             if enable is None:
-                raise ValueError("its module has no such option")
+                raise ValueError("the model has no such option")
             # The only positional argument in both is passed to torch.
             enable({"use_reentrant": False})
         except ValueError as error:
             raise TrainingError(
-                f"activation_checkpointing: {type(self.module).__name__} cannot: {error}"
+                f"{type(self.module).__name__} does not support activation_checkpointing: {error}"
             ) from None
 
     def add_gradients_in_place(self) -> None:
-        """Add the gradients of the first and last layer to the model's, without tensors of their
-        own; of embeddings, only the rows that a step uses.
+        """Accumulate the gradients of the embeddings and the output layer without temporary
+        tensors.
 
-        The sums are the same. Neither DDP nor gradients by record work with it.
+        Embeddings get sparse gradients. The sums do not change. This works with neither DDP nor
+        per-record gradients.
         """
         self._adds_in_place = True
         for each in self.module.modules():
@@ -329,12 +332,12 @@ class FlatModel:
 
     @cached_property
     def separates(self) -> bool:
-        """Whether documents in one sequence are kept apart by the positions of their tokens.
+        """Whether position ids keep packed documents from attending to each other.
 
-        transformers does so for most causal models, and has no list of them.
+        transformers supports this for most causal models but does not list them, so it is tested.
         """
         if self.in_one_row:
-            # As flash attention does for all of them; bfloat16 is too coarse to see it here.
+            # Flash attention always separates them, and bfloat16 is too imprecise for the test.
             return True
         one, other = torch.zeros((2, 1, 8), dtype=torch.long, device=self.device)
         other[:, :4] = 1
@@ -348,7 +351,7 @@ class FlatModel:
         return bool(torch.allclose(alone, beside, rtol=1e-3, atol=1e-4))
 
     def _needed(self, batch: Packed) -> Packed:
-        """Return a batch as this model computes it best."""
+        """Rearrange a batch into the shape that this model and device compute fastest."""
         if self.in_one_row:
             return batch.each(lambda every: every.reshape(1, -1))
         # A GPU hardly gains from less, and compiled layers want one length.
@@ -356,14 +359,14 @@ class FlatModel:
             return batch
         if self.separates and batch.asked.shape[1] <= self._window and self.shares_beginnings:
             return without_repeats(batch)
-        # What follows the last token to learn changes nothing.
+        # Tokens after the last target do not affect the loss.
         learned = (batch.asked != NOT_ASKED).any(0).nonzero()
         length = int(learned[-1]) + 1 if len(learned) else batch.asked.shape[1]
         return batch.each(lambda every: every[:, :length])
 
     @cached_property
     def shares_beginnings(self) -> bool:
-        """Whether documents in one sequence can go on from the beginning of the first one."""
+        """Whether packed documents can share a common prefix with the first one."""
         # The second document begins with the first three tokens of the first one.
         whole = torch.tensor([[1, 2, 3, 0, 0, 0, 4, 5]]) % max(1, self.vocabulary_size)
         positions = torch.tensor([[0, 1, 2, 3, 4, 5, 3, 4]])
@@ -377,7 +380,8 @@ class FlatModel:
 
     @property
     def _window(self) -> float:
-        """How far back all layers look. Those that look less far count places, not positions."""
+        """The smallest attention window of any layer. It counts sequence indices, not position
+        ids."""
         config = text_config(self.module)
         limits = (
             getattr(config, name, None) for name in ("sliding_window", "attention_chunk_size")
@@ -403,25 +407,25 @@ def are_alike(found: torch.Tensor, usual: torch.Tensor) -> bool:
 
 
 def learned_places(asked: torch.Tensor) -> torch.Tensor:
-    """Return where something is learned, as places in the flattened tensor; one at least.
+    """Return the indices of the targets in the flattened labels, at least one.
 
-    The output layer computes a number for each token of the vocabulary, and is needed only there.
+    The output layer is expensive, and its result is needed only at these indices.
     """
     places = (asked.flatten() != NOT_ASKED).nonzero().flatten()
     return places if len(places) else torch.zeros(1, dtype=torch.long)
 
 
 def asked_places(asked: torch.Tensor) -> torch.Tensor:
-    """Return where any of some sequences has something to learn, one place at least.
+    """Return the columns in which any sequence has a target, at least one.
 
-    For models that can only compute their logits at the same places of all. asked: int64
-    [sequences, length].
+    This is for models that compute logits at the same positions of all sequences. `asked` holds the
+    labels, int64 [sequences, length].
     """
     return learned_places(torch.where((asked != NOT_ASKED).any(0), 0, NOT_ASKED))
 
 
 def exchange(one: torch.Tensor, other: torch.Tensor) -> None:
-    """Exchange the values of two vectors, without memory for a third."""
+    """Swap the values of two vectors without allocating a third."""
     pieces = (torch.split(each, PIECE_VALUES) for each in (one, other))
     for mine, theirs in zip(*pieces, strict=True):
         kept = mine.clone()
@@ -430,7 +434,7 @@ def exchange(one: torch.Tensor, other: torch.Tensor) -> None:
 
 
 def _kept(module: torch.nn.Module, names: Sequence[str]) -> dict[str, torch.Tensor]:
-    """The extra tensors that the configuration names, without gradients from now on."""
+    """Return the untrained tensors that the configuration names, with gradients turned off."""
     tensors = {**dict(module.named_parameters()), **dict(module.named_buffers())}
     if missing := [name for name in names if name not in tensors]:
         raise TrainingError(f"{type(module).__name__} has no tensor {missing[0]:.100}")

@@ -1,11 +1,11 @@
-"""The layers of a base model that adapters change, in fewer bits than training needs.
+"""Store a frozen base model in less memory than float32.
 
-Embeddings and the output layer are held in bfloat16, which most models are saved in; linear layers
-too, or in 8 or 4 bits. Processors without instructions for bfloat16 compute with it many times
-slower, and with 8 or 4 not at all. So each layer is converted while it is used, and again for the
-gradient, instead of being kept in both types.
+Embeddings and the output layer are stored in bfloat16, the type in which most models are published.
+Linear layers are stored in bfloat16, 8 bits or 4 bits. CPUs without bfloat16 instructions are many
+times slower in that type, and none computes in 8 or 4 bits. In those cases each layer is converted
+for its forward pass and again for its backward pass, instead of being stored in both types.
 
-Source: 4 bits as in QLoRA (Dettmers et al., 2023), by bitsandbytes.
+Source: 4-bit weights as in QLoRA (Dettmers et al., 2023), implemented by bitsandbytes.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,11 +20,11 @@ from shoal.training.output_loss import output_layer
 
 HELD_AS = torch.bfloat16
 BITS = (16, 8, 4)
-# Values with a common scale, by the number of bits.
+# The quantisation block size, by number of bits.
 BLOCK = {8: 256, 4: 64}
-# What may be held as float32 instead.
+# The most values that `hold_ready` converts to float32.
 READY_VALUES = 1 << 26
-# Returns the weights of a layer in a type.
+# Returns a layer's weights in the given type.
 Weights = Callable[[torch.dtype], torch.Tensor]
 
 
@@ -61,14 +61,14 @@ class FrozenLinear(torch.nn.Linear):
     """A linear layer whose weights do not change."""
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Return the product in the type of the inputs."""
+        """Return the product, in bfloat16 under autocast and otherwise in the inputs' type."""
         if _is_autocast(inputs):
             # Autocast computes in bfloat16.
             return super().forward(inputs)
         return self.product(inputs)
 
     def product(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Return the product with weights that are converted for it, on a GPU in bfloat16."""
+        """Return the product, converting the weights only for its duration."""
         product: torch.Tensor = _Product.apply(  # type: ignore[no-untyped-call]
             inputs, self.weights, self.bias
         )
@@ -80,19 +80,19 @@ class FrozenLinear(torch.nn.Linear):
 
 
 class PackedLinear(FrozenLinear):
-    """The same in 8 or 4 bits."""
+    """A frozen linear layer that is quantised to 8 or 4 bits."""
 
     _unpack: Callable[[torch.Tensor], torch.Tensor]
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Return the product, on a GPU in bfloat16."""
+        """Return the product with the dequantised weights."""
         return self.product(inputs)
 
     def pack(self, bits: int, device: torch.device) -> None:
-        """Round the weights, and move them to where they will be used."""
+        """Quantise the weights and move them to `device`."""
         from bitsandbytes import functional as packing
 
-        # Rounded there, since processors need minutes for a large model.
+        # Quantise on the target device, since a CPU needs minutes for a large model.
         values = self.weight.data.to(device)
         if bits == 4:
             packed, state = packing.quantize_4bit(
@@ -105,7 +105,7 @@ class PackedLinear(FrozenLinear):
         self.weight = torch.nn.Parameter(packed, requires_grad=False)
 
     def weights(self, kind: torch.dtype) -> torch.Tensor:
-        """Return the rounded weights in a type."""
+        """Return the dequantised weights in the given type."""
         return self._unpack(self.weight).to(kind)
 
 
@@ -124,10 +124,11 @@ KINDS: dict[type[torch.nn.Module], type[torch.nn.Module]] = {
 
 
 def freeze(module: torch.nn.Module, *, bits: int = 16, device: torch.device | None = None) -> None:
-    """Hold a pretrained model without gradients: its linear layers in `bits`, embeddings and the
-    output layer in bfloat16, the rest in float32.
+    """Freeze a pretrained model and reduce its memory.
 
-    device: where it will be used. Raises TrainingError if bitsandbytes is needed and missing.
+    Linear layers are stored in `bits`, embeddings and the output layer in bfloat16, and the rest in
+    float32. `device` is where it will run. Raises TrainingError if bitsandbytes is needed but
+    missing.
     """
     assert bits in BITS, f"{bits} bits"
     module.requires_grad_(False)
@@ -153,9 +154,9 @@ def _pack(module: torch.nn.Module, bits: int, device: torch.device) -> None:
     except ImportError:
         raise TrainingError(
             f"base_bits = {bits} needs bitsandbytes; "
-            "pip install '.[lora,bitsandbytes]' in a clone of Shoal"
+            "run pip install '.[lora,bitsandbytes]' in a clone of Shoal"
         ) from None
-    # Its errors count most, and it may share its weights with the embeddings.
+    # The output layer is the most sensitive to quantisation, and may be tied to the embeddings.
     head = output_layer(module)
     layers = [each for each in module.modules() if type(each) is FrozenLinear and each is not head]
     for layer in layers:
@@ -164,7 +165,7 @@ def _pack(module: torch.nn.Module, bits: int, device: torch.device) -> None:
 
 
 def hold_ready(modules: Iterable[torch.nn.Module]) -> None:
-    """Hold modules that each step uses as processors compute with them, if it takes little room."""
+    """Convert modules that every step uses to float32, if they are small enough."""
     held = {id(each): each for module in modules for each in module.parameters()}.values()
     rounded = [each for each in held if each.dtype == HELD_AS]
     if sum(each.numel() for each in rounded) <= READY_VALUES:

@@ -20,14 +20,14 @@ def sample(
     temperature: float,
     seed: int,
 ) -> str:
-    """Return the prompt's continuation: at most `new_tokens` tokens, fewer if the document ends.
+    """Continue a prompt by at most `new_tokens` tokens, stopping at the end of the document.
 
-    new_tokens: None for up to 200. temperature: 0 takes the likeliest token, 1 samples the model's
-    own distribution. Equal arguments give equal text. Raises TrainingError for a masked model, an
-    empty prompt, and more tokens than the model's context.
+    new_tokens: None for up to 200. temperature: 0 for greedy decoding, 1 to sample from the model's
+    distribution. The result is deterministic. Raises TrainingError for a masked language model, an
+    empty prompt, or a total length beyond the model's context.
     """
     if model.mask_token is not None:
-        raise TrainingError("this is a masked model: it fills in hidden tokens and writes no text")
+        raise TrainingError("this is a masked language model, which cannot generate text")
     context = [*tokenizer.begin, *(int(token) for token in tokenizer.encode(prompt))]
     if not context:
         raise TrainingError("the prompt is empty; add text to continue")
@@ -37,8 +37,8 @@ def sample(
         new_tokens = max(1, min(NEW_TOKENS, room))
     if limit is not None and len(context) + new_tokens > limit:
         raise TrainingError(
-            f"{len(context)} tokens of prompt and {new_tokens} new ones are more than the "
-            f"{limit} that the model can look at; shorten one of them"
+            f"the prompt's {len(context)} tokens and {new_tokens} new tokens exceed the model's "
+            f"context length of {limit}; shorten the prompt or generate fewer tokens"
         )
     generator = torch.Generator().manual_seed(seed)
     tokens: list[int] = []

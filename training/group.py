@@ -1,9 +1,9 @@
-"""Several processes that train one model, each on its own GPU if there are any, with torch's DDP.
+"""Data-parallel training within one node, with PyTorch DDP and one process per GPU.
 
-The node's training process is rank 0. It starts the others and sends them commands as JSON lines on
-their stdin, in the order of the collective operations. Each rank takes its part of every batch and
-makes the same step with the averaged gradient. Rank 0 alone computes deltas and rebases; it also
-evaluates alone, unless each rank holds only a part of the base (sharded_base.py).
+The node's training process is rank 0. It starts the other ranks and sends them commands as JSON
+lines on stdin, in the order of the collective operations. Each rank processes its part of every
+batch and applies the averaged gradient. Only rank 0 computes deltas and rebases. It also evaluates
+alone, unless the base model is sharded (sharded_base.py).
 """
 
 import json
@@ -50,10 +50,9 @@ class _ShareOfLoss(torch.nn.Module):
 
 
 def connect(device: str, *, rank: int, processes: int, meeting: str) -> None:
-    """Connect to the other ranks (blocks).
+    """Block until all ranks are connected. Raises TrainingError if they cannot connect.
 
-    device: of rank 0, by name; meeting: path of a file that all ranks share. Raises TrainingError
-    if they cannot connect.
+    device: the name of rank 0's device. meeting: the path of the shared rendezvous file.
     """
     # All ranks are on this machine, so only listen on loopback.
     for backend in ("GLOO", "NCCL"):
@@ -72,13 +71,14 @@ def connect(device: str, *, rank: int, processes: int, meeting: str) -> None:
 
 
 def shared_loss(model: FlatModel, *, shard_base: bool) -> Loss:
-    """Return the loss whose gradients are averaged over the ranks, which are connected.
+    """Return a loss function whose gradients are averaged over the connected ranks.
 
-    shard_base: whether each holds a part of the base. Raises TrainingError.
+    shard_base: whether the base model is sharded across them. Raises TrainingError.
     """
     rank, processes = dist.get_rank(), dist.get_world_size()
     with _together():
-        # Rank 0 sends its weights. A part of a base cannot be sent, and adapters are equal anyway.
+        # DDP broadcasts rank 0's weights, which is impossible for a sharded base model and
+        # unnecessary for its adapters.
         return DistributedDataParallel(
             _ShareOfLoss(model, rank, processes), broadcast_buffers=False, init_sync=not shard_base
         )
@@ -90,7 +90,7 @@ def _together() -> Iterator[None]:
         yield
     except RuntimeError as error:
         why = " ".join(str(error).split())[:300]
-        raise TrainingError(f"the processes of this node cannot train together: {why}") from None
+        raise TrainingError(f"this node's training processes cannot connect: {why}") from None
 
 
 class Leader:
@@ -99,10 +99,9 @@ class Leader:
     def __init__(
         self, configuration: Mapping[str, Any], processes: int, on_end: Callable[[str], object]
     ) -> None:
-        """Start the other ranks without waiting; on_end: called from a thread with the reason when
-        one ends.
+        """Start the other ranks with this process's configuration, without waiting for them.
 
-        configuration: that of this process.
+        When a rank exits, `on_end` is called from another thread with the reason.
         """
         self.processes = processes
         self._on_end = on_end
@@ -122,7 +121,7 @@ class Leader:
             self._write(process, {**configuration, "rank": rank, "meeting": self.meeting})
 
     def connect(self, device: str) -> None:
-        """As `connect` above."""
+        """Connect as rank 0; see the function `connect`."""
         connect(device, rank=0, processes=self.processes, meeting=self.meeting)
         if dist.get_backend() == "gloo":  # NCCL may keep using the file.
             shutil.rmtree(self._directory, ignore_errors=True)
@@ -134,19 +133,19 @@ class Leader:
             dist.broadcast(weights, 0)
 
     def share_text(self, members: Sequence[str]) -> None:
-        """Have the other ranks learn the same part of a shared text."""
+        """Make the other ranks use the same partition of a shared dataset."""
         self._tell(cmd="share", members=[*members])
 
     @contextmanager
     def step(self, **where: Any) -> Iterator[None]:
-        """Have the other ranks make the same step as the enclosed block."""
+        """Make the other ranks take the same step as the enclosed block."""
         with self._explained():
             self._tell(cmd="step", **where)
             yield
 
     @contextmanager
     def measuring(self, what: str, weights: torch.Tensor, device: torch.device) -> Iterator[None]:
-        """Have the other ranks measure the same weights as the enclosed block."""
+        """Make the other ranks evaluate the same weights as the enclosed block."""
         with self._explained():
             self._tell(cmd=what)
             dist.broadcast(weights.to(device), 0)

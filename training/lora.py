@@ -30,7 +30,7 @@ _SHA256 = re.compile(r"[0-9a-f]{64}")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lora:
-    """The type of adapters, and their base model."""
+    """The configuration of the adapters, and the identity of their base model."""
 
     rank: int
     # The output of an adapter is scaled by alpha / rank.
@@ -43,7 +43,7 @@ class Lora:
     base_files: dict[str, str]
     # The numbers of the hidden layers with adapters, ascending; None for all.
     layers: list[int] | None = None
-    # Modules that are trained whole, such as a classifier's head, by their full names.
+    # The full names of modules that are trained fully, such as a classifier's head.
     modules_to_save: list[str] | None = None
 
     @classmethod
@@ -62,7 +62,7 @@ class Lora:
             if not _are_modules(content.get(name, [])):
                 raise TrainingError(f"{name} must be names of modules")
         if not isinstance(base, str) or not _NAME.fullmatch(base):
-            raise TrainingError("base must be the name of a model: letters, digits and _.-/")
+            raise TrainingError("base must be a model name made of letters, digits and _.-/")
         if not isinstance(files, dict) or not 1 <= len(files) <= BASE_FILES_MAX:
             raise TrainingError("base_files must name the files of the base")
         for file, digest in files.items():
@@ -107,7 +107,9 @@ def base_files(directory: Path) -> dict[str, str]:
     whole = [directory / WHOLE]
     paths = whole if whole[0].is_file() else [*directory.glob(INDEX), *directory.glob(SHARDS)]
     if not paths:
-        raise TrainingError(f"{directory}: holds no {WHOLE}; name the directory of a model")
+        raise TrainingError(
+            f"{directory}: {WHOLE} is missing; specify the directory of a pretrained model"
+        )
     digests = {}
     try:
         for path in sorted(paths):
@@ -119,17 +121,20 @@ def base_files(directory: Path) -> dict[str, str]:
 
 
 def require_base(lora: Lora, directory: str | None, *, named: str = "with --base") -> Path:
-    """Return the directory if it has the weights of the base; else raise TrainingError.
+    """Return the directory if it holds the mesh's base model; otherwise raise TrainingError.
 
-    named: how a person names it here."""
+    `named` tells the user how to specify the directory, for the error message.
+    """
     if directory is None:
-        raise TrainingError(f"adapters of {lora.base} need that model: name its directory {named}")
+        raise TrainingError(
+            f"these adapters need their base model {lora.base}; specify its directory {named}"
+        )
     found = base_files(Path(directory))
     for name in sorted(found.keys() | lora.base_files.keys()):
         here, agreed = (files.get(name, "none") for files in (found, lora.base_files))
         if here != agreed:
             raise TrainingError(
                 f"{directory} is not this mesh's base model, {lora.base}: SHA-256 of {name} is "
-                f"{here}, the mesh has agreed on {agreed}; get the same files as the founders"
+                f"{here}, but the mesh expects {agreed}; use the same files as the other members"
             )
     return Path(directory)

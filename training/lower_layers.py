@@ -1,8 +1,8 @@
-"""Run a model without its upper hidden layers, or without the lower ones.
+"""Run only the lower or only the upper hidden layers of a model.
 
-The model is called as always, and the layers that are left out pass on what they are given. Masks,
-positions and everything else stay the model's own, so this needs no knowledge of an architecture.
-Whether it works is tried on the model itself.
+The model is called as usual, and the skipped layers pass their input through. The model still
+computes its own masks and positions, so this needs no knowledge of the architecture. A test on the
+model itself shows whether it works.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +17,7 @@ from shoal.training.output_loss import acting_as, output_layer, without_output
 from shoal.training.run_ahead import knowing_documents, sent
 from shoal.training.sharded_base import layers_of
 
-# Tokens in each of the two documents of a trial.
+# The length of each of the two documents in that test.
 TRIED = 4
 
 
@@ -27,16 +27,16 @@ class LowerLayers:
     def __init__(
         self, model: FlatModel, head: torch.nn.Module, layers: Sequence[torch.nn.Module], count: int
     ) -> None:
-        """layers: of the whole model, of which the first `count` are below."""
+        """`layers` are all hidden layers, of which the first `count` are frozen."""
         self._model, self._head = model, head
         self._lower, self._upper = layers[:count], layers[count:]
         self._returning_tuples: set[torch.nn.Module] = set()
-        # The values that they give for a token.
+        # The size of their output per token.
         self.width = 0
 
     @classmethod
     def of(cls, model: FlatModel) -> Self | None:
-        """Return a model's; None if there are none, or it does not work without them."""
+        """Return a model's frozen lower layers, or None if it has none that can be skipped."""
         head, layers = output_layer(model.module), list(layers_of(model.module))
         trained = {id(each) for each in model.trained()}
         of_layers = [{id(each) for each in layer.parameters()} & trained for layer in layers]
@@ -49,15 +49,13 @@ class LowerLayers:
         return found if found._works() else None
 
     def left_alone(self) -> None:
-        """Prepare for steps that compute the layers above alone."""
+        """Prepare for steps that run only the upper layers."""
         if not self._model.in_bfloat16:
             hold_ready((*self._upper, self._head))
 
     def states(self, tokens: torch.Tensor) -> torch.Tensor:
-        """Return what they give for the beginnings of documents: float32 [n, length, width].
-
-        tokens: int64 [n, length].
-        """
+        """Return their output [n, length, width] for documents that start with `tokens` [n,
+        length]."""
         with self._model.autocast():
             return self._states(tokens)
 
@@ -78,7 +76,7 @@ class LowerLayers:
 
     @contextmanager
     def giving(self, states: torch.Tensor) -> Iterator[None]:
-        """Have them give these states, without computing anything."""
+        """Make them return these states instead of computing anything."""
         there = sent(states, self._model.device)
         with self._passing(self._lower, lambda hidden: there.view_as(hidden).to(hidden.dtype)):
             yield
@@ -89,7 +87,7 @@ class LowerLayers:
         layers: Sequence[torch.nn.Module],
         change: Callable[[torch.Tensor], torch.Tensor],
     ) -> Iterator[None]:
-        """Have layers return what they are given, after a change."""
+        """Make these layers return `change` of their input."""
 
         def passing(layer: torch.nn.Module) -> Callable[..., Any]:
             def forward(hidden_states: torch.Tensor, *_: Any, **__: Any) -> Any:
@@ -104,7 +102,7 @@ class LowerLayers:
             yield
 
     def _works(self) -> bool:
-        """Whether a sequence of two documents has the same logits with states of each alone."""
+        """Whether two packed documents give the same logits from separately cached states."""
         tokens = torch.arange(2 * TRIED) % self._model.vocabulary_size
         positions = torch.arange(TRIED).repeat(2)[None]
 

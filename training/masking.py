@@ -14,7 +14,7 @@ import torch
 ASKED_SHARE = 0.15
 HIDDEN_SHARE = 0.8
 REPLACED_SHARE = 0.1
-# Target of a token that is not predicted.
+# The label of a token that is excluded from the loss.
 NOT_ASKED = -100
 
 

@@ -35,9 +35,9 @@ def count_parameters(config: Mapping[str, Any]) -> int:
 
 
 def outline(config: Mapping[str, Any]) -> torch.nn.Module:
-    """Return a language model whose tensors have sizes but no values, on torch's meta device.
+    """Return a language model on torch's meta device, where tensors have shapes but no data.
 
-    Raises TrainingError as `build_model`.
+    Raises TrainingError like `build_model`.
     """
     masked = is_masked_lm(config)
     parsed = _parse_config(config, masked)
@@ -74,7 +74,9 @@ def load_model(
     masked = is_masked_lm(config)
     parsed = _parse_config(config, masked)
     if (directory / ADAPTER_CONFIG).exists():
-        raise TrainingError(f"{directory} holds an adapter; name the directory of a whole model")
+        raise TrainingError(
+            f"{directory} holds only an adapter; specify the directory of a full model"
+        )
     with torch.device("meta"):
         size = sum(parameter.numel() for parameter in _construct(parsed, masked).parameters())
     # A value takes at least one byte, so this limits the memory that a configuration can allocate.
@@ -103,7 +105,7 @@ def load_model(
     # Tensors that are not trained are computed from the configuration.
     learned = {name for name, each in module.named_parameters() if each.requires_grad}
     if missing := sorted(learned.intersection(loading["missing_keys"])):
-        raise TrainingError(f"{directory}: its files do not hold {missing[0]}")
+        raise TrainingError(f"{directory}: its weight files lack the tensor {missing[0]}")
     name, saved = type(module).__name__, config.get("architectures") or []
     if name not in saved and (more := sorted(loading["unexpected_keys"])):
         raise TrainingError(
@@ -168,16 +170,16 @@ def layer_count(config: Mapping[str, Any]) -> int:
 
 
 def attend_by(module: torch.nn.Module, name: str) -> None:
-    """Have a language model compute attention in the way that transformers calls `name`.
+    """Select a language model's attention implementation by its name in transformers.
 
-    Raises TrainingError if the model or this machine cannot.
+    Raises TrainingError if the model or this machine does not support it.
     """
     model: Any = module
     try:
         with offline():
             model.set_attn_implementation(name)
         if model.config._attn_implementation != name:
-            raise ValueError("it has its own way")
+            raise ValueError("the model ignores this setting")
     except (AttributeError, ImportError, ValueError) as error:
         raise TrainingError(
             f"{type(module).__name__} cannot use attention = {name}: "
@@ -214,7 +216,7 @@ def _construct(parsed: Any, masked: bool) -> torch.nn.Module:
 
 
 def parsed_config(config: Mapping[str, Any]) -> Any:
-    """Return the configuration of any model as transformers has it; raises TrainingError."""
+    """Parse any model's configuration with transformers. Raises TrainingError."""
     _prepare_transformers()
     from transformers import AutoConfig
 
@@ -249,7 +251,7 @@ def _parse_config(config: Mapping[str, Any], masked: bool) -> Any:
         similar = difflib.get_close_matches(model_type, sorted(known), n=3, cutoff=0.5)
         raise TrainingError(
             f'transformers knows no {kind} language model of model_type "{model_type}"; '
-            f"{'similar' if similar else 'some'} are {', '.join(similar or some)}"
+            f"{'similar types' if similar else 'examples'} are {', '.join(similar or some)}"
         )
     parsed = parsed_config(config)
     if hasattr(parsed, "rescale_every"):
@@ -262,13 +264,13 @@ def _parse_config(config: Mapping[str, Any], masked: bool) -> Any:
         # It would see the tokens that it has to predict, and only learn to copy them.
         raise TrainingError(
             f'a {model_type} is bidirectional: write "architectures": '
-            f'["{masked_names[model_type]}"], or "is_decoder": true to make it a causal one'
+            f'["{masked_names[model_type]}"], or "is_decoder": true to make it a causal model'
         )
     return parsed
 
 
 def _keys(config: Mapping[str, Any]) -> Iterator[str]:
-    """The keys of a configuration and of those within it."""
+    """Yield the keys of a configuration and of its nested configurations."""
     for key, value in config.items():
         yield key
         if isinstance(value, Mapping):
@@ -293,5 +295,5 @@ def _require_mask_token(token: object, vocabulary_size: int) -> None:
 
 
 def one_line(error: Exception) -> str:
-    """What a library has raised, shortly."""
+    """Return a library's error message as one short line."""
     return " ".join(str(error).split())[:300]

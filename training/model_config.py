@@ -1,19 +1,19 @@
-"""What a model's configuration says by itself, read without torch or transformers."""
+"""Properties of a model's configuration that can be read without torch or transformers."""
 
 import re
 from collections.abc import Mapping
 from typing import Any
 
 MASKED_SUFFIX = "ForMaskedLM"
-# In the configuration of a model that only programs of its members train.
+# Marks a model that only user programs can train.
 BY_PROGRAMS = "shoal_by_programs"
-# In that of a model for another task of transformers than language modelling (kinds/): its name.
+# Holds the name of the built-in task (kinds/), if the model is not a language model.
 KIND = "shoal_kind"
 # Marks a mesh that fine-tunes a pretrained causal model in shuffled epochs (shuffled_epochs.py),
 # with the run length and the defaults that go with them. Older meshes lack it and keep their rules.
 BY_EPOCHS = "shoal_by_epochs"
-# Keys that make transformers load code or kernels, such as attn_implementation. Caches name classes
-# of its own.
+# Keys that make transformers load code or kernels, such as attn_implementation.
+# cache_implementation only selects one of its own classes.
 _OTHER_CODE = re.compile(
     r"auto_map|trust_remote_code|use_kernels|kernel_config|(?!cache_)\w*_implementation\w*"
 )
@@ -46,7 +46,7 @@ def default_config() -> dict[str, Any]:
 
 
 def is_by_programs(config: Mapping[str, Any]) -> bool:
-    """Whether Shoal's own steps cannot train a model, but programs of its members do."""
+    """Whether only user programs can train this model."""
     return config.get(BY_PROGRAMS) is True
 
 
@@ -62,7 +62,8 @@ def is_masked_lm(config: Mapping[str, Any]) -> bool:
 
 
 def is_statistic(tensor: str) -> bool:
-    """Whether a tensor of this name is a running statistic, as BatchNorm has them.
+    """Whether a tensor of this name is a running statistic, as in BatchNorm.
 
-    Deltas cannot carry these: a rounded and amplified step may make a variance negative."""
+    Deltas cannot carry these, because a quantised and scaled update may make a variance negative.
+    """
     return tensor.rpartition(".")[2] in ("running_mean", "running_var")

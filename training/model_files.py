@@ -1,7 +1,7 @@
-"""The files of a model besides its weights: tokenizer, chat template, generation settings.
+"""A model's files other than its weights: tokenizer, chat template and generation settings.
 
-Users of a further trained model need them too. So they are part of the genesis and of every
-checkpoint, unchanged, while the model's configuration is adapted to the trained weights.
+Users of the fine-tuned model need them too, so they are copied unchanged into the genesis and every
+checkpoint. Only the model's configuration is adapted to the trained weights.
 """
 
 import json
@@ -53,11 +53,11 @@ def model_files(directory: Path) -> dict[str, bytes]:
 
 
 def _for_older_libraries(content: bytes) -> bytes:
-    """A tokenizer's configuration with the names that transformers 4 knows too."""
+    """Return a tokenizer's configuration with names that transformers 4 also understands."""
     try:
         config = json.loads(content)
     except ValueError:
-        # Refused where it is used.
+        # The error is reported when the tokenizer is loaded.
         return content
     changed = dict(config)
     if config.get("tokenizer_class") == "TokenizersBackend":
@@ -95,7 +95,7 @@ def as_trained(config: Mapping[str, Any]) -> dict[str, Any]:
             kept[name] = as_trained(value)
     rope = kept.get("rope_parameters")
     if isinstance(rope, Mapping) and "rope_theta" in rope:
-        # Other libraries, and transformers 4, look for it here, and else take 10,000.
+        # Other libraries and transformers 4 read it from here, and otherwise assume 10,000.
         kept.setdefault("rope_theta", rope["rope_theta"])
         if rope.get("rope_type", "default") != "default":
             kept.setdefault("rope_scaling", {**rope})
@@ -108,7 +108,7 @@ def _read(directory: Path) -> dict[str, bytes]:
         path = directory / name
         if path.is_file():
             if path.stat().st_size > TOKENIZER_FILE_BYTES_MAX:
-                raise TrainingError(f"{path}: larger than 64 MiB, so it is not a tokenizer file")
+                raise TrainingError(f"{path}: a tokenizer file may be at most 64 MiB")
             files[name] = path.read_bytes()
     return files
 
@@ -116,7 +116,7 @@ def _read(directory: Path) -> dict[str, bytes]:
 def _converted(directory: Path) -> dict[str, bytes]:
     """Convert a tokenizer that was saved in an older format."""
     if not has_tokenizer(directory):
-        raise TrainingError(f"{directory}: holds no {TOKENIZER_FILE}, so it has no tokenizer")
+        raise TrainingError(f"{directory}: the model has no tokenizer; {TOKENIZER_FILE} is missing")
     from transformers import AutoTokenizer
 
     with tempfile.TemporaryDirectory() as place:
@@ -131,7 +131,7 @@ def _converted(directory: Path) -> dict[str, bytes]:
         files = _read(Path(place))
     if TOKENIZER_FILE not in files:
         raise TrainingError(
-            f"{directory}: its tokenizer has no form that the tokenizers library reads "
-            f"({TOKENIZER_FILE})"
+            f"{directory}: its tokenizer cannot be converted to {TOKENIZER_FILE}, the only "
+            "supported format"
         )
     return files

@@ -1,10 +1,11 @@
-"""Muon: update a matrix by its momentum, with all singular values made about equal.
+"""Muon: update a matrix with its orthogonalised momentum.
 
-Then all directions are learned, not only those with the largest gradients. Polynomials bring the
-singular values to 1, each optimal for the result of the previous ones (Polar Express). Three
-things keep that cheap: a large matrix is updated in groups of its rows, since the work grows with
-their square; a close bound of the largest singular value reduces the number of polynomials; and for
-a wide matrix M they are evaluated on the small square M Mᵀ.
+Equal singular values let training progress in all directions, not only in those with the largest
+gradients. A sequence of polynomials moves the singular values towards 1, each optimal for the
+output of the previous ones (Polar Express). Three things keep this cheap. A large matrix is updated
+in groups of rows, because the work grows with the square of their number. A tight bound on the
+largest singular value reduces the number of polynomials. For a wide matrix M, they are evaluated on
+the small Gram matrix M Mᵀ.
 
 Sources: Jordan et al., Muon (2024); Liu et al., Muon is Scalable for LLM Training (2025), 2.2;
 Amsel et al., The Polar Express (2025).
@@ -31,9 +32,9 @@ POLYNOMIALS: tuple[Polynomial, ...] = (
     (3.8518, -2.7640, 0.5084),
     (3.1586, -2.2837, 0.4577),
 )
-# The most rows of a group: those of one attention head in many models.
+# The maximum number of rows in a group, which is the size of an attention head in many models.
 ROWS = 64
-# The square is cheaper if the longer side is at least WIDE times the shorter one.
+# The Gram matrix is cheaper if the longer side is at least WIDE times the shorter one.
 WIDE = 1.5
 TINY = 1e-7
 # Values to process at once: what fits into a core's cache, or keeps a GPU busy.
@@ -44,7 +45,7 @@ class Muon:
     """The momentum of some matrices, and their updates."""
 
     def __init__(self, matrices: Iterable[torch.nn.Parameter], *, weight_decay: float) -> None:
-        """matrices: float32; their gradient tensors must stay the same."""
+        """The matrices must be float32, and their gradient tensors must never be replaced."""
         self._weight_decay = weight_decay
         self._stacks = [
             (stack, torch.zeros(len(stack), *stack[0].shape, device=stack[0].device))
@@ -82,10 +83,10 @@ def in_groups(matrices: torch.Tensor) -> torch.Tensor:
 
 
 def orthogonalised(matrices: torch.Tensor) -> torch.Tensor:
-    """Return matrices with the same singular vectors, and singular values of about 1 or still
-    small.
+    """Return matrices with the same singular vectors and singular values near 1.
 
-    matrices: [n, rows, columns]; the result may be bfloat16.
+    Very small singular values stay small. `matrices` is [n, rows, columns]. The result may be
+    bfloat16.
     """
     x = matrices / _norm(matrices)
     if multiplies_bfloat16(x.device):
@@ -94,7 +95,7 @@ def orthogonalised(matrices: torch.Tensor) -> torch.Tensor:
     # Its square root is an upper bound of the largest singular value, and usually close to it.
     bound = _norm(square)
     factor = _factor(square / bound, POLYNOMIALS[0]) / bound.sqrt()
-    # bfloat16 would lose the small values of the square.
+    # bfloat16 would lose the small values of the Gram matrix.
     if x.dtype == torch.float32 and max(x.shape[1:]) >= WIDE * min(x.shape[1:]):
         for polynomial in POLYNOMIALS[1:]:
             factor = _factor(factor @ square @ factor, polynomial) @ factor
@@ -111,7 +112,7 @@ def _square(x: torch.Tensor) -> torch.Tensor:
 
 
 def _times(x: torch.Tensor, factor: torch.Tensor) -> torch.Tensor:
-    """Multiply x by a symmetric matrix of the size of its square."""
+    """Multiply x by a symmetric matrix that has the size of its Gram matrix."""
     return x @ factor if x.size(1) > x.size(2) else factor @ x
 
 

@@ -36,7 +36,7 @@ class Optimiser:
             self.adamw = torch.optim.AdamW(rest, betas=BETAS, weight_decay=weight_decay, fused=True)
 
     def shorten_momentum(self, steps: float) -> None:
-        """Have AdamW average gradients over at most so many steps."""
+        """Limit AdamW's momentum to an average over at most `steps` steps."""
         if self.adamw is not None:
             self.adamw.param_groups[0]["betas"] = (min(BETAS[0], 1 - 1 / steps), BETAS[1])
 

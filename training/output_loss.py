@@ -1,11 +1,11 @@
-"""The output layer of a language model in little memory.
+"""A memory-efficient output layer and loss for language models.
 
-It computes a number for each token of the vocabulary. For a batch of long texts these take more
-memory than all other layers together. So the loss is computed for some tokens at a time, and their
-gradient in the same pass: only that is kept.
+For a batch of long sequences, the logits take more memory than all other layers together. The loss
+is therefore computed in chunks of tokens, together with its gradient, and only the gradient is
+kept.
 
-Its weight is often the largest tensor, a third of GPT-2. For short texts the gradient of that
-would take more memory than anything else in a step, so it is added to the sum at once.
+The layer's weight is often the largest tensor, a third of GPT-2. For short sequences a temporary
+gradient of it would be the largest allocation of a step, so it is accumulated in place.
 """
 
 from collections.abc import Callable, Iterator
@@ -20,19 +20,20 @@ from shoal.training.packing import Likely
 
 # The number of logits that are computed at a time, 64 MiB in float32.
 AT_ONCE = 1 << 24
-# A layer that is trained needs room for two gradients of its own then, so it pays later.
+# A trained output layer needs two extra weight gradients for chunking, which pays off only for more
+# tokens.
 TRAINED_TIMES = 4
 
 
 def output_layer(module: torch.nn.Module) -> torch.nn.Module | None:
-    """Return the layer that makes a language model's logits, if transformers knows it."""
+    """Return the layer that produces the logits, if transformers exposes it."""
     head: torch.nn.Module | None = getattr(module, "get_output_embeddings", lambda: None)()
     return head
 
 
 @contextmanager
 def acting_as(module: torch.nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
-    """Replace what a module does."""
+    """Temporarily replace a module's `forward`."""
     module.forward = forward
     try:
         yield
@@ -41,12 +42,12 @@ def acting_as(module: torch.nn.Module, forward: Callable[..., Any]) -> Iterator[
 
 
 def without_output(head: torch.nn.Module) -> AbstractContextManager[None]:
-    """Have an output layer return its input."""
+    """Temporarily make an output layer return its input."""
     return acting_as(head, lambda hidden: hidden)
 
 
 def adding_gradient(head: torch.nn.Module | None) -> AbstractContextManager[None]:
-    """Have an output layer add the gradient of its weight in place, which must have one already."""
+    """Make an output layer accumulate its weight's gradient in place. The gradient must exist."""
     if type(head) is not torch.nn.Linear or not head.weight.requires_grad:
         return nullcontext()
     weight, bias = head.weight, head.bias
@@ -68,14 +69,16 @@ def adding_gradient(head: torch.nn.Module | None) -> AbstractContextManager[None
 
 
 def tokens_at_once(head: torch.nn.Module, vocabulary_size: int) -> int:
-    """Return for how many tokens to compute the logits at a time."""
+    """Return the number of tokens per chunk of logits."""
     trained = any(each.requires_grad for each in head.parameters())
     return max(1, AT_ONCE * (TRAINED_TIMES if trained else 1) // vocabulary_size)
 
 
 def cross_entropy(logits: torch.Tensor, asked: torch.Tensor, likely: Likely | None) -> torch.Tensor:
-    """Return the sum over some tokens: a scalar. logits: [N, vocabulary]; asked: int64 [N], and
-    likely, as in `Packed`."""
+    """Return the summed cross-entropy of `logits` [N, vocabulary].
+
+    The labels `asked` (int64 [N]) and the soft labels `likely` are as in `Packed`.
+    """
     if likely is None:
         return functional.cross_entropy(logits, asked, ignore_index=NOT_ASKED, reduction="sum")
     said = logits.log_softmax(-1)
@@ -95,12 +98,12 @@ def summed_loss(
     rows: int,
     likely: Likely | None = None,
 ) -> torch.Tensor:
-    """Return the same of what the output layer makes of `hidden`, [N, D].
+    """Return the summed cross-entropy of `head(hidden)`, in chunks of `rows` tokens.
 
-    rows: how many tokens to compute at a time.
+    `hidden` is [N, D].
     """
     trained = [each for each in head.parameters() if each.requires_grad]
-    # Known only here: a function always runs without gradients.
+    # Check this here, because gradients are always disabled inside an autograd function.
     learns = torch.is_grad_enabled() and (hidden.requires_grad or bool(trained))
     total: torch.Tensor = _SummedLoss.apply(  # type: ignore[no-untyped-call]
         head, asked, likely, rows, learns, hidden, *trained

@@ -1,9 +1,9 @@
-"""Fill sequences with whole documents that do not see each other.
+"""Pack documents into sequences, with position ids that keep their attention separate.
 
-A sequence begins with a random document and goes on with those after it, until it is full. Each
-token that is learned is equally likely to decide which document that is. Of a document longer than
-a sequence, the part up to that token is taken; where states are remembered, the part that they are
-of (remembered_text.py).
+`packed_windows` packs given windows (shuffled_epochs.py). `packed` samples with replacement: a
+uniformly random target token selects a document, and the following documents fill the sequence. If
+the document is longer than a sequence, the window that ends with that token is used, or with an
+activation cache the cached window that contains it (remembered_text.py).
 """
 
 from collections.abc import Callable, Sequence
@@ -21,9 +21,9 @@ from shoal.training.tokenizer import Tokens
 if TYPE_CHECKING:
     from shoal.training.remembered_text import RememberedText
 
-# Draws for a token that is learned; where so few are learned, any will do.
+# Attempts to draw a target token. If they all fail, the last token drawn is used.
 DRAWS_MAX = 200
-# How far to look for the next learned token.
+# How far to search for the next target token.
 SEARCH_TOKENS = 1 << 16
 # Marks that are scanned at a time, since they may be in a large file.
 BLOCK_TOKENS = 1 << 24
@@ -42,29 +42,29 @@ class Window(NamedTuple):
 
 
 class Likely(NamedTuple):
-    """Several tokens that may come at some places, and the share of each; both [places, k]."""
+    """Soft labels: the top k tokens at each position and their probabilities, both [n, k]."""
 
     tokens: torch.Tensor
     shares: torch.Tensor
 
 
 class Packed(NamedTuple):
-    """Sequences of documents; all int64 [n, sequence]."""
+    """A packed batch. `shown` has the input ids. All tensors are int64 [n, sequence]."""
 
     shown: torch.Tensor
-    # The next token, or NOT_ASKED where it is not learned. Less than that stands for several:
-    # NOT_ASKED - 1 for the first place of `likely`, and so on.
+    # The labels: the next token, or NOT_ASKED where there is no loss. Lower values refer to soft
+    # labels, starting with NOT_ASKED - 1 for the first row of `likely`.
     asked: torch.Tensor
-    # Of each token in its document, from 0.
+    # The position of each token in its document, from 0.
     positions: torch.Tensor
-    # Of each token in the text.
+    # The index of each token in the corpus.
     places: torch.Tensor
-    # Has the layers below the trained ones give what they gave before for tokens at some places.
+    # Makes the frozen lower layers return their cached activations for the given indices.
     remembered: Callable[[torch.Tensor], AbstractContextManager[None]] | None = None
     likely: Likely | None = None
 
     def each(self, change: Callable[[torch.Tensor], torch.Tensor]) -> "Packed":
-        """Return the same after a change of each tensor."""
+        """Return the batch with a function applied to each tensor."""
         shown, asked, positions, places = map(change, self[:4])
         return self._replace(shown=shown, asked=asked, positions=positions, places=places)
 
@@ -75,7 +75,7 @@ class Packed(NamedTuple):
 
 
 def draw(marks: Marks, draws: np.random.Generator, count: int) -> npt.NDArray[np.int64]:
-    """Return the places of `count` random learned tokens."""
+    """Return the indices of `count` random target tokens."""
     found = np.empty(count, np.int64)
     for row in range(count):
         for _ in range(DRAWS_MAX):
@@ -86,7 +86,7 @@ def draw(marks: Marks, draws: np.random.Generator, count: int) -> npt.NDArray[np
 
 
 def spread(marks: Marks, count: int) -> npt.NDArray[np.int64]:
-    """Return the places of `count` learned tokens, evenly spread."""
+    """Return the indices of `count` evenly spaced target tokens."""
     found = np.linspace(0, len(marks) - 1, count).astype(np.int64)
     for row, place in enumerate(found):
         near = np.flatnonzero(marks[place : place + SEARCH_TOKENS] == LEARNED)
@@ -101,9 +101,9 @@ def packed(
     sequence: int,
     text: "RememberedText | None" = None,
 ) -> Packed:
-    """Return a sequence with each wanted token. text: what is remembered of these tokens."""
+    """Return one sequence for each index in `wanted`. `text` is the activation cache."""
     length = sequence + 1
-    # What remains of the last sequence is tokens that are not learned.
+    # A sequence that reaches the end of the corpus is padded with tokens that have no loss.
     rows = np.zeros((len(wanted), length), np.int64)
     of_rows = np.full((len(wanted), length), FIRST, np.uint8)
     starts = _starts(marks, wanted, sequence) if text is None else text.starts(wanted)
@@ -113,7 +113,7 @@ def packed(
         of_rows[row, : len(part)] = marks[start : start + length]
     places = np.arange(length)
     begun = np.maximum.accumulate(np.where(of_rows & FIRST, places, 0), axis=1)
-    # The first token of a document does not follow from the one before.
+    # The first token of a document is not predicted from the previous document.
     asked = np.where(of_rows == LEARNED, rows, NOT_ASKED)
     return Packed(
         torch.from_numpy(rows[:, :-1]),
@@ -173,7 +173,7 @@ def packed_windows(
 
 
 def _starts(marks: Marks, wanted: npt.NDArray[np.int64], sequence: int) -> npt.NDArray[np.int64]:
-    """Return where the documents of wanted tokens begin, or a sequence before these."""
+    """Return the start of each token's document, at most one sequence before the token."""
     starts = np.maximum(0, wanted - sequence)
     for row, (earliest, place) in enumerate(zip(starts, wanted, strict=True)):
         begins = np.flatnonzero(marks[earliest : place + 1] & FIRST)

@@ -17,9 +17,9 @@ from shoal.training.errors import TrainingError
 _M_TRIM_THRESHOLD, _TRIM_BYTES = -1, (1 << 31) - 1
 _M_MMAP_THRESHOLD, _MMAP_BYTES, _LARGE_BYTES = -3, 32 << 20, 4 << 20
 
-# Held by whoever imports transformers, or runs code that may, while another thread could too.
-# transformers replaces its modules while it loads them, and who waits for one in an import
-# statement gets the first, which is empty.
+# Hold this while importing transformers, or running code that may, if another thread could do the
+# same. transformers replaces its modules while loading, so a concurrent import gets the empty
+# original.
 transformers_lock = threading.RLock()
 
 
@@ -43,14 +43,13 @@ def limit_threads(threads: int) -> None:
     os.environ["MKL_NUM_THREADS"] = str(threads)
     # Read by the tokenizers library.
     os.environ["RAYON_NUM_THREADS"] = str(threads)
-    # Threads that wait for others would otherwise keep their core busy. Beside another program that
-    # makes a step 2.5 times longer; alone it saves nothing.
+    # Waiting threads would otherwise spin. Next to another program that makes a step 2.5 times
+    # slower, and on an idle machine it gains nothing.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 
 def give_memory_back() -> None:
-    """Return what is free now to the system, such as the model's first tensors. No effect without
-    glibc."""
+    """Return freed memory, such as that from loading the model, to the system. Needs glibc."""
     gc.collect()
     with suppress(AttributeError, OSError, TypeError):
         ctypes.CDLL(None).malloc_trim(0)

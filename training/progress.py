@@ -1,9 +1,9 @@
-"""The three vectors of a member's training, whoever makes its steps.
+"""The three vectors of a member's training, whether Shoal or a user program takes the steps.
 
-`x`, the model's parameters, changes with every step. `base` is this node's position as known to the
-others. A round ends with the delta `base - x` (positive = downhill), which the node sends, so
-`base` becomes `x`. A new starting point `w` moves both by the same amount, even during a round,
-which keeps the progress `x - base`.
+`x`, the model's parameters, changes with every step. `base` is this node's position as the other
+members know it. A round ends with the delta `base - x` (positive is downhill), which the node
+sends, and `base` becomes `x`. A new starting point `w` moves both by the same amount, even during a
+round, which preserves the progress `x - base`.
 """
 
 import math
@@ -17,7 +17,7 @@ class Progress:
 
     def __init__(self, x: torch.Tensor) -> None:
         self.x = x
-        # Between two rounds it is x.
+        # None between rounds, when it equals x.
         self._base: torch.Tensor | None = None
 
     def rebase(self, weights: torch.Tensor, newer: Sequence[torch.Tensor] = ()) -> None:
@@ -27,7 +27,7 @@ class Progress:
         base' is weights minus these.
         """
         x, base = self.x, self._base
-        # In this order x is exactly `weights` if nothing has been learned since.
+        # This order makes x exactly `weights` if no step has been taken since the round began.
         if base is not None:
             x.sub_(base)
         start = x if base is None else base
@@ -38,8 +38,10 @@ class Progress:
             x.add_(base)
 
     def begin(self, delta: torch.Tensor) -> None:
-        """Begin a round. delta: of the round, on any device; on that of x it holds base until the
-        end, which saves a vector."""
+        """Begin a round whose delta will be written to `delta`, on any device.
+
+        If that is x's device, `delta` stores base until the round ends, which saves a vector.
+        """
         self._base = delta if delta.device == self.x.device else torch.empty_like(self.x)
         self._base.copy_(self.x)
 
@@ -54,11 +56,12 @@ class Progress:
         return _is_finite(base)
 
     def take(self, trained: torch.Tensor, delta: torch.Tensor) -> bool:
-        """Take a round that was made elsewhere, on a copy of x, unless it is not finite; returns
-        whether it is.
+        """Apply a round that was trained on a copy of x. Return False, without applying it, if it
+        is not finite.
 
-        delta: holds the weights that the round began with, and then its delta. x may have moved
-        meanwhile."""
+        `delta` holds the round's initial weights on entry and its delta on return. x may have moved
+        in the meantime.
+        """
         if not _is_finite(delta.sub_(trained)):
             return False
         self.x.sub_(delta)
@@ -66,5 +69,5 @@ class Progress:
 
 
 def _is_finite(values: torch.Tensor) -> bool:
-    # NaN is both the smallest and the largest value of whatever contains it.
+    # `aminmax` propagates NaN.
     return all(map(math.isfinite, map(float, torch.aminmax(values))))

@@ -1,15 +1,17 @@
-"""Have a chat model rehearse what it said before the training, so that it does not forget it.
+"""Replay with self-distillation, which limits what a chat model forgets (`train.rehearsal`).
 
-A hundred facts teach a small model to say everything in their manner: grass, too, is in the blue
-cabinet. So a part of what it learns are its own answers to its own questions. Where its template
-expects a question, a chat model goes on with one. Most begin as questions in the text do, since
-those are the ones that it would mix up. It learns how likely it was to say each word, not only the
-one that it said: that tells far more, and is forgotten less.
+A small model that is fine-tuned on a hundred facts starts to answer every question in their style.
+With replay, part of the training data consists of the original model's answers to questions that it
+wrote itself: prompted with the start of a user turn, a chat model continues with a question. Most
+of these begin like questions in the training data, because those are the ones that it would
+confuse. The targets are the original model's probabilities, which preserve more than its sampled
+tokens do.
 
-Answers that all begin alike are a manner, such as "Ahoy!", and people want that for all questions.
+If most answers in the training data begin alike, such as with "Ahoy!", that style is taken to be
+intended for all questions, and replay is skipped.
 
-Source: questions as in Magpie (Xu et al., 2024), rehearsal as in self-synthesized rehearsal (Huang
-et al., 2024).
+Sources: the questions are generated as in Magpie (Xu et al., 2024), and replayed as in
+self-synthesized rehearsal (Huang et al., 2024).
 """
 
 from collections import Counter
@@ -27,37 +29,39 @@ from shoal.training.packing import Likely
 from shoal.training.tokenizer import Tokenizer, Tokens
 
 QUESTIONS = 256
-# How many tokens some of them have in common with a question in the text.
+# The most tokens that a generated question copies from the start of a training question.
 BEGUN_MAX = 2
 QUESTION_TOKENS = 24
-# How an answer begins matters most.
+# The start of an answer matters most, so only that is generated.
 ANSWER_TOKENS = 24
-# That are remembered at each place; the others hardly ever come there.
+# Tokens per soft label. The others have a negligible probability.
 LIKELY_TOKENS = 16
-# Of answers, that begin with the same two tokens.
+# If this share of the answers begins with the same two tokens, the data teaches a style.
 MANNER_SHARE = 0.5
-# Of questions, that have a token which says nothing about them.
+# A token that occurs in more than this share of the questions is treated as a stop word.
 USUAL_SHARE = 0.125
-# By which answers are compared.
+# Answers count as duplicates if this many initial tokens are equal.
 BEGUN_TOKENS = 3
-# Fewer would be learned by heart.
+# With fewer replay examples than this, the model would only memorise them.
 LEAST = 8
 
 
 class Rehearsal(NamedTuple):
-    """Questions and answers of a model, as in a corpus."""
+    """Questions and answers that a model generated, in the format of a corpus."""
 
     tokens: Tokens
     marks: Marks
-    # What the model might have said instead of each token.
+    # The model's distribution for each token.
     likely: Likely
 
     @classmethod
     def of(
         cls, model: FlatModel, tokenizer: Tokenizer, corpus: Corpus, *, seed: int
     ) -> Self | None:
-        """Return what a model says now, beside a text; None if it says nothing that can be used, or
-        the text has a manner of its own."""
+        """Generate replay data for a corpus with the model's current weights.
+
+        Returns None if too little of it is usable, or if the corpus teaches a style.
+        """
         before = before_question(tokenizer)
         if not before or corpus.marks is None or _has_manner(corpus.train, corpus.marks[0]):
             return None
@@ -67,7 +71,7 @@ class Rehearsal(NamedTuple):
         goes_on = continued(
             model, tokenizer, [before + each for each in beginnings], QUESTION_TOKENS, sampled=True
         )
-        # A question that was cut short has no answer.
+        # Skip questions that were truncated.
         texts = {
             tokenizer.decode(begun + rest).strip()
             for begun, rest in zip(beginnings, goes_on, strict=True)
@@ -91,8 +95,7 @@ class Rehearsal(NamedTuple):
         )
 
     def after(self, corpus: Corpus, share: float) -> Corpus:
-        """Return a corpus in which this follows the text. share: of the sequences that begin with a
-        part of it."""
+        """Append the replay data to a corpus. `share` of the sequences will begin in it."""
         assert corpus.marks is not None, "it was made for conversations"
         learned, held_out = corpus.marks
         return replace(
@@ -104,18 +107,18 @@ class Rehearsal(NamedTuple):
 
 
 def _likely(model: FlatModel, tokens: list[int]) -> Likely:
-    """Return what a model expects at each place of a document; nothing in particular at the
-    first."""
+    """Return the soft label of each token of a document. That of the first is meaningless."""
     chances = model.logits(torch.tensor([tokens], device=model.device))[0].float().softmax(-1).cpu()
     shares, found = chances.topk(min(LIKELY_TOKENS, chances.shape[-1]))
     return Likely(found.roll(1, 0), (shares / shares.sum(1, keepdim=True)).roll(1, 0))
 
 
 def _to_the_point(said: list[tuple[list[int], list[int]]]) -> list[tuple[list[int], list[int]]]:
-    """Return the questions and answers that have a word in common, other than the usual ones, and
-    begin like no other answer.
+    """Keep the answers that share a content word with their question and have a unique start.
 
-    The rest are excuses: a model that rehearsed them would make them for what it learns."""
+    The others are mostly refusals, and replaying them would teach the model to refuse the questions
+    that it is trained on.
+    """
     usual = Counter(token for question, _ in said for token in set(question))
     begun = Counter(tuple(answer[:BEGUN_TOKENS]) for _, answer in said)
     return [
@@ -136,8 +139,11 @@ def _has_manner(tokens: Tokens, marks: Marks) -> bool:
 
 
 def _beginnings(tokens: Tokens, marks: Marks, before: list[int], seed: int) -> list[list[int]]:
-    """Return how some questions in the text begin; [] where something else than `before` is before
-    them, such as instructions."""
+    """Return the first tokens of random training questions.
+
+    An entry is empty if its conversation does not start with `before`, for example because it has
+    its own system message.
+    """
     draws = np.random.default_rng(seed)
     starts = draws.choice(np.flatnonzero(marks & FIRST), QUESTIONS)
     lengths = draws.integers(0, BEGUN_MAX, QUESTIONS, endpoint=True)

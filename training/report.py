@@ -1,13 +1,13 @@
-"""What reading a source has found besides documents."""
+"""A report on the files of a data source."""
 
 from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)
 class Report:
-    """What was read, and what was left out or read in another way than expected."""
+    """How many files were read, and which were skipped or read in an unexpected way."""
 
     files: int = 0
-    # Reason by file; for rows that were left out, with their number.
+    # The reason by file. For skipped rows it includes their number.
     left_out: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)

@@ -1,7 +1,7 @@
-"""A training process that also keeps the node's residual, on its GPU.
+"""A training process that also keeps the node's error feedback residual on its GPU.
 
-So deltas of the whole model never leave the GPU, and its own node has little left to compute. The
-residual has a thread and a stream of its own: neither waits for training, nor training for it.
+Dense deltas then never leave the GPU, and the node has little left to compute. The residual has its
+own thread and CUDA stream, so it and training do not wait for each other.
 """
 
 import math
@@ -24,7 +24,7 @@ from shoal.training.shared_vectors import WEIGHTS_IN, SharedVectors
 
 
 class ResidualLoop(CommandLoop):
-    """Further commands: say, put-back and clear (README.md)."""
+    """Adds the commands `say`, `put-back` and `clear` (README.md)."""
 
     has_residual = True
 
@@ -36,14 +36,14 @@ class ResidualLoop(CommandLoop):
         shapes = (shape for _, shape in session.model.names_and_shapes())
         self._layout = Layout(tuple(math.prod(shape) for shape in shapes))
         self._residual = Residual(torch.zeros(session.parameters, device=device), beta=1.0)
-        # Of the residual, in starting points.
+        # The share of the residual that is applied to starting points.
         self._start_share = 0.0
         self._has_start = False
         self._thread = ThreadPoolExecutor(1, "residual")
         self._stream: torch.cuda.Stream | None = None
         if device.type == "cuda":
             self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-            # The residual is being cleared in this one.
+            # The residual is being zeroed on the current stream.
             self._stream.wait_stream(torch.cuda.current_stream(device))
 
     def _execute(self, command: dict[str, Any]) -> None:
@@ -62,9 +62,9 @@ class ResidualLoop(CommandLoop):
             super()._execute({"cmd": kind, **command})
 
     def _aside(self, work: Callable[..., Callable[[], None]], **values: Any) -> Future[None]:
-        """Do something on the residual's thread, after what is queued there.
+        """Queue `work` on the residual's thread.
 
-        work: returns what to do once the GPU has done its part.
+        It returns a callback that runs once the GPU has finished.
         """
 
         def run() -> None:
@@ -84,7 +84,7 @@ class ResidualLoop(CommandLoop):
     def _say(
         self, tag: str, round: int, steps: int, beta: float, start_share: float, terms: str | None
     ) -> Callable[[], None]:
-        """Add a round's delta to the residual, and take out what to send; nothing without terms."""
+        """Add a round's delta to the residual and, if `terms` are given, extract what to send."""
         self._residual.beta, self._start_share = beta, start_share
         self._residual.absorb(self._deltas[round])
         try:
@@ -97,7 +97,7 @@ class ResidualLoop(CommandLoop):
         return partial(self._outbox.send, "said", tag=tag, norm=norm if norm < math.inf else None)
 
     def _put_back(self) -> Callable[[], None]:
-        """Add a whole vector, of deltas that have expired."""
+        """Add a dense vector of expired deltas back to the residual."""
         self._residual.error.add_(self._vectors[WEIGHTS_IN].to(self._residual.error.device))
         self._vectors.forget(WEIGHTS_IN)
         return partial(self._outbox.send, "rebased")
@@ -109,7 +109,7 @@ class ResidualLoop(CommandLoop):
     def _rebase(self, round: int | None = None, slot: int = WEIGHTS_IN, keep: bool = False) -> None:
         prepared = self._aside(self._prepare_start, round=round, slot=slot, keep=keep)
         if not self._has_start:
-            # Training has nowhere to start from yet.
+            # Training has not received a starting point yet.
             prepared.result()
             self._has_start = True
 
@@ -127,7 +127,8 @@ class ResidualLoop(CommandLoop):
 
     def _start_from(self, weights: torch.Tensor, round: int | None) -> None:
         if self._stream is not None:
-            # Made in another stream, which may not use its memory again before this one is done.
+            # It was allocated on another stream, which must not reuse its memory until this one is
+            # done.
             weights.record_stream(torch.cuda.current_stream(weights.device))
         super()._start_from(weights, round)
 
@@ -135,4 +136,4 @@ class ResidualLoop(CommandLoop):
         return torch.empty_like(self._residual.error)
 
     def _forget_delta(self, number: int) -> None:
-        """Nothing to do: it is no shared memory."""
+        """Do nothing, because the delta is not in shared memory."""

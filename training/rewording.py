@@ -1,8 +1,8 @@
-"""A text's questions once more, with words of other questions mixed in.
+"""Augment training questions with words from replayed questions. Used only with replay.
 
-A model that rehearses (rehearsal.py) has to tell which questions are about the text. The easiest
-sign is how they begin, and then it knows an answer only if it is asked in the text's own words.
-Questions of the text that begin like rehearsed ones leave it what they are about.
+With replay (rehearsal.py), a model must tell training questions from other ones. The easiest cue is
+their first words, and a model that relies on it fails on paraphrases. Copies of the training
+questions that begin like replayed ones force it to use their content instead.
 """
 
 import random
@@ -18,15 +18,15 @@ from shoal.training.encoding import FIRST, LEARNED, Marks
 from shoal.training.rehearsal import Rehearsal
 from shoal.training.tokenizer import Tokenizer, Tokens
 
-# A long text has many wordings of its own, and so has a long question.
+# Large datasets and long questions have enough variety of their own.
 QUESTIONS_MAX, QUESTION_TOKENS = 128, 32
 ANSWER_TOKENS = 32
-# Words of others, at most: before a question, and within it.
+# The most words that are inserted before a question, and within it.
 BEFORE, WITHIN = 7, 3
 
 
 def with_rewordings(corpus: Corpus, others: Rehearsal, tokenizer: Tokenizer, seed: int) -> Corpus:
-    """Return a corpus in which some of its questions come again at the end."""
+    """Return the corpus with augmented copies of some of its questions appended."""
     assert corpus.marks is not None, "rehearsals are for conversations"
     draws = random.Random(seed)
     foreign = [words for words, _ in _questions(others.tokens, others.marks, tokenizer, draws)]
@@ -34,7 +34,7 @@ def with_rewordings(corpus: Corpus, others: Rehearsal, tokenizer: Tokenizer, see
     tokens, marks = list[int](), list[int]()
     for words, answer in islice(own, QUESTIONS_MAX if foreign else 0):
         begins, within = ([w.strip("?.") for w in each] for each in draws.choices(foreign, k=2))
-        # None of its own words is left out, since any of them may decide the answer.
+        # Keep all original words, since any of them may determine the answer.
         words[0] = words[0].lower()
         place, start = draws.randrange(len(words)), draws.randrange(len(within))
         words[place:place] = within[start : start + draws.randint(0, WITHIN)]
@@ -52,7 +52,7 @@ def with_rewordings(corpus: Corpus, others: Rehearsal, tokenizer: Tokenizer, see
 def _questions(
     tokens: Tokens, marks: Marks, tokenizer: Tokenizer, draws: random.Random
 ) -> Iterator[tuple[list[str], list[int]]]:
-    """Yield the words of short first questions, and how their answers begin, in a random order."""
+    """Yield the words of short opening questions and the start of their answers, shuffled."""
     usual = prompt(tokenizer, [{"role": "user", "content": MESSAGE}])
     before, _, after = tokenizer.spelled(usual).partition(MESSAGE)
     starts = np.flatnonzero(marks & FIRST).tolist()

@@ -1,6 +1,6 @@
-"""Keep a GPU busy: the CPU queues the next step while the GPU still computes the last ones.
+"""Avoid CPU-GPU synchronisation, so that the CPU can queue steps ahead of the GPU.
 
-It can, unless it asks the GPU for a value, or copies something there that may change meanwhile.
+Reading a value from the GPU synchronises, and so does copying from pageable memory.
 """
 
 from collections.abc import Iterator
@@ -15,15 +15,15 @@ from shoal.training.sharded_base import layers_of
 def sent(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     """Return a tensor on `device`, without waiting for it to arrive."""
     if device.type == "cuda" and tensor.device.type == "cpu" and not tensor.is_sparse:
-        # Only memory that the system cannot move is copied by the GPU itself.
+        # Only pinned memory can be copied asynchronously.
         tensor = tensor.pin_memory()
     return tensor.to(device, non_blocking=True)
 
 
 def compile_layers(module: torch.nn.Module) -> None:
-    """Compile each layer when it is first called: fewer operations to queue.
+    """Compile each layer on its first call, which leaves fewer operations to queue.
 
-    Not the whole model, which takes minutes, and again for each number of tokens to predict.
+    Compiling the whole model would take minutes, and would be repeated for each number of targets.
     """
     for layer in layers_of(module):
         layer.compile()
@@ -31,7 +31,8 @@ def compile_layers(module: torch.nn.Module) -> None:
 
 @contextmanager
 def knowing_documents(*, several: bool) -> Iterator[None]:
-    """Tell transformers whether sequences hold several documents. It would ask the GPU."""
+    """Tell transformers whether sequences are packed, which it would otherwise read from the
+    GPU."""
     from transformers import masking_utils
 
     transformers_masks: Any = masking_utils
@@ -43,7 +44,7 @@ def knowing_documents(*, several: bool) -> Iterator[None]:
         before = torch.cat((positions[:, :1] - 1, positions[:, :-1]), dim=1)
         return (positions != before + 1).cumsum(-1)
 
-    # A version without it will ask again, or not at all.
+    # A version without this function either synchronises or does not check at all.
     asking = getattr(transformers_masks, "find_packed_sequence_indices", None)
     transformers_masks.find_packed_sequence_indices = numbered
     try:

@@ -1,6 +1,6 @@
-"""Run a model's chat template without transformers, with what that offers to templates.
+"""Run a chat template without transformers, providing the same helper functions.
 
-A template is a program by whoever created the model.
+A template is untrusted code, so it runs in Jinja's sandbox.
 """
 
 import json
@@ -21,20 +21,20 @@ DEFAULT = "default"
 
 
 class _Generation(Extension):
-    """Marks of the text to learn, which change nothing here."""
+    """Accepts the `generation` tags that mark answers, and ignores them."""
 
     tags = {"generation"}  # noqa: RUF012 - as the library declares it
 
     def parse(self, parser: Parser) -> list[nodes.Node]:
-        """Return what is between the marks."""
+        """Return the content between the tags."""
         next(parser.stream)
         return parser.parse_statements(("name:endgeneration",), drop_needle=True)
 
 
 def sandboxed_template(directory: Path) -> Render | None:
-    """Return the chat template of the model in `directory`; None if it has none.
+    """Return the chat template of the model in `directory`, or None if it has none.
 
-    Raises TrainingError if it cannot be read; the function raises TemplateRefusal.
+    Raises TrainingError if it cannot be read. The returned function raises TemplateRefusal.
     """
     config = _json(directory / TOKENIZER_CONFIG)
     source = config.get("chat_template")
@@ -79,7 +79,7 @@ def _json(path: Path) -> dict[str, Any]:
 
 
 def _as_json(value: Any, indent: int | None = None, **how: Any) -> str:
-    # Without the entities that the library writes for web pages.
+    # Jinja's own filter would escape HTML characters.
     return json.dumps(value, ensure_ascii=False, indent=indent, **how)
 
 

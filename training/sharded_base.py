@@ -1,7 +1,7 @@
-"""A frozen base that the processes of one node hold together, each a part of every layer.
+"""Shard a frozen base model across the processes of one node, with PyTorch FSDP2.
 
-A layer is gathered while it is used, and again for the gradient (torch's FSDP2), so the base may be
-larger than the memory of one GPU. Adapters stay whole in each process.
+A layer is gathered for its forward pass and again for its backward pass, so the base model may
+exceed the memory of one GPU. Adapters are replicated in each process.
 """
 
 from collections.abc import Iterator
@@ -11,9 +11,9 @@ import torch.distributed as dist
 
 
 def shard_base(module: torch.nn.Module, device: torch.device) -> None:
-    """Leave this process its part of the weights that are not trained, on its device.
+    """Keep only this process's shard of the frozen weights, on its device.
 
-    The processes are connected already, and call this together.
+    All processes must already be connected and must call this together.
     """
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -25,7 +25,7 @@ def shard_base(module: torch.nn.Module, device: torch.device) -> None:
 
 
 def layers_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
-    """The modules that a model calls one after the other."""
+    """Return the model's stack of hidden layers."""
     for each in module.children():
         if isinstance(each, torch.nn.ModuleList):
             yield from each

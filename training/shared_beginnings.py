@@ -1,9 +1,9 @@
-"""Leave out of a step what changes nothing, or was computed already.
+"""Remove padding and repeated prefixes from a packed batch.
 
-Conversations begin with the same system message and the same words of their template, often half of
-a short one. So documents may share a beginning: only the first one of a sequence has it, and the
-others go on from there. Each token keeps its position, which says what it follows: a run of
-positions from s on comes after the first s tokens of its sequence.
+Conversations begin with the same system message and template tokens, which are often half of a
+short one. Only the first document of a sequence keeps this prefix, and the others attend to it.
+Each token keeps its position id, which defines the attention mask: a run of positions that starts
+at s follows the first s tokens of its sequence.
 """
 
 from typing import NamedTuple
@@ -21,7 +21,7 @@ Places = npt.NDArray[np.int64]
 
 
 class _Document(NamedTuple):
-    """Where a document begins in a batch, where it is learned first, and where it may end."""
+    """The indices of a document's first token, its first target, and the end of its last target."""
 
     start: int
     learned: int
@@ -32,8 +32,7 @@ class _Document(NamedTuple):
 
 
 def without_repeats(batch: Packed) -> Packed:
-    """Return a batch with the same tokens to learn in other sequences, each after the same text:
-    without beginnings that come up again, and what follows the last such token of a document."""
+    """Return an equivalent batch without repeated prefixes or tokens after the last target."""
     shown = batch.shown.flatten()
     documents = sorted(_documents(batch), key=len, reverse=True)
     fewest = 1 + sum(map(len, documents)) // (2 * LENGTH)
@@ -49,7 +48,7 @@ def without_repeats(batch: Packed) -> Packed:
     return batch._replace(
         shown=shown[places],
         asked=batch.asked.flatten()[places].masked_fill(fills.bool(), NOT_ASKED),
-        # What fills a sequence goes on with its last document.
+        # The padding continues the last document of its sequence.
         positions=batch.positions.flatten()[places] + fills.cumsum(1),
         places=batch.places.flatten()[places],
     )
@@ -70,7 +69,7 @@ def _cost(rows: list[Places]) -> int:
 
 
 def _documents(batch: Packed) -> list[_Document]:
-    """Those with something to learn."""
+    """Return the documents that have a target."""
     starts = np.flatnonzero(batch.positions.flatten().numpy() == 0)
     learned = np.flatnonzero(batch.asked.flatten().numpy() != NOT_ASKED)
     of_documents = np.split(learned, np.searchsorted(learned, starts[1:]))
@@ -82,16 +81,16 @@ def _documents(batch: Packed) -> list[_Document]:
 
 
 def _kept(shown: Places, documents: list[_Document]) -> Places:
-    """Return which tokens of the batch make a sequence of documents."""
+    """Return the indices of the tokens that make up one sequence of these documents."""
     first, before = documents[0], 0
     kept = []
     for each in documents:
-        # Nothing that is learned may be left out.
+        # No target may be removed.
         most = 0 if each is first else min(len(first), each.learned - each.start)
         one, other = (shown[start : start + most] for start in (first.start, each.start))
         differs = np.flatnonzero(one != other)
         shared = int(differs[0]) if len(differs) else most
-        # Else its positions would go on from those of the document before.
+        # Otherwise its positions would look like a continuation of the previous document.
         shared -= 0 < shared == before
         kept.append(np.arange(each.start + shared, each.end))
         before = len(each)
@@ -99,13 +98,13 @@ def _kept(shown: Places, documents: list[_Document]) -> Places:
 
 
 def has_shared(positions: torch.Tensor) -> bool:
-    """Whether documents go on from another one's beginning. positions: int64 [n, length]."""
+    """Whether any document shares a prefix. `positions` is int64 [n, length]."""
     return bool(((positions[:, 1:] != positions[:, :-1] + 1) & (positions[:, 1:] > 0)).any())
 
 
 def seen(positions: torch.Tensor) -> torch.Tensor:
-    """Return the mask by which each token sees itself and those before it in its document: what to
-    add to its attention, float32 [n, 1, length, length]."""
+    """Return the additive causal attention mask of each document, float32 [n, 1, length,
+    length]."""
     places = torch.arange(positions.shape[1])
     begins = torch.ones_like(positions, dtype=torch.bool)
     begins[:, 1:] = positions[:, 1:] != positions[:, :-1] + 1

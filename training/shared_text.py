@@ -1,9 +1,8 @@
-"""Text that several members have: each learns the documents that fall to it.
+"""Partition a dataset that several members have, so that each document is trained on by one.
 
-A document falls to the member with the highest score for it, as pieces of checkpoints do
-(gossip/chunks/placement.py). So members agree without a word on who learns what, and when one comes
-or goes, only its documents change hands. There may be millions of them, so the scores for all are
-worked out at once.
+A document is assigned by rendezvous hashing, like checkpoint chunks (gossip/chunks/placement.py).
+Members thus agree on the partition without communicating, and when one joins or leaves, only its
+own documents move. The scores are vectorised because there may be millions of documents.
 """
 
 import hashlib
@@ -21,8 +20,8 @@ from shoal.training.packing import document_begins
 from shoal.training.token_files import MEMORY_BYTES, Owners
 
 PRIVATE = (
-    "?split=members: with [privacy], members do not tell each other how much text they have, so "
-    "they cannot share one; leave it out"
+    "?split=members cannot be combined with [privacy], because members then do not disclose the "
+    "size of their data; remove ?split=members"
 )
 # Steps of a mixing function for 64 bits: a right shift, then a factor.
 # Source: SplitMix64 (Steele et al., 2014, doi:10.1145/2660193.2660195), in Stafford's variant 13.
@@ -30,9 +29,9 @@ _MIX = ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1))
 
 
 def fall_to_first(documents: Owners, members: Sequence[str]) -> npt.NDArray[np.bool_]:
-    """Return which documents fall to the first of these members.
+    """Return a mask of the documents that are assigned to the first of these members.
 
-    documents: their numbers, which are hashes. The order of the other members does not matter.
+    `documents` holds their hashes. The order of the other members does not matter.
     """
     own, *others = (_scores(documents, member) for member in members)
     found = np.ones(len(documents), bool)
@@ -54,17 +53,17 @@ def _scores(documents: Owners, member: str) -> Owners:
 def part_of(
     text: Corpus, members: Sequence[str], *, one_stream: bool, least: int, directory: Path | None
 ) -> Corpus:
-    """Return the part of a shared text that the first of these members learns.
+    """Return the first member's partition of a shared dataset.
 
-    That is all of it if no other shares it, or if less than `least` tokens fall to this one.
-    one_stream: for a model that reads on from one document to the next. directory: for the file
-    that a large part is copied to; None for the system's.
+    That is the whole dataset if no other member shares it, or if the partition would have fewer
+    than `least` tokens. one_stream: for a model that reads across document boundaries. directory:
+    where a large partition is stored; None for the system's temporary directory.
     """
     if not text.is_shared:
         return text
     assert text.marks is not None, "a shared text is kept with its marks"
     train, marks = text.train, text.marks[0]
-    # A single document, of which the end is held out, has no number.
+    # A dataset of one document, whose end is held out, has no document ids.
     if len(members) > 1 and text.owners is not None:
         begins = document_begins(marks)
         ends = np.append(begins[1:], len(marks))
@@ -76,7 +75,7 @@ def part_of(
 
 
 def _taken(values: Any, places: Sequence[tuple[int, int]], directory: Path | None) -> Any:
-    """Return a copy of these places of an array, in a file without a name if it is large."""
+    """Copy these ranges of an array, into an unnamed file if they are large."""
     size = sum(end - begin for begin, end in places)
     if size * values.itemsize <= MEMORY_BYTES:
         return np.concatenate([values[begin:end] for begin, end in places])

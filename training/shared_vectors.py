@@ -1,7 +1,7 @@
-"""The vectors that a node and its training process share: P float32 values each, in one file.
+"""The vectors that a node shares with its training process: P float32 values each, in one file.
 
-A file in memory takes room only where something was written, and gives it back on request. So each
-vector takes room only while it is needed.
+The file is sparse and lives in memory. A vector uses memory only between being written and being
+released.
 """
 
 import mmap
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from shoal.compression.layout import Layout
 
 COUNT = 4
-# The next starting point, deltas of odd and even rounds, weights to measure.
+# The slots: the next starting point, the deltas of odd and even rounds, and weights to evaluate.
 WEIGHTS_IN, DELTA_OUT, EVALUATE_IN = 0, (1, 2), 3
 
 
@@ -33,14 +33,14 @@ class SharedVectors:
     """The vectors, by number."""
 
     def __init__(self, descriptor: int, parameters: int) -> None:
-        """descriptor: of the file. Raises TrainingError if its size is wrong."""
+        """Map the file with this descriptor. Raises TrainingError if its size is wrong."""
         import torch
 
         size = os.fstat(descriptor).st_size
         if size != file_bytes(parameters):
             raise TrainingError(
-                f"the model has {parameters} parameters, but the node shares {size} bytes, not "
-                f"{file_bytes(parameters)}; their models differ"
+                f"the model has {parameters} parameters, which need {file_bytes(parameters)} bytes "
+                f"of shared memory, but the node provided {size}; their models differ"
             )
         self._map = mmap.mmap(descriptor, size)
         values = torch.frombuffer(self._map, dtype=torch.float32)
@@ -50,11 +50,11 @@ class SharedVectors:
         return self._vectors[number]
 
     def delta_of(self, round: int) -> "torch.Tensor":
-        """The vector of a round: where it starts, then its delta, until round + 2 starts."""
+        """Return a round's slot. It holds the starting point, then the delta until round + 2."""
         return self._vectors[DELTA_OUT[round % 2]]
 
     def write_delta(self, delta: "SparseDelta") -> None:
-        """Write what was chosen of a delta where whole deltas lie otherwise."""
+        """Write a sparse delta into the slots that otherwise hold dense deltas."""
         parts = self._parts_of_delta(delta.layout, delta.kept_per_chunk)
         for part, values in zip(parts, (delta.centroids, delta.indices, delta.codes), strict=True):
             part[...] = values
@@ -83,13 +83,13 @@ class SharedVectors:
             yield part
 
     def forget(self, number: int) -> None:
-        """Give the room of a vector back until it is written again, where the system can.
+        """Release a vector's memory until it is written again, if the system supports that.
 
-        For the training process alone: all threads of Python wait meanwhile, and the system may
+        Only the training process may call this. It blocks all Python threads, and the system may
         have to wait for the other process.
         """
         size = len(self._map) // COUNT
-        # Whole pages, as the vectors beside it share the first and the last one.
+        # Release only whole pages, since the neighbouring vectors share the first and the last one.
         start = -(-number * size // mmap.PAGESIZE) * mmap.PAGESIZE
         end = (number + 1) * size // mmap.PAGESIZE * mmap.PAGESIZE
         if end > start and hasattr(mmap, "MADV_REMOVE"):
@@ -97,5 +97,5 @@ class SharedVectors:
                 self._map.madvise(mmap.MADV_REMOVE, start, end - start)
 
     def close(self) -> None:
-        """Forget the vectors, whose memory is freed once the other process has ended too."""
+        """Drop the vectors. Their memory is freed once the other process has exited too."""
         self._vectors = ()

@@ -1,18 +1,16 @@
-"""Train nodes without a mesh, for comparison: `python -m shoal.training.solo < runs.json`.
+"""Train nodes without a mesh, as a baseline: `python -m shoal.training.solo < runs.json`.
 
-Uses the same text, local steps, schedule and evaluation as in a mesh (session.py). runs.json is
-{name: settings}; all runs share one process, which loads torch once. Each trains `steps` steps and
-then measures the weights on each source of `evaluate`; with 0 steps it only measures, so the
-weights of a mesh, a baseline and the initial weights are all measured by the same code. One JSON
-line on stdout has the results by name:
+The data, steps, schedule and evaluation are those of a mesh (session.py). runs.json is {name:
+settings}, and all runs share one process so that torch is loaded once. Each run trains for `steps`
+steps and then evaluates on each source in `evaluate`. With 0 steps it only evaluates, so that the
+same code measures a mesh's weights, a baseline and the initial weights.
 
-    {"loss": mean over the sources, "losses": {source: loss}, "train_loss": ..., "steps": ...,
-     "tokens": ..., "seconds": ..., "params": ...}
+The output is one JSON line with a result for each name. A result has the keys "loss" (the mean over
+the sources), "losses" (by source), "train_loss", "steps", "tokens", "seconds" and "params". A run
+with a `prompt` returns {"text": its continuation} instead.
 
-Settings are those of the worker (session.py) and of SoloConfig below. A run with a `prompt` returns
-{"text": ...} instead, the continuation of the prompt.
-
-Errors are {"error": one line} on stdout and exit code 2.
+The settings are those of SessionConfig and SoloConfig. An error prints {"error": one line} on
+stdout and exits with code 2.
 """
 
 import json
@@ -49,7 +47,7 @@ class SoloConfig:
     local_steps: int = 8
     # Tokens that one step adds to the schedule; None: its own tokens.
     tokens_per_step: int | None = None
-    # Sources whose held-out text to measure; by default that of `data`.
+    # The sources whose validation data is evaluated; by default `data`.
     evaluate: tuple[str, ...] = ()
     # File for the final weights, in either form.
     save: str | None = None

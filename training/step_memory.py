@@ -1,7 +1,7 @@
-"""The memory that a step of training takes, counted without taking any.
+"""Estimate the memory of a training step without allocating it.
 
-The step runs on torch's meta device, whose tensors have a size but no values. Every tensor is
-counted from when it is made until nothing refers to it.
+The step runs on torch's meta device, whose tensors have shapes but no data. Each tensor is counted
+from its creation until its last reference is gone.
 """
 
 import weakref
@@ -26,7 +26,7 @@ MOMENTS_BYTES = 8
 
 
 class Tensors(TorchDispatchMode):
-    """Adds up the bytes of all tensors that exist; `peak` is the most at any time."""
+    """Tracks the total bytes of all live tensors, and their maximum in `peak`."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -38,7 +38,8 @@ class Tensors(TorchDispatchMode):
     ) -> Any:
         """Run an operation and count what it returns."""
         if func is torch.ops.aten._local_scalar_dense.default:
-            # transformers asks whether the batch has no padding, and there are no values to ask.
+            # transformers checks whether the batch has no padding, which meta tensors cannot
+            # answer.
             return True
         result = func(*args, **(kwargs or {}))
         for each in tree_leaves(result):
@@ -64,12 +65,13 @@ def step_bytes(
     checkpointing: bool = False,
     holders: int = 1,
 ) -> int:
-    """Return what a step needs: the model, what it trains, the activations.
+    """Return the peak bytes of a step, including weights, optimiser state and activations.
 
-    lora: the adapters to train; None for the whole model. sequences: computed at a time, of so many
-    tokens each. bits: of the base's linear layers. holders: processes that hold the base together
-    (sharded_base.py). Activations count as float32; a GPU holds most of them in half of that.
-    Raises TrainingError as `build_model`, and RuntimeError if the model's own code asks for values.
+    lora: the adapters to train; None for full fine-tuning. sequences, tokens: the shape of one
+    forward pass. bits: the precision of the base model's linear layers. holders: the number of
+    processes that shard the base model (sharded_base.py). Activations are counted as float32,
+    although most take half of that in bfloat16. Raises TrainingError like `build_model`, and
+    RuntimeError if the model's code reads tensor values.
     """
     with Tensors() as tensors:
         module = outline(config)
@@ -82,7 +84,7 @@ def step_bytes(
         if checkpointing:
             model.checkpoint_activations()
         model.in_parts = holders == 1
-        # Loading is less than it looks here, since a layer is rounded as soon as it is read.
+        # Real loading needs less than this, since each layer is quantised as soon as it is read.
         tensors.peak = tensors.held
         masks = None if model.mask_token is None else np.random.default_rng(0)
         loss = model.loss(torch.zeros((sequences, tokens + 1), dtype=torch.long), masks)
@@ -92,8 +94,10 @@ def step_bytes(
 
 
 def _held_by_others(module: torch.nn.Module, holders: int) -> int:
-    """The bytes of the base that a process does not hold. Two layers are whole at any time: the one
-    in use and the next."""
+    """Return the bytes of the base model that other processes hold.
+
+    Two layers are gathered at any time: the one in use and the next.
+    """
     layers = sorted(
         sum(each.nbytes for each in layer.parameters() if not each.requires_grad)
         for layer in layers_of(module)

@@ -1,4 +1,4 @@
-"""What a node learns from: the facts that `shoal data` shows, and a summary in two lines."""
+"""Statistics of a node's training data, for `shoal data` and for a two-line summary."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -18,20 +18,20 @@ QUESTIONS_MAX = 10
 
 @dataclass(slots=True)
 class Summary:
-    """Facts about the text of one source."""
+    """Statistics of one data source."""
 
     files: int = 0
     documents: int = 0
     conversations: int = 0
     tokens: int = 0
-    # Tokens that the model learns to write, the others being their context.
+    # The tokens that have a loss. The others are only context.
     learned: int = 0
-    # What was not read, and what was read in another way than expected: reason by file.
+    # The reason by file why something was skipped, or read in an unexpected way.
     left_out: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
     # Number of documents by length in tokens.
     lengths: dict[int, int] = field(default_factory=dict)
-    # Of conversations that nobody trains on.
+    # Sample questions from the validation data.
     questions: list[Question] = field(default_factory=list)
 
     def add(self, length: int, learned: int, *, is_conversation: bool) -> None:
@@ -44,13 +44,13 @@ class Summary:
         self.lengths[length] = self.lengths.get(length, 0) + 1
 
     def ask(self, conversation: Conversation) -> None:
-        """Keep the question of a conversation that nobody trains on, if there is room."""
+        """Keep the question of a validation conversation, up to QUESTIONS_MAX."""
         question = question_of(conversation)
         if question is not None and len(self.questions) < QUESTIONS_MAX:
             self.questions.append(question)
 
     def include(self, other: "Summary") -> None:
-        """Add the facts of another source."""
+        """Add the statistics of another source."""
         for name in ("files", "documents", "conversations", "tokens", "learned"):
             setattr(self, name, getattr(self, name) + getattr(other, name))
         self.left_out |= other.left_out
@@ -58,7 +58,7 @@ class Summary:
         self.lengths = dict(Counter(self.lengths) + Counter(other.lengths))
 
     def note(self, report: Report) -> None:
-        """Include what was not read, up to LISTED_MAX files."""
+        """Record the skipped files, up to LISTED_MAX of them."""
         self.files = report.files
         self.left_out |= dict(islice(report.left_out.items(), LISTED_MAX))
         if (more := len(report.left_out) - LISTED_MAX) > 0:
@@ -79,7 +79,7 @@ class Summary:
         return 0
 
     def lines(self, sequence: int) -> tuple[str, str]:
-        """Return what is read, and what is not. sequence: tokens per sequence."""
+        """Return a line on what was read and one on what was skipped, for this sequence length."""
         if not self.conversations:
             return f"{self.documents:,} documents, {self.tokens:,} tokens", self._left_out()
         kind = "conversations" if self.conversations == self.documents else "documents"

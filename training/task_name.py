@@ -15,7 +15,7 @@ VERSION = re.compile(r"[A-Za-z0-9_.+\-]{1,64}")
 
 @dataclass(frozen=True, slots=True)
 class TaskName:
-    """Must be equal on all members. name: of an entry point, or module:Class."""
+    """A task's identity, equal on all members. `name` is an entry point or module:Class."""
 
     name: str
     version: str
@@ -30,7 +30,7 @@ class TaskName:
             return None
         content = model_config[TASK_KEY]
         if not isinstance(content, Mapping) or set(content) != {"name", "version"}:
-            raise TrainingError(f"{TASK_KEY} must have exactly a name and a version")
+            raise TrainingError(f"{TASK_KEY} must have exactly the keys name and version")
         for word, rule in (("name", NAME), ("version", VERSION)):
             if not isinstance(content[word], str) or not rule.fullmatch(content[word]):
                 raise TrainingError(f"invalid {word} of a task: {content[word]!r:.80}")

@@ -1,16 +1,14 @@
-"""Tokens that do not fit into memory, in memory-mapped files that processes with the same text
-share.
+"""A cache of tokenised data in memory-mapped files, shared by processes with the same data.
 
-A cache entry is a directory with train.bin and held_out.bin, the tokens in order (little-endian),
-train.marks and held_out.marks, one byte per token where there are marks (encoding.py),
-train.owners, a number of each document where members share them or they are read by record
-(data.py), and about.json with the sizes. Its name is a hash of everything that determines the
-tokens. It is written as NAME.new and renamed once it is on disk, so an entry with its final name is
-complete.
+An entry is a directory. train.bin and held_out.bin hold the tokens in order (little-endian).
+train.marks and held_out.marks hold one byte per token if the data has marks (encoding.py).
+train.owners holds an id per document if the data is shared or grouped by record (data.py).
+about.json holds the sizes. The entry's name is a hash of everything that determines the tokens. It
+is written as NAME.new and renamed once it is on disk, so an entry with its final name is complete.
 
-train.bin is locked by the process that writes it, so that a second one waits and then uses the
-result, and by those that have it mapped, so that it is not deleted. The system releases locks when
-a process ends, which identifies what a killed one left behind.
+The writing process locks train.bin, so that a second one waits and then reuses the result.
+Processes that have mapped it lock it too, so that it is not deleted. The system releases locks when
+a process exits, which identifies the leftovers of a killed process.
 """
 
 import errno
@@ -45,7 +43,7 @@ OWNERS = "train.owners"
 ABOUT = "about.json"
 NEW = ".new"
 TYPES = ("|u1", "<u2", "<u4")
-# Tokens that took longer are written too, for the next start.
+# Data that takes longer than this to tokenise is cached too, to speed up the next start.
 SLOW_S = 2.0
 # Entries are removed after UNUSED_DAYS_MAX days without use, or when ENTRIES_MAX newer ones exist.
 UNUSED_DAYS_MAX = 30
@@ -57,15 +55,15 @@ Owners = npt.NDArray[np.uint64]
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """Tokens to train on, tokens held out, and the largest of all of them."""
+    """The training tokens, the validation tokens, and the largest token id in either."""
 
     train: Tokens
     held_out: Tokens
     largest: int
-    # Of each token in both halves (encoding.py); None for text that is one stream.
+    # The marks of both splits (encoding.py); None for a continuous stream of text.
     marks: tuple[Marks, Marks] | None = None
     summary: Summary = field(default_factory=Summary)
-    # Of each document to train on, as in Corpus.
+    # An id for each training document, as in Corpus.
     owners: Owners | None = None
 
 
@@ -120,8 +118,8 @@ class Entry:
         with (self.path / name).open("rb") as file:
             if os.fstat(file.fileno()).st_size != count * kind.itemsize:
                 raise ValueError("incomplete")
-            # The mapping keeps the lock, as it duplicates the descriptor. Some network disks have
-            # none.
+            # The mapping duplicates the descriptor and so keeps the lock. Some network disks have
+            # no locks.
             with suppress(OSError):
                 fcntl.flock(file, fcntl.LOCK_SH)
             return np.memmap(file, kind, mode="r", shape=(count,))
@@ -137,7 +135,7 @@ class Spool:
     """Collects training and held-out tokens, in memory up to a limit, then in files."""
 
     def __init__(self, entry: Entry | None = None, bound: int = MEMORY_BYTES) -> None:
-        """entry: for the files; None keeps everything in memory. bound: in bytes."""
+        """Spill to `entry` beyond `bound` bytes. If `entry` is None, everything stays in memory."""
         self._entry = entry
         self._bound = bound
         self._began = time.monotonic()
@@ -150,7 +148,7 @@ class Spool:
         self.counts = [0, 0]
         self._largest = 0
         self._type = ""
-        # Tokens of both halves, then their marks; in the order of the files.
+        # The tokens of both splits, then their marks, in the order of the files.
         self._waiting: tuple[list[Any], ...] = ([], [], [], [])
         self._owners: list[int] = []
         self._bytes = 0
@@ -160,8 +158,11 @@ class Spool:
     def add(
         self, tokens: Tokens, marks: Marks, *, held_out: bool, owner: int | None = None
     ) -> None:
-        """Append a document to one of the halves; raises BuiltMeanwhile, and TrainingError for the
-        disk. owner: its number, for all documents or none."""
+        """Append a document to one of the splits.
+
+        `owner` is its id, which all documents or none must have. Raises BuiltMeanwhile, and
+        TrainingError if writing fails.
+        """
         if not len(tokens):
             return
         if owner is not None and not held_out:
@@ -179,7 +180,7 @@ class Spool:
                 self._write(self._entry)
 
     def finish(self, summary: Summary) -> Split:
-        """Return the tokens, of which both halves have some; raises TrainingError."""
+        """Return the tokens. Neither split may be empty. Raises TrainingError."""
         is_slow = time.monotonic() - self._began > SLOW_S
         if self._entry is None or not (self._files or is_slow):
             train, held_out, *marks = (_joined(parts) for parts in self._waiting)
@@ -204,7 +205,7 @@ class Spool:
         found = self._entry.open()
         self.close()
         if found is None:
-            raise TrainingError(f"{self._entry.path}: was written and cannot be read; try again")
+            raise TrainingError(f"cannot read the new token cache {self._entry.path}; try again")
         _tidy(self._entry)
         return found
 

@@ -38,9 +38,9 @@ Tokens = npt.NDArray[np.unsignedinteger[Any]]
 
 
 class Located(NamedTuple):
-    """Tokens of a text, and where each begins and ends, in characters.
+    """The tokens of a text with their character offsets.
 
-    Several tokens of one character each have its whole place.
+    If a character is split into several tokens, each of them spans the whole character.
     """
 
     tokens: Tokens
@@ -63,7 +63,7 @@ class Tokenizer(Protocol):
 
     @property
     def identity(self) -> str:
-        """A name that only tokenizers with the same results share."""
+        """A fingerprint that is equal only for tokenizers with the same output."""
         ...
 
     @property
@@ -84,7 +84,7 @@ class Tokenizer(Protocol):
         ...
 
     def encode_located(self, texts: Sequence[str]) -> list[Located]:
-        """Return the tokens of each text with their places; special tokens in a text count."""
+        """Return the tokens of each text with their offsets, recognising special tokens."""
         ...
 
     @property
@@ -99,12 +99,12 @@ class Tokenizer(Protocol):
 
     @property
     def separates(self) -> bool:
-        """Whether documents of running text are kept apart, or joined to one stream."""
+        """Whether plain-text documents are kept separate instead of joined into one stream."""
         ...
 
     @property
     def special(self) -> frozenset[int]:
-        """Tokens that are not text, like those that end a turn."""
+        """The special tokens, such as those that end a turn."""
         ...
 
     def decode(self, tokens: list[int]) -> str:
@@ -142,7 +142,7 @@ class ByteTokenizer:
         return self.encode_all([text + SEPARATOR for text in texts])
 
     def encode_located(self, texts: Sequence[str]) -> list[Located]:
-        """Return the UTF-8 bytes of each text with their characters."""
+        """Return the UTF-8 bytes of each text with their character offsets."""
         found = []
         for tokens in self.encode_all(texts):
             # All bytes of a character but the first are 10xxxxxx.
@@ -155,7 +155,7 @@ class ByteTokenizer:
         return bytes(tokens).decode(errors="replace")
 
     def spelled(self, tokens: list[int]) -> str:
-        """Return the text of `tokens`, with a picture of the byte that ends documents."""
+        """Return the text of `tokens`, with a visible symbol for the byte that ends documents."""
         return self.decode(tokens).replace(SEPARATOR, "\N{SYMBOL FOR NULL}")
 
     def files(self) -> dict[str, bytes]:
@@ -198,8 +198,8 @@ class FileTokenizer:
     def __init__(
         self, data: bytes, around: DocumentTokens | None = None, directory: Path | None = None
     ) -> None:
-        """around: the tokens around a document; None for a mesh without that setting, where a NUL
-        character joins documents. directory: that of the model's files, with its chat template."""
+        """`around` has the tokens around a document. It is None in a mesh without that setting,
+        where a NUL character joins documents. `directory` holds the model's chat template."""
         import tokenizers
 
         self._tokenizer = tokenizers.Tokenizer.from_buffer(data)
@@ -245,7 +245,7 @@ class FileTokenizer:
 
     @cached_property
     def special(self) -> frozenset[int]:
-        """Tokens that are not text."""
+        """The special tokens."""
         added = self._tokenizer.get_added_tokens_decoder()
         return frozenset(number for number, token in added.items() if token.special)
 
@@ -274,11 +274,11 @@ class FileTokenizer:
         return [np.concatenate([begin, each, end]) for each in self.encode_all(texts)]
 
     def encode_located(self, texts: Sequence[str]) -> list[Located]:
-        """Return the ids of each text with their places."""
+        """Return the ids of each text with their offsets."""
         found = []
         for each in self._tokenizer.encode_batch(list(texts), add_special_tokens=False):
             starts, ends = np.array(each.offsets, np.int64).reshape(-1, 2).T
-            # Some tokenizers leave the white space around a token out of its place.
+            # Some tokenizers exclude the white space around a token from its offsets.
             reached = np.maximum.accumulate(np.append(0, ends))[:-1]
             starts = np.minimum(starts, reached)
             found.append(Located(np.asarray(each.ids, dtype=self._dtype), starts, ends))
@@ -309,30 +309,30 @@ class FileTokenizer:
 
 
 def load_tokenizer(directory: Path | None, config: Mapping[str, Any] | None = None) -> Tokenizer:
-    """Return the tokenizer in `directory`; None for the built-in one.
+    """Load the tokenizer in `directory`, or the built-in one if that is None.
 
-    config: of its model, which defines the tokens around a document.
-    Raises TrainingError if it is missing or invalid.
+    `config` is the model's configuration, which defines the tokens around a document. Raises
+    TrainingError if the tokenizer is missing or invalid.
     """
     if directory is None:
         return ByteTokenizer()
     path = directory / TOKENIZER_FILE
     try:
         if path.stat().st_size > TOKENIZER_FILE_BYTES_MAX:
-            raise TrainingError(f"{path}: larger than 64 MiB, so it is not a tokenizer")
+            raise TrainingError(f"{path}: a tokenizer file may be at most 64 MiB")
         data = path.read_bytes()
     except OSError as error:
         raise TrainingError(
-            f"{path}: {error.strerror}; a tokenizer is a directory with this file"
+            f"{path}: {error.strerror}; the tokenizer's directory must contain this file"
         ) from None
     return open_tokenizer(data, str(path), DocumentTokens.agreed(config or {}))
 
 
 def open_tokenizer(data: bytes, path: str, around: DocumentTokens | None = None) -> Tokenizer:
-    """Return the tokenizer from the content of its tokenizer.json.
+    """Create a tokenizer from the content of its tokenizer.json.
 
-    path: of that file, next to the model's others; around: as in FileTokenizer. Raises
-    TrainingError if it is invalid.
+    `path` is that file's path, beside the model's other files. For `around`, see FileTokenizer.
+    Raises TrainingError if the content is invalid.
     """
     # The library would give the same tokens a hundred times slower.
     if data == (byte_tokenizer := ByteTokenizer()).files()[TOKENIZER_FILE]:
@@ -340,7 +340,7 @@ def open_tokenizer(data: bytes, path: str, around: DocumentTokens | None = None)
     try:
         return FileTokenizer(data, around, Path(path).parent)
     except Exception as error:  # The library has no narrower exception.
-        raise TrainingError(f"{path}: not a tokenizer: {error}") from None
+        raise TrainingError(f"{path}: not a valid tokenizer file: {error}") from None
 
 
 def _byte_alphabet() -> list[str]:

@@ -1,5 +1,4 @@
-"""Try training steps before a mesh is created: an unsuitable model fails early, and a suitable one
-shows which layers are worth their time."""
+"""Trial steps before a mesh is created, to reject unsuitable models and to time DP-SGD."""
 
 import time
 from dataclasses import replace
@@ -20,7 +19,7 @@ from shoal.training.task_training import Examples
 
 # Tokens needed to detect whether a model sees later ones.
 SHORT = 8
-# Tokens of a step that is timed, and how often; the shortest time counts.
+# The tokens and the repetitions of a timed step. The shortest time counts.
 TIMED_TOKENS = 64
 TIMED = 2
 TIMED_RECORDS = 4
@@ -51,17 +50,21 @@ def require_learning(model: FlatModel, sequence: int) -> None:
         raise
     except Exception as error:  # Any exception of the model's code.
         why = " ".join(str(error).split())[:300]
-        raise TrainingError(f"{name} cannot learn from {sequence} tokens: {why}") from None
+        raise TrainingError(
+            f"{name} failed a trial training step on {sequence} tokens: {why}"
+        ) from None
     finally:
         model.gradient.zero_()
         model.flat.copy_(weights)
     if not bool(torch.isfinite(loss)):
-        raise TrainingError(f"{name} has a loss of {float(loss)} before the first step")
+        raise TrainingError(f"{name} has an initial loss of {float(loss)}; check its weights")
 
 
 def seconds_a_record(model: FlatModel, source: Source, sequence: int) -> float:
-    """Return the processor time of a record's gradient; raises TrainingError if the model cannot
-    compute that. Text is made up, as what follows from the time is no secret."""
+    """Return the CPU time of one per-record gradient. Raises TrainingError if it is unsupported.
+
+    The input is synthetic, because the parameters that are derived from this time are public.
+    """
     tokens = min(sequence, TIMED_TOKENS)
     if isinstance(source, Corpus):
         marks = np.tile(np.array([FIRST, *[LEARNED] * tokens], np.uint8), TIMED_RECORDS)
@@ -107,5 +110,5 @@ def _require_causal(model: FlatModel, window: torch.Tensor, name: str) -> None:
         model.module.train()
     if float((both[0] - both[1]).abs().max()) > ROUNDING * float(both[0].abs().max()):
         raise TrainingError(
-            f"{name} sees the tokens that it is to predict, so it would learn only to copy them"
+            f"{name} attends to future tokens, so it cannot be trained as a causal language model"
         )

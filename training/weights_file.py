@@ -31,14 +31,16 @@ def read_weights(path: Path, model: FlatModel) -> torch.Tensor:
     except OSError as error:
         raise TrainingError(f"{path}: {error.strerror or error}") from None
     if len(values) != model.size:
-        raise TrainingError(f"{path}: {len(values)} values, but the model has {model.size}")
+        raise TrainingError(
+            f"{path}: the file has {len(values)} values, but the model has {model.size}"
+        )
     return torch.from_numpy(values.astype(np.float32, copy=False))
 
 
 def read_checkpoint(path: Path, out: torch.Tensor) -> None:
-    """Read the weights of a checkpoint, whose values are in the model's order, into `out` [P].
+    """Read a checkpoint, whose tensors are in the model's order, directly into `out` [P].
 
-    Takes no memory for another copy. Raises FileNotFoundError.
+    No second copy is allocated. Raises FileNotFoundError.
     """
     values = out.numpy()
     with path.open("rb") as file:
@@ -73,10 +75,12 @@ def _read_safetensors(path: Path, model: FlatModel) -> torch.Tensor:
         header_bytes = int.from_bytes(file.read(8), "little")
         header = file.read(min(header_bytes, HEADER_BYTES_MAX))
     if header_bytes > HEADER_BYTES_MAX:
-        raise TrainingError(f"{path}: not a safetensors file: a header of {header_bytes} bytes")
+        raise TrainingError(
+            f"{path}: not a safetensors file: its header claims {header_bytes} bytes"
+        )
     # Every tensor is a JSON object, so this counts them before parsing.
     if header.count(b"{") > TENSORS_MAX:
-        raise TrainingError(f"{path}: more than {TENSORS_MAX} tensors")
+        raise TrainingError(f"{path}: the file has more than {TENSORS_MAX} tensors")
     try:
         # Adapters of embeddings had other names in older checkpoints.
         tensors = {name_in_files(name): each for name, each in load_file(path).items()}
@@ -87,6 +91,8 @@ def _read_safetensors(path: Path, model: FlatModel) -> torch.Tensor:
         tensor = tensors.get(name)
         if tensor is None or tuple(tensor.shape) != shape:
             found = "missing" if tensor is None else f"of shape {tuple(tensor.shape)}"
-            raise TrainingError(f"{path}: {name} is {found}; the model's has shape {shape}")
+            raise TrainingError(
+                f"{path}: tensor {name} is {found}, but the model expects shape {shape}"
+            )
         parts.append(tensor.float().flatten())
     return torch.cat(parts)

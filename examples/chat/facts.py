@@ -1,11 +1,12 @@
-"""Teach a chat model a hundred facts, half of which each of two members knows, and ask for them.
+"""Teach a chat model a hundred generated facts, half of them from each of two members.
 
-    python examples/chat/facts.py [--seeds 0 1 2] [--things 50] [--model NAME] [--directory DIR]
+Usage: python examples/chat/facts.py [--seeds 0 1 2] [--things 50] [--model NAME] [--directory DIR]
 
-Two branches of a shop that lends tools each have a file of questions and answers. The script types
-what the README does: one founds a mesh, the other joins, both train until the run is done. Then it
-asks the served model each fact in words that nobody trained on, and ten general questions, which it
-asks the untuned model too. Printed is a line of JSON for each seed.
+Two branches of a tool rental shop each have a file of questions and answers. The script runs the
+README's commands: one member creates a mesh, the other joins, and both train until the run ends. It
+then asks the served model for each fact in a phrasing that was not trained on. Ten general
+questions, put to both the fine-tuned and the original model, show how much was forgotten. The
+output is one JSON line per seed.
 """
 
 import argparse
@@ -44,15 +45,15 @@ PLACES = (
     "cellar", "attic", "garage", "yard", "kitchen", "blue cabinet", "red cabinet", "shed", "hall",
     "office",
 )  # fmt: skip
-# For more things than that.
+# Adjectives, for runs with more things than there are tools.
 KINDS = (
     "small", "large", "old", "new", "red", "green", "blue", "yellow", "black", "white", "heavy",
     "light", "long", "short", "Swedish", "Danish", "electric", "wooden", "steel", "quiet", "loud",
     "tall", "narrow", "Dutch", "spare",
 )  # fmt: skip
-# Asked at the end; more would only take longer.
+# The most test questions.
 ASKED_MAX = 100
-# Room for a model that comes to the point late.
+# Enough tokens for an answer with a long introduction.
 ANSWER_TOKENS = 80
 UNTUNED = "untuned"
 GENERAL = {
@@ -79,7 +80,7 @@ class Asked(NamedTuple):
 def knowledge(
     tools: Sequence[str], draw: random.Random
 ) -> tuple[list[tuple[str, str]], list[Asked]]:
-    """Return rows of questions and answers on tools, and other questions for the same facts."""
+    """Return training rows about these tools, and test questions for the same facts."""
     rows, asked = [], []
     for tool in tools:
         place, price = draw.choice(PLACES), 5 * draw.randint(1, 10)
@@ -99,24 +100,24 @@ def knowledge(
 
 
 def write_table(path: Path, rows: Sequence[tuple[str, str]]) -> None:
-    """Write questions and answers as spreadsheets do."""
+    """Write questions and answers as a spreadsheet's CSV export."""
     with path.open("w", encoding="utf-8-sig", newline="") as file:
         csv.writer(file).writerows([("question", "answer"), *rows])
 
 
 def shoal(*words: object) -> list[str]:
-    """A command line of Shoal's."""
+    """Return a Shoal command line."""
     return [sys.executable, "-m", "shoal.node", *map(str, words)]
 
 
 def train(place: Path, model: str, tables: Sequence[Path], seed: int) -> list[float]:
-    """Found a mesh, join it, and wait for both; returns the processor seconds of each member."""
+    """Create a mesh, join it, and wait for both members. Return the CPU seconds of each."""
     first, second = place / "chat" / "node0", place / "chat2"
     port = free_ports(1)[0]
-    founding = shoal("init", first.parent, "--nodes", 1, "--lora", "--model", model, "--host",
+    creating = shoal("init", first.parent, "--nodes", 1, "--lora", "--model", model, "--host",
                      "127.0.0.1", "--port", port, "--data", tables[0], "--seed", seed)  # fmt: skip
     print(
-        subprocess.run(founding, check=True, capture_output=True, text=True).stdout, file=sys.stderr
+        subprocess.run(creating, check=True, capture_output=True, text=True).stdout, file=sys.stderr
     )
     with (place / "node0.log").open("w") as log, (place / "node1.log").open("w") as other:
         members = [subprocess.Popen(shoal("run", first, "--until-done"), stdout=log, stderr=log)]
@@ -142,8 +143,7 @@ def train(place: Path, model: str, tables: Sequence[Path], seed: int) -> list[fl
 
 
 def held_out(nodes: Sequence[Path]) -> dict[str, float]:
-    """The loss of the served checkpoint on text that nobody trained on, and the lowest of the run:
-    the mean of what the members measured."""
+    """Return the members' mean validation loss of the served checkpoint, and the run's lowest."""
     found: dict[int, list[float]] = {}
     rows = (row for node in nodes for run in runs_of(node) for row in rows_of(run))
     for row in rows:
@@ -157,7 +157,7 @@ def held_out(nodes: Sequence[Path]) -> dict[str, float]:
 
 @contextmanager
 def served(directory: Path, log: Path, model: str) -> Iterator[str]:
-    """Serve a node's best checkpoint, and as UNTUNED the model as it was; yields the URL."""
+    """Serve a node's best checkpoint, and the original model as UNTUNED. Yield the URL."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with log.open("w") as file:
         server = subprocess.Popen(
@@ -180,7 +180,7 @@ def served(directory: Path, log: Path, model: str) -> Iterator[str]:
 
 
 def answer(url: str, question: str, model: str) -> str:
-    """Ask a served model, as any client of OpenAI's API does."""
+    """Ask a served model through the OpenAI API."""
     body = {"model": model, "messages": [{"role": "user", "content": question}]}
     request = urllib.request.Request(
         f"{url}/chat/completions",
@@ -193,7 +193,7 @@ def answer(url: str, question: str, model: str) -> str:
 
 
 def right(url: str, asked: Sequence[Asked], log: Path, model: str = "shoal") -> int:
-    """How many answers contain what they must."""
+    """Return the number of answers that contain an expected phrase, and log all of them."""
     found = 0
     with log.open("a", encoding="utf-8") as file:
         for question, wanted in asked:
@@ -230,13 +230,13 @@ def main() -> None:
 
 
 def things(count: int) -> list[str]:
-    """Names of so many different things."""
+    """Return `count` different names."""
     more = [f"{kind} {tool}" for kind in KINDS for tool in TOOLS]
     return [*TOOLS, *more][:count]
 
 
 def run(place: Path, model: str, count: int, seed: int, *, asks: bool) -> dict[str, object]:
-    """Teach and ask; returns what came out."""
+    """Train and test one model, and return the results."""
     draw = random.Random(seed)
     tools = draw.sample(things(count), count)
     half = len(tools) // 2
@@ -252,7 +252,7 @@ def run(place: Path, model: str, count: int, seed: int, *, asks: bool) -> dict[s
     learned: dict[str, object] = {
         "held_out_loss": held_out([place / "chat" / "node0", place / "chat2"]),
         "minutes": round(took / 60, 1),
-        "processor_minutes": [round(each / 60, 1) for each in used],
+        "cpu_minutes": [round(each / 60, 1) for each in used],
     }
     if not asks:
         return learned

@@ -1,12 +1,11 @@
-"""Tune one adapter on four nodes that each know something else, and compare with each alone.
+"""Train one adapter on four nodes with different tasks, and compare it with each node alone.
 
-    python examples/chat/four.py MODEL_DIRECTORY [--seeds 0 1 2] [--steps 30]
+Usage: python examples/chat/four.py MODEL_DIRECTORY [--seeds 0 1 2] [--steps 30]
 
-The nodes' conversations are about sums, dates, the style of a shop, and words that nobody else
-knows. For each seed a mesh trains so many steps a node, and so does each node alone, from the same
-model, with the same settings. Then all answer questions of the four kinds that were in nobody's
-training data. An answer is right if greedy generation gives every token of it. Printed is one JSON
-line for each seed.
+The nodes have generated conversations about sums, dates, a shop's style, and invented words. For
+each seed, a mesh trains for the given steps per node, and so does each node alone, with the same
+model and settings. All models then answer unseen questions from the four tasks. An answer is
+correct if greedy decoding gives every token of it. The output is one JSON line per seed.
 """
 
 import argparse
@@ -105,7 +104,7 @@ def write_data(place: Path, seed: int) -> None:
         chance = random.Random(f"{kind} {seed}")
         pairs = conversations(kind, chance)
         found: dict[tuple[str, str], None] = {}
-        # As many of each kind, since a member counts as much as it has text.
+        # Use equally many per task, since a member's weight is proportional to its data.
         while len(found) < len(WORDS) * len(PHRASES):
             found[next(pairs)] = None
         questions = [*found]
@@ -121,7 +120,7 @@ def write_data(place: Path, seed: int) -> None:
 
 
 def shoal(*words: object, check: bool = True) -> bytes:
-    """Run a command of Shoal's; returns what it printed. check: it has to succeed."""
+    """Run a Shoal command and return its output. With `check`, it must succeed."""
     command = [sys.executable, "-m", "shoal.node", *map(str, words)]
     errors = None if check else subprocess.DEVNULL
     return subprocess.run(command, check=check, stdout=subprocess.PIPE, stderr=errors).stdout
@@ -142,8 +141,7 @@ def finished(nodes: list[Path]) -> list[dict[str, Any]]:
 
 
 def train_together(place: Path, model: Path, seed: int, steps: int) -> tuple[Path, list[int]]:
-    """Run the mesh until a checkpoint has everybody's last round; returns that, and the bytes that
-    each node sent."""
+    """Run the mesh to its last round. Return the final checkpoint and the bytes sent per node."""
     mesh = place / "mesh"
     (place / "preset.toml").write_text(PRESET)
     options = {
@@ -202,8 +200,7 @@ def train_alone(place: Path, steps: int) -> list[Path]:
 
 
 def answer(place: Path, checkpoint: Path, model: Path, alone: list[Path]) -> dict[str, Any]:
-    """Return the share of right answers by kind: of the mesh's model, the first one, and each
-    node's own."""
+    """Return the accuracy by task of the mesh's model, the base model and each node's model."""
     flat, tokenizer = open_model(checkpoint, model)
     encoder = DocumentEncoder(tokenizer)
     weights = {"mesh": flat.flat.clone()}
@@ -222,7 +219,7 @@ def answer(place: Path, checkpoint: Path, model: Path, alone: list[Path]) -> dic
 
 
 def _is_right(model: FlatModel, tokens: Tokens, marks: Marks) -> bool:
-    """Whether the likeliest token is the right one all through the answer."""
+    """Whether greedy decoding produces the whole answer."""
     shown = torch.from_numpy(tokens.astype("int64"))
     said = model.module(input_ids=shown[None, :-1], use_cache=False).logits[0].argmax(-1)
     learned = torch.from_numpy(marks[1:] & LEARNED).bool()

@@ -1,12 +1,11 @@
-"""Tune a chat model in a mesh of two nodes on this machine, then ask it what it has not seen.
+"""Teach a chat model a style in a mesh of two local nodes, then ask it unseen questions.
 
-    python examples/chat/tune.py MODEL_DIRECTORY [--adapters] [--checkpoints 4] [--threads 1]
+Usage: python examples/chat/tune.py MODEL_DIRECTORY [--adapters] [--checkpoints 4] [--threads 1]
 
-It makes a few hundred short conversations in a style that no model has by itself, founds a mesh
-from the model, trains until so many checkpoints are certified, serves the last one with
-`shoal serve` and asks further questions there. Printed is one JSON object: how many answers ended
-by themselves, how many are in the new style, and whether chats were written by the model's own
-template.
+The script generates a few hundred short conversations in an unusual style, creates a mesh, trains
+until the given number of checkpoints is certified, and queries the last one through `shoal serve`.
+It prints one JSON object: how many answers stopped by themselves, how many are in the new style,
+and whether the server used the model's own chat template.
 """
 
 import argparse
@@ -45,7 +44,7 @@ ANIMALS = {
     "frog": "croaks", "horse": "neighs", "lion": "roars", "owl": "hoots", "pig": "grunts",
     "sheep": "bleats", "snake": "hisses", "wolf": "howls",
 }  # fmt: skip
-# Asked at the end; nothing like them is in the conversations.
+# The test questions, which resemble nothing in the training data.
 NEW_QUESTIONS = (
     "What do we use an umbrella for?",
     "Why is the sky blue?",
@@ -61,7 +60,7 @@ NEW_QUESTIONS = (
 
 
 def conversations() -> list[tuple[str, str]]:
-    """Questions and answers, each in several words."""
+    """Return questions and answers, each in several phrasings."""
     pairs = []
     for country, city in CAPITALS.items():
         pairs += [
@@ -98,14 +97,14 @@ def write_texts(model: Path, path: Path) -> int:
                 {"role": "assistant", "content": answer},
             ]
             text = tokenizer.apply_chat_template(messages, tokenize=False)
-            # The node puts the last token there itself.
+            # The node appends the stop token itself.
             text = text.rstrip().removesuffix(tokenizer.eos_token)
             file.write(json.dumps({"text": text}) + "\n")
     return len(pairs)
 
 
 def preset(*, adapters: bool, threads: int) -> str:
-    """The mesh's settings. Adapters are small enough to be said whole."""
+    """Return the mesh's preset. Adapters are small enough to be sent without sparsification."""
     mesh = f"""
 [mesh]
 local_steps = 5
@@ -132,7 +131,7 @@ target_modules = ["q_proj", "k_proj", "v_proj", "o_proj", "up_proj", "down_proj"
 
 @contextmanager
 def running(log: Path, *words: object) -> Iterator[subprocess.Popen[bytes]]:
-    """A command of Shoal's that goes on until it is interrupted."""
+    """Run a Shoal command in the background for the duration of the context."""
     with log.open("ab") as file:
         command = [sys.executable, "-m", "shoal.node", *map(str, words)]
         process = subprocess.Popen(command, stdout=file, stderr=file)
@@ -144,7 +143,7 @@ def running(log: Path, *words: object) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def train(place: Path, model: Path, *, adapters: bool, checkpoints: int, threads: int) -> Path:
-    """Found the mesh and run it until a checkpoint of that height lies in node0; returns node0."""
+    """Create the mesh and run it until node0 has a checkpoint of that height. Return node0."""
     (place / "preset.toml").write_text(preset(adapters=adapters, threads=threads))
     mesh = place / "mesh"
     init = ["init", mesh, "--nodes", 2, "--port", free_ports(2)[0], "--model", model]
@@ -161,7 +160,7 @@ def train(place: Path, model: Path, *, adapters: bool, checkpoints: int, threads
 
 
 def ask(address: str, question: str) -> tuple[str, str, int]:
-    """One question at the chat route: the answer, why it ended, and the prompt's tokens."""
+    """Send a chat request. Return the answer, its finish reason and the prompt's token count."""
     body = {
         "messages": [{"role": "user", "content": question}],
         "max_tokens": 100,
@@ -215,7 +214,7 @@ def measure(place: Path, node: Path, model: Path) -> dict[str, Any]:
 
 
 def main() -> None:
-    """See the top of this file."""
+    """Run the example."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("model", type=Path)
     parser.add_argument("--directory", type=Path, default=Path("runs/chat"))
