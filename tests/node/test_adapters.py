@@ -205,7 +205,7 @@ def test_text_from_adapters_needs_the_base_that_was_agreed_on(
     def write(base: Path | None) -> str:
         return continue_text(directory, "a", base=base, tokens=1, temperature=0.0, seed=0)
 
-    with pytest.raises(ValueError, match="adapters of org/base need that model"):
+    with pytest.raises(ValueError, match="need their base model org/base"):
         write(None)
     with pytest.raises(ValueError, match="other is not this mesh's base model, org/base"):
         write(tmp_path / "other")

@@ -212,7 +212,7 @@ def test_a_model_that_sees_what_it_is_to_predict_is_refused(tmp_path, tokenizer,
     config = transformers.AutoConfig.for_model("xlm", **values)
     transformers.XLMWithLMHeadModel(config).save_pretrained(tmp_path / "base")
     tokenizer.save_pretrained(tmp_path / "base")
-    assert "it is to predict" in refuse(tmp_path, tmp_path / "base", text)
+    assert "attends to future tokens" in refuse(tmp_path, tmp_path / "base", text)
 
 
 def test_generation_settings_that_no_server_could_use_are_refused(tmp_path, tokenizer, text):

@@ -94,32 +94,35 @@ def test_another_base_is_refused_before_anything_is_loaded(tmp_path: Path) -> No
         TrainingSession(SessionConfig.from_json(settings))
     assert "\n" not in str(caught.value)
     assert base_files(tmp_path / "other")["model.safetensors"] in str(caught.value)
-    with pytest.raises(TrainingError, match="adapters of tiny need that model"):
+    with pytest.raises(TrainingError, match="need their base model tiny"):
         require_base(lora, None)
-    with pytest.raises(TrainingError, match=r"holds no model\.safetensors"):
+    with pytest.raises(TrainingError, match=r"model\.safetensors is missing"):
         require_base(lora, str(tmp_path))
     # A file more would be read as well.
     (tmp_path / "agreed" / "model.safetensors").rename(
         tmp_path / "agreed" / "model-00001-of-00001.safetensors"
     )
-    with pytest.raises(TrainingError, match=r"SHA-256 of model-0.*, the mesh has agreed on none"):
+    with pytest.raises(TrainingError, match=r"SHA-256 of model-0.*, but the mesh expects none"):
         require_base(lora, str(tmp_path / "agreed"))
 
 
 def test_a_directory_that_holds_other_weights_is_one_line(tmp_path: Path) -> None:
     write_base(tmp_path)
     for config, message in (
-        ({**TINY_MODEL, "num_hidden_layers": 3}, "fewer than the model's|do not hold model.layers"),
+        (
+            {**TINY_MODEL, "num_hidden_layers": 3},
+            "fewer than the model's|lack the tensor model.layers",
+        ),
         ({**TINY_MODEL, "intermediate_size": 32}, "size"),
         ({**TINY_MODEL, "hidden_size": 4096}, "files hold fewer than the model's"),
-        (TINY_BERT, "do not hold"),
+        (TINY_BERT, "lack the tensor"),
     ):
         with pytest.raises(TrainingError, match=message) as caught:
             load_model(config, tmp_path)
         assert "\n" not in str(caught.value)
     (tmp_path / "adapter_config.json").write_text("{}")
     with pytest.raises(
-        TrainingError, match="holds an adapter; name the directory of a whole model"
+        TrainingError, match="holds only an adapter; specify the directory of a full model"
     ):
         load_model(TINY_MODEL, tmp_path)
 
@@ -137,7 +140,7 @@ def test_without_peft_it_says_what_to_install(
 ) -> None:
     write_base(tmp_path)
     monkeypatch.setitem(sys.modules, "peft", None)
-    with pytest.raises(TrainingError, match=r"needs peft; pip install '.\[lora\]'"):
+    with pytest.raises(TrainingError, match=r"needs peft; run pip install '.\[lora\]'"):
         adapted_model(TINY_MODEL, adapters_of(tmp_path), tmp_path, seed=0)
 
 
@@ -148,7 +151,7 @@ def test_without_peft_it_says_what_to_install(
         ({"alpha": 1.5}, "alpha must be a whole number from 1 to 65536"),
         ({"target_modules": "all-linear"}, "target_modules must be a list"),
         ({"target_modules": [".*("]}, "target_modules must be names"),
-        ({"base": "tiny\x1b[2J"}, "base must be the name of a model"),
+        ({"base": "tiny\x1b[2J"}, "base must be a model name"),
         ({"base_files": {}}, "base_files must name the files"),
         ({"base_files": {"../model.safetensors": "0" * 64}}, "must be safetensors files"),
         ({"base_files": {"model.safetensors": "0"}}, "SHA-256 in hex"),

@@ -308,7 +308,7 @@ def test_a_template_that_drops_calls_teaches_no_empty_answer(model: Path, tmp_pa
     for tokenizer in (opened(model), ByteTokenizer()):
         encoder = DocumentEncoder(tokenizer)
         assert len(encoder.encode([conversation])[0].tokens) == 0
-        assert encoder.refused == {"it cannot write tool calls": 1}
+        assert encoder.refused == {"the chat template does not support tool calls": 1}
     for name in ("tokenizer.json", "tokenizer_config.json"):
         (tmp_path / name).write_bytes((model / name).read_bytes())
     (tmp_path / "chat_template.jinja").write_text(WITH_CALLS)

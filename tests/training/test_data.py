@@ -73,7 +73,7 @@ def test_every_shard_holds_out_some_and_never_what_it_trains_on() -> None:
     "source", ["builtin", "builtin:4/4", "builtin:0/0", "builtin:0/65", "builtin:-1/4"]
 )
 def test_a_shard_that_there_is_not_is_refused(source: str) -> None:
-    with pytest.raises(TrainingError, match=f'"{source}" is not a shard'):
+    with pytest.raises(TrainingError, match=f'"{source}" is not a valid shard'):
         load(source, BYTES)
 
 
@@ -157,8 +157,8 @@ def test_a_long_file_is_cut_between_lines_and_loses_nothing(tmp_path: Path) -> N
     ("name", "content", "message"),
     [
         ("none.txt", None, "does not exist"),
-        ("empty.txt", b"", "holds no text"),
-        ("blank.txt", b" \n\n", "holds no text"),
+        ("empty.txt", b"", "no usable text"),
+        ("blank.txt", b" \n\n", "no usable text"),
         (
             "latin.txt",
             b"caf\xe9 au lait" * 50,
@@ -245,7 +245,7 @@ def test_a_directory_without_text_says_what_is_read(tmp_path: Path) -> None:
 def test_text_that_is_shorter_than_a_sequence_says_how_much_is_needed() -> None:
     corpus = Corpus("notes.txt", np.zeros(500, np.uint8), np.zeros(20, np.uint8))
     corpus.require(sequence=19, vocabulary_size=256)
-    with pytest.raises(TrainingError, match=r"notes\.txt: too short: 20 tokens to hold out, 21"):
+    with pytest.raises(TrainingError, match=r"notes\.txt: too short: it has 20 .* but 21"):
         corpus.require(sequence=20, vocabulary_size=256)
 
 

@@ -42,7 +42,9 @@ def test_a_gpu_without_code_in_torch_is_not_taken(gpu, capability, built: str, r
     gpu(*capability, built=built)
     assert pick_device("auto").type == ("cuda" if runs else "cpu")
     if not runs:
-        with pytest.raises(TrainingError, match="cuda:1 is too old: this torch has no code"):
+        with pytest.raises(
+            TrainingError, match="cuda:1 is too old: this PyTorch build has no kernels"
+        ):
             pick_device("cuda:1")
 
 

@@ -67,7 +67,7 @@ def test_the_shortest_text_is_one_window(model: FlatModel) -> None:
 
 def test_broken_weights_are_said_to_be_broken(model: FlatModel) -> None:
     tokens: Tokens = np.zeros(100, dtype=np.uint8)
-    with pytest.raises(TrainingError, match="weights to evaluate are broken"):
+    with pytest.raises(TrainingError, match="evaluated weights are invalid"):
         held_out_loss(
             model, torch.full((model.size,), np.nan), tokens, batches=1, batch=1, sequence=16
         )

@@ -70,7 +70,7 @@ def test_a_seed_gives_the_same_weights_and_leaves_the_callers_randomness_alone()
 @pytest.mark.parametrize(
     ("config", "message"),
     [
-        ({**TINY_MODEL, "model_type": "lama"}, 'model_type "lama"; similar are .*llama'),
+        ({**TINY_MODEL, "model_type": "lama"}, 'model_type "lama"; similar types are .*llama'),
         ({}, 'model_type ""'),
         ({**TINY_MODEL, "auto_map": {"AutoConfig": "x"}}, "may not set auto_map"),
         ({**TINY_MODEL, "attn_implementation": "o/kernels"}, "may not set attn_implementation"),

@@ -94,7 +94,7 @@ def test_the_mask_token_is_no_byte_of_a_text_or_what_the_file_calls_so() -> None
         assert FileTokenizer(json.dumps({"model": model}).encode()).mask_token == expected
 
 
-@pytest.mark.parametrize(("content", "message"), [(None, "No such file"), ("{", "not a tokenizer")])
+@pytest.mark.parametrize(("content", "message"), [(None, "No such file"), ("{", "not a valid")])
 def test_no_tokenizer_is_one_line(tmp_path: Path, content: str | None, message: str) -> None:
     if content is not None:
         (tmp_path / "tokenizer.json").write_text(content)

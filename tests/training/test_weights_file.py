@@ -18,7 +18,7 @@ def model() -> FlatModel:
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        ((HEADER_BYTES_MAX + 1).to_bytes(8, "little"), "a header of"),
+        ((HEADER_BYTES_MAX + 1).to_bytes(8, "little"), "its header claims"),
         ((4097).to_bytes(8, "little") + b"{" * 4097, "more than 4096 tensors"),
         ((2).to_bytes(8, "little") + b"{", "not a safetensors file"),
         (b"", "not a safetensors file"),

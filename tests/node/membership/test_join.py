@@ -161,7 +161,7 @@ def test_sequences_fit_the_joiners_own_conversations(tmp_path: Path) -> None:
             await join(tmp_path / "asked", nodes[0], **asked)
             assert load_settings(tmp_path / "asked").train.sequence == 64
             (tmp_path / "one.jsonl").write_text('{"prompt": "Where?", "completion": "Here."}')
-            with pytest.raises(UserError, match="one conversation cannot be both"):
+            with pytest.raises(UserError, match="only one conversation"):
                 await join(tmp_path / "one", nodes[0], data=str(tmp_path / "one.jsonl"))
 
     asyncio.run(story())

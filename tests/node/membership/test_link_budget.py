@@ -97,7 +97,7 @@ def test_steps_are_measured_on_the_model_that_will_be_trained() -> None:
     work = measure_work(start_with(TINY_MODEL), "builtin:0/4", settings, 0.0)
     assert 0 < work.step_seconds < 60
     assert work.parameters < 100_000
-    with pytest.raises(UserError, match="they do not match"):
+    with pytest.raises(UserError, match="use the tokenizer that belongs to this model"):
         measure_work(start_with({**TINY_MODEL, "vocab_size": 8}), "builtin:0/4", settings, 0.0)
 
 
