@@ -92,7 +92,7 @@ class Attestor:
         self._vote_in(config.validators, verify)
         self._safety.restore(rows)
         self._now_ms = 0
-        # The last committed checkpoint; the height in hand is the next one.
+        # The last committed checkpoint; the next height is the one being certified.
         self._height = 0
         self._parent = config.validators.mesh_id
         self._attempt: int | None = None
@@ -127,7 +127,7 @@ class Attestor:
         )
 
     def voting(self, rows: Mapping[str, bytes]) -> "Attestor":
-        """The attestor that takes the place of this one, which has only observed, and votes."""
+        """Return a voting attestor to replace this one, which has only observed."""
         config = replace(self.config, validators=self._validators, observes=False)
         return Attestor(config, rows, sign=self._sign, verify=self._verifier.verify)
 
@@ -208,8 +208,8 @@ class Attestor:
         if self._validators.proposer(*key) != self._me:
             # Requested in an epoch that has ended meanwhile.
             return
-        assert record.parent == self._parent, "a candidate builds on the last checkpoint"
-        assert record.proposer == self.config.me, "a candidate is its proposer's"
+        assert record.parent == self._parent, "a candidate must build on the last checkpoint"
+        assert record.proposer == self.config.me, "a candidate must name this node as its proposer"
         self._own[key] = record
         self._outbox.persist(self._candidate_row(f"{key[0]}/{key[1]}"), record.to_bytes())
         self._announce(record)

@@ -1,9 +1,9 @@
 """How many validators must agree.
 
-Two quorums have to meet in at least one honest validator. With n validators of which f may lie,
-two sets of size q meet in at least 2q - n of them, so 2q - n >= f + 1, and the smallest such q is
-ceil((n + f + 1) / 2). The better known 2f + 1 is the same number only for n = 3f + 1: at n = 6 it
-is 3, and two quorums of 3 need not meet at all.
+Two quorums have to meet in at least one honest validator. With n validators of which f may be
+Byzantine, two sets of size q meet in at least 2q - n of them, so 2q - n >= f + 1, and the smallest
+such q is ceil((n + f + 1) / 2). The better known 2f + 1 is the same number only for n = 3f + 1: at
+n = 6 it is 3, and two quorums of 3 need not meet at all.
 """
 
 VALIDATORS_MAX = 31

@@ -1,13 +1,13 @@
-"""What others remember of a validator's votes, for the day on which its own disk does not.
+"""Recover from lost state: validators store each other's newest votes.
 
-A validator on a new disk, an older copy or a log that lost its end would contradict votes that it
-no longer knows, and nothing in its own directory says so. So each validator keeps the newest votes
-of every other one (`SeenVotes`). One that starts follows the log without a vote, asks the others
-what they hold from it, and votes only when enough have answered (`Recall`). What is held against it
-bears its own signature, so nobody can stop it with a lie.
+A validator that runs on a new disk, an older copy or a truncated log could contradict votes that it
+has forgotten, and nothing in its own directory reveals this. So each validator stores the newest
+votes of every other one (`SeenVotes`). A starting validator follows the log without voting, asks
+the others which of its votes they hold, and votes only when enough have answered (`Recall`). Those
+votes bear its own signature, so nobody can stop it with a false claim.
 
-The newest vote of a kind is enough: a disk that knows it knows the earlier ones too, or they are
-below its watermark, where no vote of it can count any more.
+The newest vote of each kind is enough: a disk that has it also has the earlier ones, or they are
+below its watermark, where none of its votes can count any more.
 """
 
 from collections.abc import Iterable, Mapping
@@ -33,14 +33,16 @@ HELD_BYTES_MAX = 1 << 17
 KINDS = (*VoteKind, VIEW_CHANGE)
 # Kind, epoch, view and sequence of a vote; a VIEW-CHANGE has something else in the last place.
 _PLACE = Struct(">BQQQ")
-# In a view, which passes. The others are numbered by what they are about.
+# Votes that belong to a view. The others are numbered by their subject.
 _OF_A_VIEW = (VoteKind.PRE_PREPARE, VoteKind.PREPARE, VoteKind.COMMIT)
 _OF_A_HEIGHT = (VoteKind.ATTEST, VoteKind.CANDIDATE)
 
 
 class SeenVotes:
-    """The newest votes of each validator, as they arrived on its own link, and the newest start of
-    each member's key: a signed statement that only the node can read."""
+    """The newest votes of each validator, as received on its own link.
+
+    Also stores the newest start of each member's key, a signed statement that is opaque here.
+    """
 
     def __init__(self, rows: Mapping[str, bytes]) -> None:
         """rows: everything ever persisted."""
@@ -69,7 +71,8 @@ class SeenVotes:
         return [row for key, row in self._newest.items() if key.endswith(START)]
 
     def unwritten(self) -> dict[str, bytes | None]:
-        """What has changed since the last call: rows for the next transaction, whenever it is."""
+        """The rows that have changed since the last call, to be written with the next
+        transaction."""
         rows, self._unwritten = self._unwritten, {}
         return rows
 
@@ -80,7 +83,7 @@ class SeenVotes:
 
 
 class Recall:
-    """Whether a starting validator knows all that it has signed."""
+    """Decides whether a starting validator still has every vote that it signed."""
 
     def __init__(
         self, me: bytes, replica: Replica, rows: Mapping[str, bytes], verify: Verify
@@ -98,11 +101,11 @@ class Recall:
         self._answered: set[bytes] = set()
 
     def knows(self, held: Iterable[bytes]) -> bool:
-        """Whether this disk explains all of these votes that are really this validator's own."""
+        """Whether every vote in `held` that this validator really signed is known on its disk."""
         return all(map(self._is_known, held))
 
     def answered(self, member: bytes) -> None:
-        """This member holds nothing that is unknown here."""
+        """Record that this member holds no votes that are unknown here."""
         self._answered.add(member)
 
     def lacks(self, member: bytes) -> bool:
@@ -110,12 +113,15 @@ class Recall:
         return member not in self._answered
 
     def is_complete(self, validators: Validators) -> bool:
-        """Whether enough have answered: with a vote, all that a quorum takes beside this one;
-        without, so many that one of them is honest."""
-        heard = len(self._answered.intersection(validators.keys))
+        """Whether enough members have answered.
+
+        A validator needs enough to form a quorum with it; any other member needs f + 1, so that one
+        of them is honest.
+        """
+        answers = len(self._answered.intersection(validators.keys))
         if self._me in validators.keys:
-            return heard >= validators.quorum - 1
-        return heard >= validators.weak
+            return answers >= validators.quorum - 1
+        return answers >= validators.weak
 
     def _is_known(self, data: bytes) -> bool:
         try:
@@ -148,7 +154,7 @@ class Recall:
 
 
 def _order(data: bytes) -> tuple[int, ...]:
-    """Which of two votes of a kind is the newer one."""
+    """A sort key by which the newer of two votes of one kind is larger."""
     kind, epoch, view, sequence = _PLACE.unpack_from(data)
     if kind == VIEW_CHANGE:
         return epoch, view

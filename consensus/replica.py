@@ -150,7 +150,7 @@ class Replica:
             case Epochs():
                 epoch_change.on_epochs(core, message)
             case _ if core.safety is None:
-                # An observer believes proofs, not votes, so it has no use for anything else.
+                # An observer accepts only proofs, not votes.
                 raise ConsensusError("not-for-observers")
             case PrePrepare():
                 normal_case.on_pre_prepare(core, message)
@@ -189,7 +189,9 @@ class Replica:
             core.broadcast(Request(data))
 
     def _admit(self, data: bytes) -> None:
-        """Queue an operation once; raises ConsensusError if it is invalid, stale or too many."""
+        """Queue an operation once; raises ConsensusError if it is invalid or stale, or the queue is
+        full.
+        """
         digest = operation_digest(data)
         if digest in self._core.pending:
             return

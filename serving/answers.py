@@ -35,8 +35,8 @@ class Origin:
 
     def to_json(self) -> dict[str, Any]:
         """The field "shoal" of a response."""
-        said = {"height": self.height, "root": self.root, "mesh": self.mesh}
-        return {**said, "averaged": list(self.averaged)} if self.averaged else said
+        fields = {"height": self.height, "root": self.root, "mesh": self.mesh}
+        return {**fields, "averaged": list(self.averaged)} if self.averaged else fields
 
 
 def joined(pieces: Sequence[Piece]) -> Piece:
@@ -66,11 +66,11 @@ class Answer:
     tools: frozenset[str] = frozenset()
 
     def split(self, piece: Piece) -> tuple[str, list[Call]]:
-        """Return a text without its calls of tools, and the calls."""
+        """Split a text into its content and its tool calls."""
         return split_calls(piece.text, self.tools)
 
     def call_id(self, number: int) -> str:
-        """Return the name by which a client gives back the result of a call."""
+        """Return the id with which a client sends back the result of a tool call."""
         return f"call_{self.number:016x}_{number}"
 
     def whole(self, choices: Sequence[Piece]) -> dict[str, Any]:
@@ -82,7 +82,7 @@ class Answer:
         }
 
     def _choice(self, index: int, piece: Piece) -> dict[str, Any]:
-        message = {"role": "assistant", **self._said(piece)}
+        message = {"role": "assistant", **self._message_fields(piece)}
         return {
             "index": index,
             **({"message": message} if self.chat else {"text": piece.text}),
@@ -90,12 +90,12 @@ class Answer:
             "finish_reason": self._finish(piece),
         }
 
-    def _said(self, piece: Piece) -> dict[str, Any]:
+    def _message_fields(self, piece: Piece) -> dict[str, Any]:
         """The text and calls of a message."""
         text, calls = self.split(piece)
         if not calls:
             return {"content": text}
-        said = [
+        fields = [
             {
                 "id": self.call_id(number),
                 "type": "function",
@@ -103,7 +103,7 @@ class Answer:
             }
             for number, call in enumerate(calls)
         ]
-        return {"content": text or None, "tool_calls": said}
+        return {"content": text or None, "tool_calls": fields}
 
     def _finish(self, piece: Piece) -> str | None:
         return "tool_calls" if self.split(piece)[1] else piece.finish or None
@@ -111,12 +111,12 @@ class Answer:
     def part(self, index: int, piece: Piece, *, first: bool) -> dict[str, Any]:
         """Return one event of a stream: the next piece of a choice."""
         role = {"role": "assistant"} if first else {}
-        delta = {**role, **self._said(piece)}
+        delta = {**role, **self._message_fields(piece)}
         for number, call in enumerate(delta.get("tool_calls", ())):
             call["index"] = number
-        said = {"delta": delta} if self.chat else {"text": piece.text}
+        fields = {"delta": delta} if self.chat else {"text": piece.text}
         about = {"logprobs": self._logprobs(piece), "finish_reason": self._finish(piece)}
-        return {**self._part_head(), "choices": [{"index": index, **said, **about}]}
+        return {**self._part_head(), "choices": [{"index": index, **fields, **about}]}
 
     def usage_part(self, choices: Sequence[Piece]) -> dict[str, Any]:
         """Return the final event of a stream if the client asked for usage."""
@@ -126,7 +126,7 @@ class Answer:
         return self.head("chat.completion.chunk" if self.chat else "text_completion")
 
     def head(self, kind: str) -> dict[str, Any]:
-        """Return what all responses begin with."""
+        """Return the fields that all responses share."""
         return {
             "id": f"{'chatcmpl' if self.chat else 'cmpl'}-{self.number:016x}",
             "object": kind,

@@ -36,7 +36,7 @@ from shoal.serving.text_format import Piece
 READ_MAX_S = 30.0
 
 
-# Open to who has no key: they tell nothing but the model's height.
+# Paths that need no API key; they reveal nothing but the model's height.
 OPEN = ("/", "/health")
 PAGE = "/page"
 
@@ -77,18 +77,26 @@ class AccessGuard:
         request = HttpRequest(scope)
         app = self._app
         if self._hosts and _host_name(request) not in self._hosts:
-            app = _error("unknown host name", 403)
+            app = _error(
+                "the request's Host header is not a name of this machine; without an API key, "
+                "only local host names are accepted",
+                403,
+            )
         elif not (
             scope["path"] in OPEN
             or scope["path"].startswith(f"{PAGE}/")
             or self._key.matches(request.headers.get("authorization", ""))
         ):
-            app = _error("send the key: Authorization: Bearer KEY", 401, code="invalid_api_key")
+            app = _error(
+                "the API key is missing or wrong; send it in the header Authorization: Bearer KEY",
+                401,
+                code="invalid_api_key",
+            )
         await app(scope, receive, send)
 
 
 def _host_name(request: HttpRequest) -> str | None:
-    """The name in the Host header; "" if malformed, where Starlette would say the server's."""
+    """The name in the Host header; "" if malformed, where Starlette would return the server's."""
     context = request.headers.get("host")
     if context is None:
         return request.url.hostname
@@ -157,23 +165,23 @@ class _Endpoint:
             async with asyncio.timeout(READ_MAX_S):
                 body = await _read(http)
             with self._scheduler.place():
-                asked = parse_request(self._kind, body) if self._kind else parse_responses(body)
-                await self._answer(asked, http, send_in_time)
+                parsed = parse_request(self._kind, body) if self._kind else parse_responses(body)
+                await self._answer(parsed, http, send_in_time)
         except (ClientDisconnect, TimeoutError):
             return
 
-    async def _answer(self, asked: Request, http: HttpRequest, send: Send) -> None:
+    async def _answer(self, parsed: Request, http: HttpRequest, send: Send) -> None:
         context = self._scheduler.context
         number = context.chance()
-        begun = await self._scheduler.begin(asked, number)
+        begun = await self._scheduler.begin(parsed, number)
         answer = Answer(
-            model=asked.model,
+            model=parsed.model,
             number=number,
             created=int(context.clock()),
-            chat=isinstance(asked, ChatRequest),
+            chat=isinstance(parsed, ChatRequest),
             prompt_tokens=begun.prompt_tokens,
             origin=begun.served.origin,
-            tools=frozenset(each["function"]["name"] for each in asked.tools_offered),
+            tools=frozenset(each["function"]["name"] for each in parsed.tools_offered),
         )
         form = answer if self._kind else ResponsesAnswer(answer)
         headers = answer.origin.headers
@@ -181,12 +189,12 @@ class _Endpoint:
             choices = [
                 await open_choices.enter_async_context(aclosing(choice)) for choice in begun.choices
             ]
-            if asked.stream:
+            if parsed.stream:
                 if answer.tools:
-                    # Whether a text has calls is known at its end.
+                    # Tool calls can be recognised only once the text is complete.
                     choices = [_at_once(each) for each in choices]
                 if isinstance(form, Answer):
-                    events = _events(form, choices, usage=asked.stream_options.include_usage)
+                    events = _events(form, choices, usage=parsed.stream_options.include_usage)
                 else:
                     events = _named_events(form, choices[0])
                 async with aclosing(events):
@@ -279,21 +287,25 @@ def _event(content: dict[str, Any]) -> str:
 
 
 async def _read(http: HttpRequest) -> bytes:
-    """The body of a request that says it is JSON; raises RequestError."""
+    """The body of a request with a JSON content type; raises RequestError."""
     # Browsers let pages of other sites send other content types without a preflight request.
     kind = http.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/json":
-        raise RequestError("send JSON, with Content-Type: application/json", status=415)
+        raise RequestError(
+            "the request must be JSON, with the header Content-Type: application/json", status=415
+        )
     return await read_body(http, BODY_BYTES_MAX)
 
 
 async def read_body(http: HttpRequest, most: int) -> bytes:
-    """Raises RequestError after so many bytes."""
+    """Read a request's body; raises RequestError if it exceeds `most` bytes."""
     body = bytearray()
     async for chunk in http.stream():
         body += chunk
         if len(body) > most:
-            raise RequestError(f"the body has more than {most} bytes", status=413)
+            raise RequestError(
+                f"the request body is larger than the limit of {most} bytes", status=413
+            )
     return bytes(body)
 
 
@@ -316,7 +328,7 @@ async def _no_such_place(request: HttpRequest, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     where = f"{request.method} {request.url.path:.80}"
     return _error(
-        f"{where}: {error.detail}; there are /v1/models, /v1/completions, /v1/chat/completions "
-        "and /v1/responses",
+        f"{where}: {error.detail}; the endpoints are /v1/models, /v1/completions, "
+        "/v1/chat/completions and /v1/responses",
         error.status_code,
     )

@@ -1,6 +1,6 @@
 """Errors that a client can fix."""
 
-# OpenAI's code for a prompt that the model cannot look at as a whole.
+# OpenAI's code for a prompt that exceeds the context window.
 TOO_LONG = "context_length_exceeded"
 
 

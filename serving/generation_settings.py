@@ -1,7 +1,7 @@
 """Generation settings in a model's own files: its end tokens, and how to sample.
 
-transformers stores these in generation_config.json, next to config.json. The file may come from a
-stranger, so every value is checked. Keys that are not listed here are ignored.
+transformers stores these in generation_config.json, next to config.json. The file is untrusted, so
+every value is checked. Keys that are not listed here are ignored.
 """
 
 import json
@@ -14,7 +14,7 @@ GENERATION_CONFIG = "generation_config.json"
 FILE_BYTES_MAX = 1 << 20
 COUNT_MAX = (1 << 31) - 1
 PENALTIES = (0.01, 100)
-# For a person's conversation: at the API's 1 small models ramble.
+# The default for interactive chat: at the API's default of 1, small models ramble.
 TALK_TEMPERATURE = 0.3
 # Sampling settings, named as the fields of Sampling: minimum and maximum of each.
 DRAWING: Mapping[str, tuple[float, float]] = {
@@ -27,8 +27,9 @@ DRAWING: Mapping[str, tuple[float, float]] = {
 
 
 class Rules(NamedTuple):
-    """What a text must not contain, also at temperature 0: repetitions of so many tokens (0: any
-    may be), words, given as tokens, and single tokens."""
+    """Constraints that apply even at temperature 0: the size of n-grams that must not repeat (0 for
+    none), banned token sequences, and suppressed tokens.
+    """
 
     no_repeat_ngram_size: int = 0
     bad_words: tuple[tuple[int, ...], ...] = ()
@@ -47,7 +48,7 @@ class GenerationSettings:
 
     @property
     def of_talks(self) -> dict[str, float]:
-        """Fields of the requests of a person's conversation, where the model's files lack them."""
+        """Default request fields for interactive chat, where the model's files set none."""
         return {} if "temperature" in self.drawing else {"temperature": TALK_TEMPERATURE}
 
     @classmethod
@@ -109,13 +110,13 @@ def _read(path: Path) -> dict[str, Any]:
     except FileNotFoundError:
         return {}
     if len(data) > FILE_BYTES_MAX:
-        raise ValueError(f"larger than {FILE_BYTES_MAX} bytes")
+        raise ValueError(f"the file is larger than {FILE_BYTES_MAX} bytes")
     try:
         content = json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"not JSON: {error}") from None
+        raise ValueError(f"the file is not valid JSON: {error}") from None
     if not isinstance(content, dict):
-        raise ValueError("not a JSON object")
+        raise ValueError("the file is not a JSON object")
     return content
 
 
@@ -160,7 +161,7 @@ def _tokens(content: Mapping[str, Any], name: str) -> list[int]:
     tokens = value if isinstance(value, list) else [value]
     # Tokens beyond the vocabulary are harmless, since they never occur.
     if not _are_tokens(tokens, COUNT_MAX):
-        raise _wrong(content, name, "a token's number, or a list of them")
+        raise _wrong(content, name, "a token id or a list of token ids")
     return tokens
 
 
@@ -170,5 +171,5 @@ def _are_tokens(value: object, known: int) -> bool:
     )
 
 
-def _wrong(content: Mapping[str, Any], name: str, wanted: str) -> ValueError:
-    return ValueError(f"{name} must be {wanted}, not {content[name]!r:.80}")
+def _wrong(content: Mapping[str, Any], name: str, expected: str) -> ValueError:
+    return ValueError(f"{name} must be {expected}, not {content[name]!r:.80}")

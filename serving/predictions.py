@@ -1,5 +1,8 @@
-"""The API of a classifier and its like, in the forms that their users know: that of Hugging Face's
-inference endpoints for all of them, and OpenAI's for embeddings and transcriptions."""
+"""The HTTP API for classifiers and other built-in tasks.
+
+All tasks use the format of Hugging Face inference endpoints; embeddings and transcriptions also use
+OpenAI's.
+"""
 
 import array
 import asyncio
@@ -32,8 +35,11 @@ SORTING, EMBEDDING, HEARING = (
 
 
 class Predictor(NamedTuple):
-    """A model of a task. answer: for one text, or the bytes of one file; blocks, and raises
-    ValueError. tokens: how many it reads of a text."""
+    """A model for a built-in task.
+
+    answer: predicts for one text or the bytes of one file; blocks, and raises ValueError. tokens:
+    counts the tokens that the model reads of a text.
+    """
 
     task: str
     takes_files: bool
@@ -42,7 +48,7 @@ class Predictor(NamedTuple):
     origin: Origin
 
 
-# Returns what a model answers to some inputs.
+# Returns a model's predictions for some inputs.
 Ask = Callable[[Sequence[Any]], Awaitable[list[Any]]]
 Handler = Callable[[Request, bytes, Predictor, Ask], Awaitable[Response]]
 
@@ -55,13 +61,15 @@ def make_app(
     hosts: Collection[str],
     requests_max: int,
 ) -> Starlette:
-    """Return the ASGI application; the arguments are as in desk.Surroundings."""
+    """Return the ASGI application; the arguments are as in scheduler.ServerContext."""
     places = asyncio.Semaphore(requests_max)
 
     async def handle(handler: Handler, request: Request) -> Response:
-        # A form on another site can send a file, but not without saying where it is from.
+        # A form on another site can send a file, but always with an Origin header.
         if "origin" in request.headers and not key:
-            raise RequestError("pages in a browser need a server with a key", status=403)
+            raise RequestError(
+                "requests from web pages are accepted only if the server has an API key", status=403
+            )
         model = current()
 
         async def ask(inputs: Sequence[Any]) -> list[Any]:
@@ -77,7 +85,9 @@ def make_app(
             except RequestError:
                 raise
             except (ClientDisconnect, TimeoutError):
-                raise RequestError("the request did not arrive in time", status=408) from None
+                raise RequestError(
+                    "the client took too long to send the request", status=408
+                ) from None
             except (ValueError, RecursionError, MultiPartException) as error:
                 raise RequestError(f"{error!s:.200}") from None
         response.headers.update(model.origin.headers)
@@ -108,17 +118,17 @@ def make_app(
 async def _predict(request: Request, body: bytes, model: Predictor, ask: Ask) -> Response:
     if model.takes_files and not body.startswith(b"{"):
         return JSONResponse((await ask([body]))[0])
-    asked, texts = _inputs(body, "inputs")
+    fields, texts = _inputs(body, "inputs")
     answers = await ask([*map(base64.b64decode, texts)] if model.takes_files else texts)
     # Clients expect the labels of a single text within a list too.
-    is_one = isinstance(asked["inputs"], str) and model.task != SORTING
+    is_one = isinstance(fields["inputs"], str) and model.task != SORTING
     return JSONResponse(answers[0] if is_one else answers)
 
 
 async def _embeddings(request: Request, body: bytes, model: Predictor, ask: Ask) -> Response:
-    asked, texts = _inputs(body, "input")
+    fields, texts = _inputs(body, "input")
     vectors = await ask(texts)
-    if asked.get("encoding_format") == "base64":
+    if fields.get("encoding_format") == "base64":
         vectors = [base64.b64encode(array.array("f", each)).decode() for each in vectors]
     data = [
         {"object": "embedding", "index": index, "embedding": each}
@@ -134,14 +144,16 @@ async def _transcription(request: Request, body: bytes, model: Predictor, ask: A
         yield body
 
     if "content-type" not in request.headers:
-        raise RequestError("send multipart/form-data", status=415)
+        raise RequestError("the request must have the content type multipart/form-data", status=415)
     form = await MultiPartParser(request.headers, whole(), max_files=1, max_fields=32).parse()
     try:
         file, shape = form.get("file"), form.get("response_format", "json")
         if not isinstance(file, UploadFile):
-            raise RequestError("the recording is missing", parameter="file")
+            raise RequestError(
+                'the audio file is missing; send it in the form field "file"', parameter="file"
+            )
         if shape not in ("json", "text"):
-            raise RequestError("ask for json or text", parameter="response_format")
+            raise RequestError("response_format must be json or text", parameter="response_format")
         (answer,) = await ask([await file.read()])
     finally:
         await form.close()
@@ -150,10 +162,12 @@ async def _transcription(request: Request, body: bytes, model: Predictor, ask: A
 
 def _inputs(body: bytes, name: str) -> tuple[dict[str, Any], list[str]]:
     """A request, and the text or texts under a name in it."""
-    asked = json.loads(body)
-    given = asked.get(name) if isinstance(asked, dict) else None
-    texts = given if isinstance(given, list) else [given]
+    fields = json.loads(body)
+    value = fields.get(name) if isinstance(fields, dict) else None
+    texts = value if isinstance(value, list) else [value]
     if not 1 <= len(texts) <= INPUTS_MAX or not all(isinstance(each, str) for each in texts):
-        raise RequestError(f'send {{"{name}": TEXT}}, or up to {INPUTS_MAX} texts', parameter=name)
-    # Half an emoji is nothing that a tokenizer takes.
-    return asked, [str(each).encode(errors="replace").decode() for each in texts]
+        raise RequestError(
+            f'"{name}" must be a string or a list of 1 to {INPUTS_MAX} strings', parameter=name
+        )
+    # Replace unpaired surrogates, which tokenizers reject.
+    return fields, [str(each).encode(errors="replace").decode() for each in texts]

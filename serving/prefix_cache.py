@@ -1,4 +1,4 @@
-"""Keys and values of recent texts, reused for prompts that start like one of them.
+"""The KV caches of recent texts, reused for prompts that start like one of them.
 
 Most prompts share their beginning with an earlier one: the same instructions, or a longer version
 of the same conversation. transformers implements the cache; this module decides which ones to keep.
@@ -44,9 +44,9 @@ class PrefixCache:
 
         At least one token is left, since the logits after the last one have to be computed.
         """
-        wanted = np.asarray(prompt[:-1], dtype=np.int64)
+        prefix = np.asarray(prompt[:-1], dtype=np.int64)
         cache = DynamicCache(config=self._config)
-        shared = [_shared(entry.tokens, wanted) for entry in self._entries]
+        shared = [_shared(entry.tokens, prefix) for entry in self._entries]
         length = max(shared, default=0)
         if length:
             entry = self._entries.pop(shared.index(length))

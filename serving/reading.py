@@ -17,7 +17,7 @@ MEMORIES = (KEYS_AND_VALUES, "cache_params", "state")
 
 
 def remembers_keys_and_values(module: torch.nn.Module) -> bool:
-    """Whether the model only keeps keys and values, so that it can resume after any prefix."""
+    """Whether the model's only state is a KV cache, so that it can resume after any prefix."""
     config: Any = module.config
     return KEYS_AND_VALUES in inspect.signature(module.forward).parameters and all(
         isinstance(layer, DynamicLayer) for layer in DynamicCache(config=config).layers
@@ -41,12 +41,12 @@ class Reading:
         """Return the logits [last, vocabulary] after each of the last ones of `tokens`, which
         continue the text so far."""
         device = next(self._module.parameters()).device
-        shown = [*self._forgotten, *tokens]
+        input_ids = [*self._forgotten, *tokens]
         output = self._module(
-            input_ids=torch.tensor([shown], device=device), use_cache=True, **self._memory
+            input_ids=torch.tensor([input_ids], device=device), use_cache=True, **self._memory
         )
         found = {name: getattr(output, name, None) for name in MEMORIES}
         self._memory = {name: memory for name, memory in found.items() if memory is not None}
-        self._forgotten = [] if self._memory else shown
+        self._forgotten = [] if self._memory else input_ids
         logits: torch.Tensor = output.logits[0, -last:].float().cpu()
         return logits

@@ -56,7 +56,7 @@ def _as_list(value: object) -> object:
 
 
 def _as_prompts(value: object) -> object:
-    """One prompt may stand without a list: a text, or its tokens."""
+    """Wrap a single prompt, given as text or as tokens, in a list."""
     tokens = isinstance(value, list) and value and all(type(each) is int for each in value)
     return [value] if isinstance(value, str) or tokens else value
 
@@ -84,7 +84,7 @@ def _functions(tools: Sequence[Any]) -> Sequence[Any]:
         if each.get("type") != "function" or not isinstance(function, dict):
             raise ValueError('must have "type": "function" and a function')
         if not isinstance(function.get("name"), str):
-            raise ValueError("must have functions with a name")
+            raise ValueError("must each have a function name")
     return tools
 
 
@@ -142,23 +142,23 @@ class Request(_Model):
     ) -> Sampling:
         """Return the sampling settings for the request.
 
-        settings: the model's own, used for fields that the request lacks; room: maximum number of
-        tokens, to which larger requests are cut; seed: used if the request has none; stop:
-        additional stop strings.
+        settings: the model's own, used for fields that the request lacks; tokens_left: maximum
+        number of tokens, to which larger requests are cut; seed: used if the request has none;
+        stop: additional stop strings.
         """
-        wanted = self.tokens_wanted
+        requested = self.requested_tokens
         by_default = settings.tokens_max or self.tokens_by_default
         return Sampling(
             **{**settings.drawing, **self.model_dump(include={*DRAWING}, exclude_none=True)},
-            tokens_max=min(tokens_left, by_default if wanted is None else wanted),
+            tokens_max=min(tokens_left, by_default if requested is None else requested),
             seed=seed if self.seed is None else self.seed,
             stop=(*self.stop, *stop),
-            logprobs=self.logprobs_wanted,
-            schema=self.schema_wanted,
+            logprobs=self.requested_logprobs,
+            schema=self.requested_schema,
         )
 
     @property
-    def tokens_wanted(self) -> int | None:
+    def requested_tokens(self) -> int | None:
         """The number of tokens requested, if any."""
         return self.max_tokens
 
@@ -168,12 +168,13 @@ class Request(_Model):
         return COMPLETION_TOKENS
 
     @property
-    def logprobs_wanted(self) -> int | None:
-        """How many likeliest tokens to name beside each; None for no report."""
+    def requested_logprobs(self) -> int | None:
+        """The number of top log probabilities to return per token; None for no log
+        probabilities."""
         return None
 
     @property
-    def schema_wanted(self) -> Mapping[str, Any] | None:
+    def requested_schema(self) -> Mapping[str, Any] | None:
         """The schema of a JSON answer; None for text."""
         return None
 
@@ -200,7 +201,7 @@ class CompletionRequest(Request):
     logprobs: Annotated[int | None, Field(ge=0, le=LOGPROBS_MAX)] = None
 
     @property
-    def logprobs_wanted(self) -> int | None:
+    def requested_logprobs(self) -> int | None:
         """See Request."""
         return self.logprobs
 
@@ -235,7 +236,7 @@ class ChatRequest(Request):
     tool_choice: Literal["auto", "none"] = "auto"
 
     @property
-    def tokens_wanted(self) -> int | None:
+    def requested_tokens(self) -> int | None:
         """The number of tokens requested, under the newer or the older name."""
         return self.max_completion_tokens or self.max_tokens
 
@@ -245,12 +246,12 @@ class ChatRequest(Request):
         return CHAT_TOKENS
 
     @property
-    def logprobs_wanted(self) -> int | None:
+    def requested_logprobs(self) -> int | None:
         """See Request."""
         return self.top_logprobs if self.logprobs else None
 
     @property
-    def schema_wanted(self) -> Mapping[str, Any] | None:
+    def requested_schema(self) -> Mapping[str, Any] | None:
         """See Request."""
         if self.response_format.type == "text":
             return None
@@ -272,17 +273,17 @@ def read_body(body: bytes) -> dict[str, Any]:
     try:
         content = json.loads(body)
     except (ValueError, RecursionError):
-        raise RequestError("the body is not JSON") from None
+        raise RequestError("the request body is not valid JSON") from None
     if not isinstance(content, dict):
-        raise RequestError("the body is not a JSON object")
+        raise RequestError("the request body is not a JSON object")
     return content
 
 
 def check_request(kind: type[Request], content: Mapping[str, Any]) -> Request:
     """Check the fields of a request; raises RequestError with the invalid one."""
-    given = {name: value for name, value in content.items() if _has_effect(kind, name, value)}
+    fields = {name: value for name, value in content.items() if _has_effect(kind, name, value)}
     try:
-        return kind.model_validate(given)
+        return kind.model_validate(fields)
     except ValidationError as error:
         raise _refusal(error) from None
 
@@ -297,6 +298,9 @@ def _refusal(error: ValidationError) -> RequestError:
     first: Any = error.errors(include_url=False, include_context=False, include_input=False)[0]
     name = ".".join(str(part) for part in first["loc"])
     if first["type"] == "extra_forbidden":
-        return RequestError(f"{name:.80} is not supported here; leave it out", parameter=name[:80])
+        return RequestError(
+            f"{name:.80} is not supported by this server; remove it from the request",
+            parameter=name[:80],
+        )
     why = first["msg"].removeprefix("Input ").removeprefix("Value error, ")
     return RequestError(f"{name:.80} {why[:1].lower()}{why[1:]}", parameter=name[:80])

@@ -1,6 +1,7 @@
-"""OpenAI's newer API, /v1/responses: the same chats, asked for and answered in another form.
+"""OpenAI's Responses API, /v1/responses: chat completions in another format.
 
-A request becomes one for a chat. Nothing is stored, so each request has the whole conversation.
+Each request is converted to a chat request. Nothing is stored, so each request has the whole
+conversation.
 """
 
 import json
@@ -33,48 +34,49 @@ TEXTS = ("input_text", "output_text", "text")
 def parse_responses(body: bytes) -> Request:
     """Parse the request in `body` as one for a chat; raises RequestError with the invalid field."""
     content = {name: value for name, value in read_body(body).items() if value is not None}
-    asked = {name: content.pop(name) for name in SAME if name in content}
+    fields = {name: content.pop(name) for name in SAME if name in content}
     messages = [*_messages(content.pop("input", None))]
-    if told := content.pop("instructions", None):
-        messages.insert(0, {"role": "system", "content": told})
-    asked["messages"] = messages
+    if instructions := content.pop("instructions", None):
+        messages.insert(0, {"role": "system", "content": instructions})
+    fields["messages"] = messages
     if (most := content.pop("max_output_tokens", None)) is not None:
-        asked["max_completion_tokens"] = most
+        fields["max_completion_tokens"] = most
     tools = content.pop("tools", [])
-    asked["tools"] = [*map(_tool, tools)] if isinstance(tools, list) else tools
+    fields["tools"] = [*map(_tool, tools)] if isinstance(tools, list) else tools
     text = content.pop("text", {})
     form = text.get("format") or {} if isinstance(text, dict) else text
     if not isinstance(form, dict):
         raise RequestError("text.format must be an object", parameter="text")
     if form.get("type", "text") != "text":
         named = {name: value for name, value in form.items() if name != "type"}
-        asked["response_format"] = {
+        fields["response_format"] = {
             "type": form["type"],
             **({"json_schema": named} if named else {}),
         }
     for name, value in content.items():
         if value not in IDLE.get(name, ()):
             raise RequestError(
-                f"{name:.80} is not supported here; leave it out", parameter=name[:80]
+                f"{name:.80} is not supported by this server; remove it from the request",
+                parameter=name[:80],
             )
-    return check_request(ChatRequest, asked)
+    return check_request(ChatRequest, fields)
 
 
-def _tool(given: object) -> object:
-    """A tool as chats have it."""
-    if not isinstance(given, dict):
-        return given
-    function = {name: value for name, value in given.items() if name not in ("type", "strict")}
-    return {"type": given.get("type"), "function": function}
+def _tool(tool: object) -> object:
+    """Convert a tool to the format of chat requests."""
+    if not isinstance(tool, dict):
+        return tool
+    function = {name: value for name, value in tool.items() if name not in ("type", "strict")}
+    return {"type": tool.get("type"), "function": function}
 
 
-def _messages(given: object) -> Iterator[dict[str, Any]]:
+def _messages(value: object) -> Iterator[dict[str, Any]]:
     """The messages of `input`: a text, or a list of messages, calls and their results."""
-    if isinstance(given, str):
-        given = [{"role": "user", "content": given}]
-    if not isinstance(given, list) or not all(isinstance(each, dict) for each in given):
-        raise RequestError("input must be a text or a list of messages", parameter="input")
-    for each in given:
+    if isinstance(value, str):
+        value = [{"role": "user", "content": value}]
+    if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
+        raise RequestError("input must be a string or a list of messages", parameter="input")
+    for each in value:
         kind = each.get("type", "message")
         if kind == "function_call":
             function = {name: each.get(name) for name in ("name", "arguments")}
@@ -82,8 +84,8 @@ def _messages(given: object) -> Iterator[dict[str, Any]]:
             yield {"role": "assistant", "content": None, "tool_calls": [call]}
         elif kind == "function_call_output":
             output = each.get("output")
-            said = output if isinstance(output, str) else json.dumps(output, ensure_ascii=False)
-            yield {"role": "tool", "content": said, "tool_call_id": each.get("call_id")}
+            result = output if isinstance(output, str) else json.dumps(output, ensure_ascii=False)
+            yield {"role": "tool", "content": result, "tool_call_id": each.get("call_id")}
         elif kind == "message":
             content = each.get("content")
             if isinstance(content, list):

@@ -1,4 +1,4 @@
-"""How a request wants its text to be chosen.
+"""The sampling settings of a request.
 
 Temperature, top-k and the other settings have the same meaning as in transformers.
 """
@@ -19,8 +19,8 @@ class Sampling:
     top_k: only the k likeliest tokens, 0 for all; top_p: only the likeliest that together have this
     probability; min_p: only those with at least this fraction of the likeliest one's probability;
     repetition_penalty: above 1, tokens already in the text become less likely; stop: the text ends
-    before the first of these strings; logprobs: report how likely each token was, beside so many of
-    the likeliest, None for no report; schema: the JSON schema that the text follows, if any.
+    before the first of these strings; logprobs: return each token's log probability and this many
+    top alternatives, or None for neither; schema: the JSON schema that the text follows, if any.
     """
 
     tokens_max: int

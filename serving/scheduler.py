@@ -1,9 +1,9 @@
 """Schedules requests, independent of the protocol.
 
-It has no sockets, clock or threads. An engine writes the text where there is one that can run the
-model. Otherwise torch does in one thread that the caller provides: it computes one token of one
-stream at a time, in the order of the requests, so clients take turns. A stream computes its next
-token once its client has taken the previous one, so nothing piles up when a client is slow or gone.
+It has no sockets, clock or threads. An engine generates the text if one can run the model.
+Otherwise torch does, in one thread that the caller provides: it computes one token of one stream at
+a time, in the order of the requests, so clients take turns. A stream computes its next token once
+its client has taken the previous one, so nothing piles up when a client is slow or gone.
 """
 
 import asyncio
@@ -34,16 +34,17 @@ from shoal.serving.requests import (
 from shoal.serving.sampling import Sampling
 from shoal.serving.text_format import Likelihood, Piece, Stream, TextFormat
 
-# Texts that are written at a time, and that may wait.
+# The limits on running and on queued requests.
 REQUESTS_MAX = 16
 WAITING_MAX = 1024
 
 
 class Engine(Protocol):
-    """Another implementation of the model, which writes several texts at a time."""
+    """Another implementation of the model, which generates several texts concurrently."""
 
     def can_write(self, sampling: Sampling) -> bool:
-        """Whether it supports these settings, and runs; raises RequestError if nobody can."""
+        """Whether it is running and supports these settings; raises RequestError for invalid
+        ones."""
         ...
 
     def write(
@@ -53,12 +54,12 @@ class Engine(Protocol):
         ...
 
     def retire(self) -> None:
-        """Release its resources once the texts in progress are written."""
+        """Release its resources once the running requests have finished."""
         ...
 
 
 class ChatFormat(NamedTuple):
-    """How a model's conversations are written.
+    """How conversations are formatted as prompts for a model.
 
     write: returns a prompt for messages and tools; raises RequestError. begin: whether the
     tokenizer's begin token is added to it. stop: texts at which an answer ends.
@@ -73,7 +74,7 @@ class ChatFormat(NamedTuple):
 class Served:
     """A model and its origin. created: when it was opened, in seconds since 1970. name: the mesh's.
 
-    engine: None if torch writes.
+    engine: None if torch generates.
     """
 
     model: TextFormat
@@ -84,7 +85,7 @@ class Served:
     chat: ChatFormat
 
     def retire(self) -> None:
-        """Release its engine once the texts in progress are written."""
+        """Release its engine once the running requests have finished."""
         if self.engine is not None:
             self.engine.retire()
 
@@ -93,7 +94,7 @@ class LazyModels(Protocol):
     """Models that are opened when a request names them."""
 
     def names(self) -> list[str]:
-        """What may be asked for now."""
+        """The names of the models that can be requested now."""
 
     async def open(self, name: str) -> Served | None:
         """None if there is no such model; raises RequestError."""
@@ -105,10 +106,9 @@ class ServerContext:
 
     current: returns the checkpoint to serve; run: runs blocking work in one thread, in order;
     clock: seconds since 1970; chance: returns 63 random bits; key: the API key, "" for none; hosts:
-    accepted host names, empty for any; requests_max: how many texts are written at a time; others:
-    models beside the checkpoint, by name; more: further ones;
-    unchecked_s: for how many seconds nobody has said that the checkpoint is the newest, None where
-    nobody is asked.
+    accepted host names, empty for any; requests_max: the limit on concurrent generations; others:
+    extra models, by name; more: models loaded on request; unchecked_s: seconds since a member last
+    confirmed that the checkpoint is the newest, or None if no member is asked.
     """
 
     current: Callable[[], Served]
@@ -144,9 +144,9 @@ class Key:
 
     def matches(self, authorization: str) -> bool:
         """Whether this header or metadata value contains the key."""
-        kind, _, shown = authorization.partition(" ")
+        kind, _, key = authorization.partition(" ")
         # Compare hashes, so that the time does not reveal the key's length.
-        digest = hashlib.sha256(shown.strip().encode()).digest()
+        digest = hashlib.sha256(key.strip().encode()).digest()
         return not self._digest or (
             kind.lower() == "bearer" and hmac.compare_digest(digest, self._digest)
         )
@@ -172,7 +172,7 @@ class Scheduler:
                 return opened
             known = " and ".join(f'"{each}"' for each in found)
             raise RequestError(
-                f"there is no model {name!r:.80} here, only {known}",
+                f"the model {name!r:.80} does not exist; this server has {known}",
                 status=404,
                 parameter="model",
                 code="model_not_found",
@@ -194,37 +194,38 @@ class Scheduler:
         finally:
             self.busy -= 1
 
-    async def begin(self, asked: Request, seed: int) -> ActiveRequest:
+    async def begin(self, parsed: Request, seed: int) -> ActiveRequest:
         """Start the response to a request that was counted; raises RequestError.
 
         seed: used if the request has none; each further choice has the next one.
         """
-        served = await self.model(asked.model)
-        if isinstance(asked, CompletionRequest) and len(asked.prompt) * asked.n > CHOICES_MAX:
+        served = await self.model(parsed.model)
+        if isinstance(parsed, CompletionRequest) and len(parsed.prompt) * parsed.n > CHOICES_MAX:
             raise RequestError(
-                f"{len(asked.prompt)} prompts with n = {asked.n} are more than {CHOICES_MAX} texts"
+                f"{len(parsed.prompt)} prompts with n = {parsed.n} exceed the limit of "
+                f"{CHOICES_MAX} completions per request"
             )
-        prompts = await asyncio.to_thread(_prepare, served, asked, seed)
+        prompts = await asyncio.to_thread(_prepare, served, parsed, seed)
         choices = [
-            self._choice(served, asked, prompt, replace(sampling, seed=sampling.seed + number))
+            self._choice(served, parsed, prompt, replace(sampling, seed=sampling.seed + number))
             for prompt, sampling in prompts
-            for number in range(asked.n)
+            for number in range(parsed.n)
         ]
         return ActiveRequest(served, sum(len(prompt) for prompt, _ in prompts), choices)
 
     async def _choice(
-        self, served: Served, asked: Request, prompt: list[int], sampling: Sampling
+        self, served: Served, parsed: Request, prompt: list[int], sampling: Sampling
     ) -> AsyncGenerator[Piece, None]:
-        """Write one text when it is its turn."""
+        """Generate one completion when it is its turn."""
         async with self._places:
-            if isinstance(asked, CompletionRequest) and asked.echo:
+            if isinstance(parsed, CompletionRequest) and parsed.echo:
                 yield await self._echo(served.model, prompt, sampling.logprobs)
             engine = served.engine
             if sampling.tokens_max == 0:
                 yield Piece("", 0, 0, "length")
                 return
             if engine is not None and engine.can_write(sampling):
-                pieces = engine.write(prompt, sampling, stream=asked.stream)
+                pieces = engine.write(prompt, sampling, stream=parsed.stream)
             else:
                 pieces = self._in_turns(served.model.stream(prompt, sampling))
             async with aclosing(pieces):
@@ -250,43 +251,43 @@ class Scheduler:
             await self.context.run(stream.close)
 
 
-def _prepare(served: Served, asked: Request, seed: int) -> list[tuple[list[int], Sampling]]:
+def _prepare(served: Served, parsed: Request, seed: int) -> list[tuple[list[int], Sampling]]:
     """Return each prompt's tokens and sampling settings; raises RequestError."""
     model = served.model
     stop: tuple[str, ...] = ()
-    if isinstance(asked, ChatRequest):
-        shown = {"role", "content", "tool_calls", "tool_call_id"}
+    if isinstance(parsed, ChatRequest):
+        key = {"role", "content", "tool_calls", "tool_call_id"}
         messages = [
             {
                 "role": each.role,
                 "content": each.content,
-                **each.model_dump(include=shown, exclude_defaults=True),
+                **each.model_dump(include=key, exclude_defaults=True),
             }
-            for each in asked.messages
+            for each in parsed.messages
         ]
-        prompt = served.chat.write(messages, asked.tools_offered)
+        prompt = served.chat.write(messages, parsed.tools_offered)
         prompts = [model.encode(prompt, begin=served.chat.begin)]
         stop = served.chat.stop
     else:
-        assert isinstance(asked, CompletionRequest)
+        assert isinstance(parsed, CompletionRequest)
         prompts = [
-            model.encode(prompt) if isinstance(prompt, str) else prompt for prompt in asked.prompt
+            model.encode(prompt) if isinstance(prompt, str) else prompt for prompt in parsed.prompt
         ]
     found = [
         (
             prompt,
-            asked.sampling(
+            parsed.sampling(
                 model.settings, tokens_left=model.tokens_left(prompt), seed=seed, stop=stop
             ),
         )
         for prompt in prompts
     ]
-    if asked.schema_wanted is not None and not all(
+    if parsed.requested_schema is not None and not all(
         served.engine is not None and served.engine.can_write(sampling) for _, sampling in found
     ):
         raise RequestError(
-            "JSON answers need llama.cpp, which does not write this one; ask for text, or see "
-            "`pip install '.[serve]'` in a clone of Shoal",
+            "JSON output needs llama.cpp, which cannot serve this request; request plain text, "
+            "or install llama.cpp with `pip install '.[serve]'` in a clone of Shoal",
             parameter="response_format",
         )
     return found

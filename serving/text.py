@@ -16,7 +16,7 @@ class Detokenizer:
     def __init__(self, decode: Callable[[list[int]], str]) -> None:
         self._decode = decode
         self._tokens: list[int] = []
-        self._shown = 0
+        self._emitted = 0
 
     def add(self, token: int) -> str:
         """Return the text that became final with `token`, maybe none."""
@@ -24,8 +24,8 @@ class Detokenizer:
         text = self._news()
         if not text or text.endswith(_INCOMPLETE):
             return ""
-        self._tokens = self._tokens[self._shown :]
-        self._shown = len(self._tokens)
+        self._tokens = self._tokens[self._emitted :]
+        self._emitted = len(self._tokens)
         return text
 
     def rest(self) -> str:
@@ -33,8 +33,8 @@ class Detokenizer:
         return self._news()
 
     def _news(self) -> str:
-        shown = self._decode(self._tokens[: self._shown])
-        return self._decode(self._tokens)[len(shown) :]
+        emitted = self._decode(self._tokens[: self._emitted])
+        return self._decode(self._tokens)[len(emitted) :]
 
 
 class StopStrings:
@@ -58,5 +58,5 @@ class StopStrings:
 
     def end(self, text: str) -> tuple[str, bool]:
         """Likewise for the last part of the text, of which nothing is held back."""
-        shown, stopped = self.add(text)
-        return (shown, True) if stopped else (shown + self._held, False)
+        emitted, stopped = self.add(text)
+        return (emitted, True) if stopped else (emitted + self._held, False)

@@ -1,4 +1,4 @@
-"""What a model reads and writes, without the model: its tokens, settings and room."""
+"""A model's tokenizer, generation settings and context length, without the model itself."""
 
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
@@ -34,10 +34,10 @@ class Tokenizer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Likelihood:
-    """How likely a token was, and which others were.
+    """A token's log probability and its top alternatives.
 
     token: its text; logprob: None for the first token of a text; top: the likeliest tokens and
-    their logarithms.
+    their log probabilities.
     """
 
     token: str
@@ -88,7 +88,9 @@ class TextFormat:
         try:
             text.encode()
         except UnicodeEncodeError:
-            raise RequestError("the prompt contains half of a surrogate pair") from None
+            raise RequestError(
+                "the prompt is not valid Unicode: it contains half of a surrogate pair"
+            ) from None
         before = self._tokenizer.begin if begin else ()
         return [*before, *(int(token) for token in self._tokenizer.encode(text))]
 
@@ -109,11 +111,11 @@ class TextFormat:
         if not prompt:
             raise RequestError("the prompt is empty; add text to continue")
         if max(prompt) >= self.vocabulary_size:
-            raise RequestError("the tokenizer has tokens that the model does not know")
+            raise RequestError("the prompt contains token ids outside the model's vocabulary")
         if len(prompt) >= self.context_tokens:
             raise RequestError(
-                f"the prompt has {len(prompt)} tokens and the model can look at "
-                f"{self.context_tokens}; shorten it",
+                f"the prompt has {len(prompt)} tokens, but the model's context window is "
+                f"{self.context_tokens}; shorten the prompt",
                 code=TOO_LONG,
             )
         return self.context_tokens - len(prompt)
@@ -128,4 +130,6 @@ class TextFormat:
 
 
 def _no_torch() -> RequestError:
-    return RequestError("a follower does not compute logprobs; ask a machine with all of Shoal")
+    return RequestError(
+        "a follower cannot compute logprobs; send the request to a full installation of Shoal"
+    )

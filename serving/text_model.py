@@ -63,8 +63,9 @@ class TextModel(TextFormat):
         """
         if sampling.tokens_max > self.tokens_left(prompt):
             raise RequestError(
-                f"{len(prompt)} tokens of prompt and {sampling.tokens_max} new ones are more than "
-                f"the {self.context_tokens} that the model can look at; shorten one of them",
+                f"{len(prompt)} prompt tokens plus {sampling.tokens_max} new tokens exceed the "
+                f"model's context window of {self.context_tokens}; shorten the prompt or lower "
+                "max_tokens",
                 code="context_length_exceeded",
             )
         return self._stream(list(prompt), sampling)
@@ -122,7 +123,7 @@ class TextModel(TextFormat):
     def _likelihoods(
         self, logits: torch.Tensor, tokens: Sequence[int], top: int | None
     ) -> tuple[Likelihood, ...]:
-        """top: None if nobody wants to know."""
+        """top: None if no log probabilities were requested."""
         if top is None:
             return ()
         of_all = logits.log_softmax(dim=-1)

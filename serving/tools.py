@@ -1,7 +1,7 @@
-"""Calls of tools in a model's text.
+"""Parse tool calls in a model's output.
 
-Models write a call as JSON with a name and arguments, most of them between marks of their own, like
-<tool_call>. A call is told by its name: that of a tool in the request.
+Models write a call as JSON with a name and arguments, usually between special markers such as
+<tool_call>. A call is recognised by its name, which must be that of a tool in the request.
 """
 
 import json

@@ -1,8 +1,8 @@
-"""Records to plant for an audit of privacy, and what a model has learned of each.
+"""Canary records for a privacy audit, and a measure of how much a model has memorised each.
 
-A canary is a word, said twice, that no other record has. A model has values for each word that
-nothing else moves, so it can hardly be plainer whether a canary was among the records. A promise of
-privacy must hold for the worst case too.
+A canary is a word, repeated twice, that occurs in no other record. The model has parameters for
+each word that nothing else changes, so membership inference is about as easy as it can be. A
+privacy guarantee must hold in this worst case too.
 """
 
 import json
@@ -20,18 +20,18 @@ from shoal.training.flat_model import FlatModel
 from shoal.training.model import build_model
 from shoal.training.tokenizer import TOKENIZER_FILE, load_tokenizer
 
-# Tokens of a canary that a step shows.
+# The number of a canary's tokens in one training sequence.
 SEQUENCE = 2
 WIDTH, BASE_WIDTH = 16, 256
 WORD_TIMES, OUTPUT_TIMES = 100, 30
-# A learning rate at which adapters betray much. Larger ones blur what earlier steps left.
+# A learning rate at which adapters leak a lot. Larger ones blur the traces of earlier steps.
 GENTLE = 1e-4
 
 Words = npt.NDArray[np.int64]
 
 
 class Canaries(NamedTuple):
-    """Words that a node learns if it has them, and the coins that decided whether it has."""
+    """Canary words, and the coin flips that decided which of them are in a node's data."""
 
     words: Words
     included: npt.NDArray[np.bool_]
@@ -73,19 +73,20 @@ def write_model(place: Path, words: int) -> None:
 
 
 def write_base(place: Path, words: int) -> None:
-    """The same with weights, for adapters: wide enough that they can tell the words apart, and with
-    a layer below theirs.
+    """Write a model with weights, as a base for adapters.
 
-    Adapters have no values of their own for a word. But the words' vectors are so long that
-    training hardly changes what a layer sees of them. So at the rate GENTLE a canary pushes the
-    adapters the same way in each step, and nearly at right angles to the others."""
+    It is wide enough for adapters to tell the words apart, and has one layer below theirs. Adapters
+    have no parameters for individual words, but the embeddings are so long that training hardly
+    changes a layer's input. So at the learning rate GENTLE a canary pushes the adapters in the same
+    direction at each step, nearly orthogonally to the other canaries.
+    """
     write_model(place, words)
     config = json.loads((place / "config.json").read_text())
     config |= {"hidden_size": BASE_WIDTH, "intermediate_size": BASE_WIDTH, "num_hidden_layers": 2}
     module: Any = build_model({**config, "initializer_range": BASE_WIDTH**-0.5}, 0)
     with torch.no_grad():
         module.get_input_embeddings().weight.mul_(WORD_TIMES)
-        # For gradients that are longer than the usual clip all the same.
+        # Keeps the gradient norms above the usual clipping threshold.
         module.get_output_embeddings().weight.mul_(OUTPUT_TIMES)
     module.save_pretrained(place)
 
@@ -93,8 +94,8 @@ def write_base(place: Path, words: int) -> None:
 def plant(path: Path, model: Path, words: Words, coins: np.random.Generator) -> Canaries:
     """Write a node's records: each word is among them or not, by the toss of a coin.
 
-    model: the directory that `write_model` wrote. Words that a node would only hold out to measure
-    itself say nothing about training; they are always there, and no canaries.
+    model: the directory that `write_model` wrote. Words that a node would hold out for evaluation
+    reveal nothing about training; they are always included and are not canaries.
     """
     _write(path, words)
     config = json.loads((model / "config.json").read_text())
@@ -112,7 +113,7 @@ def _write(path: Path, words: Iterable[int]) -> None:
 def learned(
     model: FlatModel, words: Words, before: torch.Tensor, after: torch.Tensor
 ) -> npt.NDArray[np.float32]:
-    """Return how much better a model knows each canary with the weights `after`, in nats."""
+    """Return how much each canary's loss has fallen with the weights `after`, in nats."""
     return _losses(model, words, before) - _losses(model, words, after)
 
 

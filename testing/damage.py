@@ -1,4 +1,4 @@
-"""Damages each file of a node's directory, and tells what a start and `shoal doctor` say to it."""
+"""Damages each file of a node's directory, and records how startup and `shoal doctor` react."""
 
 import asyncio
 import os
@@ -34,8 +34,10 @@ PASSPHRASE = "a long passphrase"
 
 
 def make_node(place: Path) -> tuple[Path, Path]:
-    """Make a node with old and new checkpoints; returns its directory as a stop in order has left
-    it, and as a crash has."""
+    """Create a node with old and new checkpoints.
+
+    Returns two copies of its directory: after a clean shutdown, and after a crash.
+    """
     (directory,) = found_mesh(place / "mesh", nodes=1)
     crashed = place / "crashed"
 
@@ -67,8 +69,11 @@ def kind_of(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """refusal: what the start ended with, "" if it went well; repairs: what it warned of; problems,
-    warnings: what the doctor found before."""
+    """The reaction to one damaged file.
+
+    refusal: the error that ended the start, or "" if it succeeded; repairs: its warnings; problems,
+    warnings: what `shoal doctor` found beforehand.
+    """
 
     refusal: str
     repairs: tuple[str, ...]
@@ -82,7 +87,7 @@ def after(damage: Callable[[bytes], bytes], name: str, directory: Path, copy: Pa
     shutil.copytree(directory, copy, symlinks=True)
     path = copy / name
     data, mode = _data(path), path.lstat().st_mode
-    # A link too is bytes on the disk; what is left of it is a file.
+    # A symbolic link can be damaged too; a regular file then takes its place.
     path.unlink()
     path.write_bytes(damage(data))
     path.chmod(0o600 if mode & 0o077 == 0 else 0o644)
@@ -128,7 +133,7 @@ def start(directory: Path) -> str:
 
 
 def require_recovery(outcome: Outcome, place: Path) -> None:
-    """Do what a refusal says, in the copy that is left, and start the node."""
+    """Follow the advice in a refusal, in the remaining copy, and start the node."""
     copy, refusal = place / "copy", outcome.refusal
     if not refusal:
         return
@@ -142,17 +147,17 @@ def require_recovery(outcome: Outcome, place: Path) -> None:
         shutil.copytree(place / "crashed" / "genesis", copy / "genesis")
     else:
         found = re.search(r"shoal (init) NEW (--nodes) (1) (--model) (\S+)", refusal)
-        assert found is not None, f"no way back: {refusal}"
+        assert found is not None, f"the error gives no recovery advice: {refusal}"
         init, *words = found.groups()
         new = place / "new"
         shutil.rmtree(new, ignore_errors=True)
         assert main([init, str(new), *words]) == 0
         copy = new / "node0"
-    assert start(copy) == "", f"the way back leads nowhere: {refusal}"
+    assert start(copy) == "", f"the node does not start after following this advice: {refusal}"
 
 
 def outcomes(place: Path, *, every: bool) -> Iterator[tuple[str, str, Outcome]]:
-    """Yield each file, each damage and what comes of it. every: not only one file of a kind."""
+    """Yield each file, each kind of damage and its outcome. every: all files, not one per kind."""
     stopped, crashed = make_node(place)
     seen = set()
     for name in files_of(crashed):

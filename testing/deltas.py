@@ -1,4 +1,4 @@
-"""What tests ask of a sparse delta."""
+"""Test helpers for inspecting a sparse delta."""
 
 import numpy as np
 from numpy.typing import NDArray

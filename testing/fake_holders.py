@@ -27,7 +27,7 @@ HEIGHT = 7
 
 
 class MadeUpCheckpoint:
-    """Some bytes as an anchor; `certify` is what stands for its certificate."""
+    """Arbitrary bytes as an anchor; `certify` stands in for its certificate."""
 
     def __init__(self, chunks: int = 12, *, height: int = HEIGHT, seed: int = 0) -> None:
         # The last chunk is short and of an odd number of leaves.
@@ -45,7 +45,7 @@ class MadeUpCheckpoint:
 
     def certify(self, described: Description) -> None:
         if root_of_chunks(self.schema, described.addresses) != self.root:
-            raise PeerError("checkpoint-root", "not these chunks")
+            raise PeerError("checkpoint-root", "the chunk hashes do not match the root")
 
     def write(self, path: Path) -> ChunkDirectory:
         """Put all of it on the disk in pieces."""
@@ -104,12 +104,12 @@ class Holder:
 
     @property
     def genesis(self) -> Any:
-        raise AssertionError("nobody asks for a genesis here")
+        raise AssertionError("this test holder serves no genesis")
 
     best_height = 0
 
     def contacts(self) -> Any:
-        raise AssertionError("nobody asks for contacts here")
+        raise AssertionError("this test holder serves no contacts")
 
     def epochs(self) -> bytes:
         return join_links(())
@@ -119,7 +119,7 @@ class Holder:
         return "no"
 
     def status(self) -> Any:
-        raise AssertionError("nobody asks for the status here")
+        raise AssertionError("this test holder serves no status")
 
     status_for_others = status
 
@@ -136,7 +136,7 @@ class Holder:
         return ""
 
     def explain(self, number: int) -> Any:
-        raise AssertionError("nobody asks for explanations here")
+        raise AssertionError("this test holder serves no explanations")
 
 
 class CorruptingHolder(Holder):
@@ -164,7 +164,7 @@ class Miser(Holder):
 
 
 class Mortal(Holder):
-    """Serves some chunks and then is gone, without a word."""
+    """Serves some chunks and then disappears without notice."""
 
     async def chunk(self, height: int, address: bytes) -> bytes | None:
         if self.served.total() >= 3:

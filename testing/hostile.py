@@ -1,5 +1,7 @@
-"""A member gone bad: it holds a real validator's key and speaks the real protocol, but says what
-it likes and serves what it likes."""
+"""A Byzantine member for tests.
+
+It holds a real validator's key and uses the real protocol, but sends and serves arbitrary content.
+"""
 
 import struct
 import zlib
@@ -43,7 +45,7 @@ class Hostile:
         self.layout = self.genesis_document.schema.layout
         self.blobs: dict[bytes, bytes] = {}
         self.meters = Meters()
-        # What others said to it about consensus, and who.
+        # The consensus messages that it has received, with their senders.
         self.heard: list[tuple[bytes, bytes]] = []
         self.genesis = ServedGenesis(
             self.genesis_document, {}, anchor=directory / "nothing", meters=self.meters
@@ -68,7 +70,7 @@ class Hostile:
         if isinstance(message, ConsensusMessages):
             self.heard += [(peer, data) for data in message.messages]
         if isinstance(message, Message) and message.kind is Kind.PROBE and not message.member:
-            # Who seems dead is not asked for anything, and could not lie any more.
+            # Answer probes: a member that seems dead is not asked for anything.
             self.links.send(peer, Message(Kind.ACK, message.nonce))
 
     async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
@@ -114,7 +116,7 @@ class Hostile:
         return encode(select(error * size, self.layout, kept))
 
     def delta(self, frame: bytes, *, sequence: int, height: int | None = None) -> Delta:
-        """A delta with a true signature, whatever its frame is worth."""
+        """A validly signed delta, whether or not its frame is valid."""
         return make_delta(
             frame,
             mesh_id=self.mesh_id,
@@ -132,7 +134,7 @@ class Hostile:
         self.blobs[header.id] = delta.to_bytes() if blob is None else blob
         self.links.send(victim, Announced((header.reference,)))
 
-    def say(self, victim: bytes, data: bytes) -> None:
+    def send_consensus(self, victim: bytes, data: bytes) -> None:
         """Send bytes as a consensus message."""
         self.links.send(victim, ConsensusMessages((data,)))
 

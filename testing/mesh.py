@@ -1,5 +1,7 @@
-"""A mesh in one event loop: real nodes, real gRPC over loopback, real SQLite; only the training
-process is replaced by one that makes up its progress at once."""
+"""A test mesh in one event loop, with real nodes, gRPC over loopback and SQLite.
+
+Only the training process is replaced, by one that returns random updates at once.
+"""
 
 import asyncio
 import os
@@ -38,7 +40,7 @@ TINY_MODEL: dict[str, Any] = {
     "tie_word_embeddings": True,
 }
 ROUND_SECONDS = 0.5
-# Impatient settings: what a deployment waits seconds for, a test should not.
+# Short timeouts, so that tests do not wait as long as a deployment would.
 QUICK: dict[str, object] = {
     "gossip.summary_interval_s": 0.5,
     "consensus.base_timeout_s": 0.5,
@@ -75,7 +77,9 @@ def found_mesh(
     options: str = "",
     **mesh: Any,
 ) -> list[Path]:
-    """Make the directories of a small mesh; returns them. options: of its text, like ?learn=all."""
+    """Make the directories of a small mesh; returns them. options: for its data source, such as
+    ?learn=all.
+    """
     text = directory / "text"
     text.mkdir(parents=True)
     for number in range(40):
@@ -119,15 +123,15 @@ class MadeUpTraining:
         self._random = torch.Generator().manual_seed(seed)
         self._rounds: asyncio.Queue[RoundResult] = asyncio.Queue()
         self._free_at = 0.0
-        # How late the event loop was with the last round. All nodes share it, and where it is busy
-        # their rounds must take longer, as real ones would, or it never catches up.
+        # The event loop's lag at the last round. All nodes share the loop, so when it is busy their
+        # rounds must take longer, as real ones would, or it never catches up.
         self._late_s = 0.0
         self.schedule: Mapping[str, float] | None = None
-        # How far each round goes where all rounds of that number go, or the other way.
+        # The size of a component that all nodes' updates of one round share; negative opposes it.
         self.course = 0.0
         # A slow machine takes longer for each step; None: a round always takes as long.
         self.step_seconds: float | None = None
-        # More steps in a round than were ordered: so many times as many.
+        # The factor by which a round makes more steps than were ordered.
         self.times = 1
         self.steps: list[int] = []
         self.numbers: list[int] = []
@@ -139,7 +143,7 @@ class MadeUpTraining:
         return 1000
 
     def rest(self) -> None:
-        """Nobody waits for that."""
+        """Do nothing."""
 
     async def started(self) -> None:
         return None

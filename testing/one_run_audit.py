@@ -1,9 +1,9 @@
-"""The least epsilon that a mechanism can have, from what one run of it betrays.
+"""A lower bound on a mechanism's epsilon, from a membership inference attack on a single run.
 
-Each of some records was left in or out by the toss of a coin. Whoever sees what the mechanism gave
-guesses the coins of those records that he is surest of. Under differential privacy no guess is
-right with a probability above e^epsilon / (1 + e^epsilon), so many right ones rule a small epsilon
-out.
+Each canary record is included or left out by a coin flip. An auditor who sees the mechanism's
+output guesses the flips that it is most confident about. Under differential privacy no guess is
+correct with a probability above e^epsilon / (1 + e^epsilon), so many correct guesses rule out a
+small epsilon.
 
 Source: Steinke, Nasr and Jagielski, Privacy Auditing with One (1) Training Run (2023).
 """
@@ -17,14 +17,14 @@ from scipy.stats import binom
 
 # Probability with which the bound may be wrong.
 DOUBT = 0.05
-# Shares of the records to guess. Few guesses are surer, many prove more; each is a try of its own,
-# and they share the doubt.
+# Fractions of the records to guess. Few guesses are more reliable and many prove more; each
+# fraction is a separate test, and they share DOUBT.
 SHARES = (1.0, 0.5, 0.25, 0.125, 0.0625, 0.03125)
 EPSILON_MAX, PRECISION = 32.0, 1e-3
 
 
 class AuditResult(NamedTuple):
-    """What an auditor found out. epsilon: the mechanism's is not below it."""
+    """The result of an audit. epsilon: a lower bound on the mechanism's epsilon."""
 
     epsilon: float
     guesses: int
@@ -34,8 +34,8 @@ class AuditResult(NamedTuple):
 def audit(scores: npt.ArrayLike, included: npt.ArrayLike, delta: float) -> AuditResult:
     """Guess that the records with the highest scores were in and those with the lowest out.
 
-    scores: one a record, which may follow from all that the mechanism gave and not from the coins.
-    included: the coins. delta: of the mechanism's promise.
+    scores: one per record, computed from the mechanism's output but not from the coin flips.
+    included: the coin flips. delta: that of the mechanism's privacy guarantee.
     """
     order = np.argsort(np.asarray(scores), kind="stable")
     coins = np.asarray(included, bool)[order]
@@ -66,10 +66,10 @@ def least_epsilon(
 
 
 def chance(guesses: int, right: int, *, records: int, epsilon: float, delta: float) -> float:
-    """Return the most that the probability of `right` or more right guesses can be."""
+    """Return an upper bound on the probability of `right` or more correct guesses."""
     fewer = np.arange(right + 1)
     tails = binom.sf(right - 1 - fewer, guesses, 1 / (1 + math.exp(-epsilon)))
-    # With probability delta a record may be betrayed outright. That helps most where few more right
-    # guesses are needed.
+    # With probability delta a record may be leaked outright. That helps most where only a few more
+    # correct guesses are needed.
     gains = (tails[1:] - tails[0]) / fewer[1:]
     return float(tails[0] + 2 * records * delta * gains.max(initial=0.0))

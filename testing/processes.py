@@ -22,7 +22,7 @@ QUICK = (
     "consensus.base_timeout_s=1",
     "consensus.candidate_timeout_s=2",
     "gossip.summary_interval_s=1",
-    # Beside other tests, training that gives way to everything would hardly go on.
+    # Training at low priority would barely progress alongside other tests.
     "train.nice=0",
 )
 
@@ -126,7 +126,7 @@ def wait_until(
             if not process.alive:
                 tail = process.log.read_text(errors="replace").splitlines()[-15:]
                 raise AssertionError(f"{process.directory.name} ended:\n" + "\n".join(tail))
-        assert time.monotonic() < deadline, "it did not happen in time"
+        assert time.monotonic() < deadline, "the condition was not met in time"
         time.sleep(0.3)
 
 

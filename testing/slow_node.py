@@ -1,7 +1,7 @@
 """`shoal`, but each step of training also sleeps, as if it waited for a GPU.
 
 For tests that are about what happens while nodes train. A tiny model would need hundreds of steps
-for a round of a second, and take the processor from all other tests.
+for a round of a second, and take the CPU from all other tests.
 """
 
 import sys

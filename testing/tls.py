@@ -34,7 +34,7 @@ def make_links(
     clock: Callable[[], float] = time.time,
     **changes: Any,
 ) -> Links:
-    """The links of a node that trusts these members and does nothing with what it hears."""
+    """The links of a node that accepts these members and ignores their messages."""
     known = members if callable(members) else lambda: members
     arguments: dict[str, Any] = {
         "address": "",

@@ -1,6 +1,6 @@
-"""Four real processes that watch each other: what happens to one, and when the others say so.
+"""Four real processes that monitor each other, to measure how fast failures are detected.
 
-Times are of the processes' own log lines, so looking costs them nothing.
+Times come from the processes' own log lines, so measuring does not affect them.
 """
 
 import os
@@ -55,16 +55,17 @@ class WatchedMesh:
                 process.kill()
 
     def settle(self) -> None:
-        """Until everybody takes everybody for alive, and has had the time to learn.
+        """Wait until all members see each other as alive and have measured their round trips.
 
-        On a starved machine a living process is suspect now and then: then once more.
+        On an overloaded machine a live process is occasionally suspected; the wait is then
+        repeated.
         """
         for _ in range(5):
             wait_until(self.all_alive, self.processes)
             time.sleep(LEARN_S)
             if self.all_alive():
                 return
-        raise AssertionError("somebody is always suspect in a healthy mesh")
+        raise AssertionError("some member stays suspect although the mesh is healthy")
 
     def all_alive(self) -> bool:
         replies = [status(address) for address in self.addresses]

@@ -25,7 +25,7 @@ ALLOWED = {
     "serving": set(),
     "node": {"proto", "compression", "gossip", "consensus", "training", "serving"},
 }
-# The rooms of node/, from the ground up: each may import those on the lines above its own.
+# The subpackages of node/, from the ground up: each may import those on the lines above its own.
 NODE_FLOORS = (
     {"common"},
     {"settings", "identity", "verify"},
@@ -36,7 +36,7 @@ NODE_FLOORS = (
     {"daemon"},
     {"commands"},
 )
-# The same for the pure cores; what has no room of its own is named by its file.
+# The same for the pure cores; a module outside any subpackage is named by its file.
 CORE_FLOORS = {
     "consensus": ({"errors", "quorum"}, {"ledger"}, {"pbft"}, {"replica", "attest"}, {"recall"}),
     "gossip": (
@@ -157,32 +157,32 @@ def test_imports_point_one_way(path: Path) -> None:
 
 
 def floor_of(floors: Sequence[Collection[str]], module: str) -> int:
-    """How high the room of `shoal.FOLDER.ROOM...` lies."""
-    room = module.split(".")[2]
-    return next(height for height, rooms in enumerate(floors) if room in rooms)
+    """The layer of the subpackage in `shoal.FOLDER.PACKAGE...`."""
+    package = module.split(".")[2]
+    return next(height for height, packages in enumerate(floors) if package in packages)
 
 
 @for_each(sources("node", "consensus", "gossip"))
-def test_rooms_import_only_what_lies_below(path: Path) -> None:
+def test_subpackages_import_only_what_lies_below(path: Path) -> None:
     module = "shoal." + relative(path).removesuffix(".py").replace("/", ".")
-    folder, room = module.split(".")[1:3]
+    folder, package = module.split(".")[1:3]
     floors = NODE_FLOORS if folder == "node" else CORE_FLOORS[folder]
     if path.parent == ROOT / "node":
         return  # Where the command begins, and a documented import path.
     for target in imported_modules(ast.parse(path.read_text())):
-        if target.startswith(f"shoal.{folder}.") and target.split(".")[2] != room:
+        if target.startswith(f"shoal.{folder}.") and target.split(".")[2] != package:
             assert floor_of(floors, target) < floor_of(floors, module), f"may not import {target}"
 
 
-def test_every_room_of_the_node_is_in_its_readme() -> None:
-    rooms = {path.name for path in (ROOT / "node").iterdir() if path.is_dir()} - {"__pycache__"}
-    assert rooms == set().union(*NODE_FLOORS)
+def test_every_subpackage_of_the_node_is_in_its_readme() -> None:
+    packages = {path.name for path in (ROOT / "node").iterdir() if path.is_dir()} - {"__pycache__"}
+    assert packages == set().union(*NODE_FLOORS)
     page = (ROOT / "node" / "README.md").read_text()
     said = {part.partition("/`\n")[0]: part for part in page.split("\n## `")}
     for path in sources("node"):
         if path.name != "__init__.py":
-            room = path.relative_to(ROOT / "node").parts[0]
-            where = said.get(room, page)
+            package = path.relative_to(ROOT / "node").parts[0]
+            where = said.get(package, page)
             assert f"`{path.name}`" in where, f"node/README.md does not name {relative(path)}"
 
 

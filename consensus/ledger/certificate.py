@@ -53,7 +53,7 @@ class Certificate:
 
 
 def read_certificate(reader: Reader) -> Certificate:
-    """Take one certificate off the reader; raises ConsensusError for an invalid kind or bitmap."""
+    """Read one certificate; raises ConsensusError for an invalid kind or bitmap."""
     kind, epoch, view, sequence, digest, bitmap = reader.unpack(_HEADER)
     if kind not in CERTIFIED_KINDS:
         raise ConsensusError("bad-certificate-kind", str(kind))
@@ -113,7 +113,9 @@ def _check_signatures(
             digest=certificate.digest,
         )
         if not verifier.check(signer, message, signature):
-            raise ConsensusError("bad-signature", f"signer {signer} of a certificate")
+            raise ConsensusError(
+                "bad-signature", f"the certificate has an invalid signature from validator {signer}"
+            )
 
 
 def _check_prepared(certificate: Certificate, verifier: Verifier) -> None:
@@ -140,7 +142,10 @@ def check_certificate(certificate: Certificate, verifier: Verifier) -> None:
     if not signers or signers[0] < 0 or signers[-1] >= validators.n:
         raise ConsensusError("unknown-signer")
     if len(signers) < validators.quorum:
-        raise ConsensusError("no-quorum", f"{len(signers)} of {validators.quorum}")
+        raise ConsensusError(
+            "no-quorum",
+            f"the certificate has {len(signers)} signatures, but {validators.quorum} are needed",
+        )
     if certificate.kind in (VoteKind.STABLE, VoteKind.READY) and certificate.view != 0:
         raise ConsensusError("stable-has-no-view")
     if certificate.kind is VoteKind.PREPARE:

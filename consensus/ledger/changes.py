@@ -1,13 +1,13 @@
 """Changes to the mesh that need a quorum of validators, and how one validator approves them.
 
 A change (of the voting set, the members or the parameters) needs the approval of a quorum of the
-current epoch's validators. Each approval is an operation of its own. The log collects them, so
-this takes no second protocol, anybody can recount them later, and the ledger acts when the quorum
-is complete. An approval names its epoch and does not count in the next.
+current epoch's validators. Each approval is an operation of its own. The log collects them, so this
+takes no second protocol, anybody can recount them later, and the ledger acts when the quorum is
+complete. An approval names its epoch and does not count in the next.
 
-An OBJECT is a change that no person approves: a node measured on its own text that the model is
+An OBJECT is a change that no person approves: a node measured on its own data that the model is
 better without what a member added (docs/adr/0027). This is an opinion, not proof, and an honest
-node may be wrong about text unlike its own. So f + 1 objections, of which only one is sure to be
+node may be wrong about data unlike its own. So f + 1 objections, of which only one is sure to be
 honest, are not enough: they take a full quorum, most of which is honest. Epochs have no maximum
 length but opinions should expire, so an objection also names its term, a range of TERM_HEIGHTS
 heights, and counts only within it.
@@ -83,7 +83,7 @@ class Approve:
 
 
 def read_change(reader: Reader) -> Change:
-    """Take one change off the reader; raises ConsensusError."""
+    """Read one change; raises ConsensusError."""
     number = reader.u8()
     if number not in ChangeKind.__members__.values():
         raise ConsensusError("unknown-change", str(number))
@@ -95,14 +95,16 @@ def read_change(reader: Reader) -> Change:
         reader.u64() if kind is ChangeKind.OBJECT else 0,
     )
     if (change.kind is ChangeKind.PARAMETERS) != (change.member == NOBODY):
-        raise ConsensusError("bad-change", "it concerns a member or the parameters")
+        raise ConsensusError(
+            "bad-change", "a change must concern either one member or the mesh parameters"
+        )
     if change.parameters and change.kind is not ChangeKind.PARAMETERS:
-        raise ConsensusError("bad-change", "parameters where none belong")
+        raise ConsensusError("bad-change", "a change of membership must not contain parameters")
     return change
 
 
 def read_approve(reader: Reader) -> Approve:
-    """Take one approval off the reader; raises ConsensusError."""
+    """Read one approval; raises ConsensusError."""
     return Approve(
         change=read_change(reader),
         epoch=reader.u64(),

@@ -71,14 +71,16 @@ def first_epoch(mesh_id: bytes, keys: Iterable[bytes]) -> EpochRecord:
 
 
 def read_epoch(reader: Reader) -> EpochRecord:
-    """Take one record off the reader; raises ConsensusError for an invalid validator set."""
+    """Read one record; raises ConsensusError for an invalid validator set."""
     mesh_id, number, parent = reader.take(ID_BYTES), reader.u64(), reader.take(DIGEST_BYTES)
     start, count = reader.u64(), reader.u8()
     if not 1 <= count <= VALIDATORS_MAX:
-        raise ConsensusError("bad-epoch", f"{count} validators")
+        raise ConsensusError(
+            "bad-epoch", f"the epoch has {count} validators; expected 1 to {VALIDATORS_MAX}"
+        )
     keys = tuple(reader.take(ID_BYTES) for _ in range(count))
     if list(keys) != sorted(set(keys)):
-        raise ConsensusError("bad-epoch", "validators are not in ascending order")
+        raise ConsensusError("bad-epoch", "the epoch's validators are repeated or unsorted")
     return EpochRecord(
         mesh_id=mesh_id,
         number=number,
@@ -107,7 +109,7 @@ class EpochLink:
 
 
 def read_link(reader: Reader) -> EpochLink:
-    """Take one link off the reader; raises ConsensusError."""
+    """Read one link; raises ConsensusError."""
     return EpochLink(read_epoch(reader), reader.take(DIGEST_BYTES), read_certificate(reader))
 
 
@@ -156,7 +158,9 @@ class EpochChain:
         """
         ended = number < self.last and sequence > self._records[number + 1].start
         if sequence <= self.record(number).start or ended:
-            raise ConsensusError("outside-epoch", f"{sequence} in epoch {number}")
+            raise ConsensusError(
+                "outside-epoch", f"sequence number {sequence} is outside epoch {number}"
+            )
 
     def recent(self, number: int, count: int) -> tuple[Validators, ...]:
         """The sets of up to `count` epochs that end with `number`."""
@@ -208,7 +212,7 @@ def split_links(data: bytes) -> tuple[bytes, ...]:
     reader = Reader(data)
     count = reader.u32()
     if count > min(EPOCHS_MAX, len(data) // MIN_LINK_BYTES):
-        raise ConsensusError("too-many", f"{count} epochs")
+        raise ConsensusError("too-many", f"the chain declares too many epochs ({count})")
     links = tuple(reader.blob(LINK_BYTES_MAX) for _ in range(count))
     reader.end()
     return links

@@ -1,14 +1,13 @@
-"""Evidence: two signed statements that an honest validator or member never makes both of.
+"""Evidence: two conflicting signed statements, which an honest member never makes.
 
 Anyone with the keys of the epoch that it names can check evidence, which depends on neither
 judgement nor timing. So the operation is valid by its bytes alone, and every replica evicts the
-proved liar. An honest node cannot be accused, because its signed statements are durable before
+Byzantine node. An honest node cannot be accused, because its signed statements are durable before
 they are sent: after a crash it repeats the same one.
 
 There are three kinds: two votes for one place in the log, two VIEW-CHANGEs for one view, and two
 statements of another part of the node (deltas with one sequence number, two processes with one
-key). The last kind needs a reader from outside, since this folder knows nothing of deltas or
-links.
+key). The last kind needs a reader from outside, since this folder knows nothing of deltas or links.
 """
 
 from collections.abc import Callable
@@ -36,7 +35,7 @@ class Proof(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Evict:
-    """`member` signed both statements, so it is evicted for good."""
+    """`member` signed both statements, so it is evicted permanently."""
 
     member: bytes
     proof: Proof
@@ -61,7 +60,7 @@ ReadStatement = Callable[[bytes], Statement | None]
 
 
 def read_evict(reader: Reader) -> Evict:
-    """Take one eviction off the reader; raises ConsensusError."""
+    """Read one eviction; raises ConsensusError."""
     member, number = reader.take(ID_BYTES), reader.u8()
     if number not in Proof.__members__.values():
         raise ConsensusError("unknown-evidence", str(number))

@@ -53,7 +53,10 @@ class Reader:
     def take(self, size: int) -> bytes:
         end = self._position + size
         if end > len(self._data):
-            raise ConsensusError("truncated", f"{size} bytes wanted at {self._position}")
+            raise ConsensusError(
+                "truncated",
+                f"the message ends before the {size} bytes expected at offset {self._position}",
+            )
         piece = self._data[self._position : end]
         self._position = end
         return piece
@@ -84,13 +87,13 @@ class Reader:
         """The number of items that follow, in two bytes, at most `limit`."""
         value = self.u16()
         if value > limit:
-            raise ConsensusError("too-many", f"{value} items, at most {limit}")
+            raise ConsensusError("too-many", f"a list has {value} items; the limit is {limit}")
         return value
 
     def blob(self, limit: int) -> bytes:
         size = self.u32()
         if size > limit:
-            raise ConsensusError("too-large", f"{size} bytes, at most {limit}")
+            raise ConsensusError("too-large", f"a field has {size} bytes; the limit is {limit}")
         return self.take(size)
 
     def end(self) -> None:

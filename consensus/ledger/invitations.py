@@ -29,7 +29,7 @@ class InvitedRole(IntEnum):
 
     MEMBER = 1
     VALIDATOR = 2
-    # Asked for by the members' join ports alone; the log knows no such role.
+    # Checked only by the members' join ports; the ledger has no such role.
     FOLLOWER = 3
 
 
@@ -81,24 +81,28 @@ class Invitation:
 
 
 def read_invitation(reader: Reader, roles: Collection[int] = JOINING) -> Invitation:
-    """Take one invitation off the reader; raises ConsensusError if it could never be used.
+    """Read one invitation; raises ConsensusError if it could never be used.
 
     roles: those allowed; by default the ones that let somebody join.
     """
     mesh_id, inviter, number = reader.take(ID_BYTES), reader.take(ID_BYTES), reader.u64()
     uses, role = reader.u8(), reader.u8()
     if uses == 0:
-        raise ConsensusError("bad-invitation", "for nobody")
+        raise ConsensusError("bad-invitation", "the invitation allows zero uses")
     if role not in roles:
-        raise ConsensusError("bad-invitation", f"role {role}")
+        raise ConsensusError(
+            "bad-invitation", f"the invitation's role ({role}) is not allowed here"
+        )
     epoch, epoch_digest = reader.u64(), reader.take(DIGEST_BYTES)
     expires_ms = reader.u64()
     try:
         hint = reader.take(reader.u8()).decode()
     except UnicodeDecodeError as error:
-        raise ConsensusError("bad-address", "not UTF-8") from error
+        raise ConsensusError(
+            "bad-address", "the invitation's address is not valid UTF-8"
+        ) from error
     if not hint.isprintable():
-        raise ConsensusError("bad-address", "not printable")
+        raise ConsensusError("bad-address", "the invitation's address has unprintable characters")
     return Invitation(
         mesh_id=mesh_id,
         inviter=inviter,
@@ -157,14 +161,19 @@ class Issued:
 
 
 def read_issued(reader: Reader) -> Issued:
-    """Take one record off a snapshot; raises ConsensusError for an unreachable state."""
+    """Read one record from a snapshot; raises ConsensusError for an unreachable state."""
     floor, count = reader.u64(), reader.u8()
     if count > USED_NUMBERS_MAX:
-        raise ConsensusError("too-many", f"{count} invitations")
+        raise ConsensusError(
+            "too-many", f"a member has {count} used invitations; the limit is {USED_NUMBERS_MAX}"
+        )
     used = tuple((reader.u64(), reader.u8()) for _ in range(count))
     below = floor
     for number, times in used:
         if number <= below or times == 0:
-            raise ConsensusError("bad-invitations", "not ascending, or not used")
+            raise ConsensusError(
+                "bad-invitations",
+                "a member's used invitations are unsorted or have a count of zero",
+            )
         below = number
     return Issued(floor, used)

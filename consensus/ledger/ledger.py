@@ -46,9 +46,9 @@ _VERSION = 3
 
 
 class Eviction(IntEnum):
-    """Why a member is out for good: evidence, a decision by people, or the objections of a quorum.
-    Each value is stored as the time at which the member "left", later than any valid Join or
-    Leave."""
+    """Why a member was evicted: evidence, a vote by operators, or the objections of a quorum. Each
+    value is stored as the time at which the member "left", later than any valid Join or Leave.
+    """
 
     HARM = 2**64 - 3
     PEOPLE = 2**64 - 2
@@ -104,7 +104,7 @@ class Ledger:
         ledger = cls(first_epoch(mesh_id, validators), interval)
         ledger.members = dict(sorted(members, key=lambda item: item[0]))
         if len(ledger.members) > MEMBERS_MAX:
-            raise ValueError(f"at most {MEMBERS_MAX} members")
+            raise ValueError(f"a mesh can have at most {MEMBERS_MAX} members")
         return ledger
 
     def check(self, operation: Operation, digest: bytes) -> str | None:
@@ -160,11 +160,11 @@ class Ledger:
         return keys
 
     def is_evicted(self, member: bytes) -> bool:
-        """Whether this key is barred for good."""
+        """Whether this key is permanently barred."""
         return self.departed.get(member, 0) >= Eviction.HARM
 
     def evictions(self) -> dict[bytes, Eviction]:
-        """The members that are barred for good, each with the reason."""
+        """The members that are permanently barred, each with the reason."""
         return {who: Eviction(time) for who, time in self.departed.items() if self.is_evicted(who)}
 
     def _check_removal(self, member: bytes) -> str | None:
@@ -358,8 +358,8 @@ class Ledger:
         for _ in range(reader.count(MEMBERS_MAX + VALIDATORS_MAX)):
             identity = reader.take(ID_BYTES)
             ledger.turns[identity] = reader.flag()
-        given, parameters = reader.flag(), reader.blob(EPOCH_PARAMETERS_BYTES_MAX)
-        ledger.next_parameters = parameters if given else None
+        has_parameters, parameters = reader.flag(), reader.blob(EPOCH_PARAMETERS_BYTES_MAX)
+        ledger.next_parameters = parameters if has_parameters else None
         for _ in range(reader.count(VALIDATORS_MAX)):
             identity = reader.take(ID_BYTES)
             count = reader.count(OPEN_CHANGES_MAX)

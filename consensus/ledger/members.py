@@ -15,8 +15,8 @@ NOTHING_ISSUED = Issued()
 class MemberRecord:
     """A node that may take part. `time_ms` is the time of its last Join (0 at genesis).
 
-    may_validate: whether its invitation allows it to vote; founders may. issued: the invitations
-    it has issued.
+    may_validate: whether its invitation allows it to vote; initial members may. issued: the
+    invitations it has issued.
     """
 
     address: str
@@ -44,7 +44,7 @@ class MemberRecord:
 
 
 def read_member(reader: Reader) -> tuple[bytes, MemberRecord]:
-    """Take an id and its member off a snapshot; raises ConsensusError."""
+    """Read an id and its member from a snapshot; raises ConsensusError."""
     identity = reader.take(ID_BYTES)
     try:
         address = reader.take(reader.u8()).decode()
@@ -90,7 +90,7 @@ def enter(members: MutableMapping[bytes, MemberRecord], join: Join) -> None:
     if known is not None:
         may_validate, issued = known.may_validate, known.issued
     else:
-        assert invitation is not None, "invitation_refusal lets nobody else in"
+        assert invitation is not None, "invitation_refusal admits no newcomer without an invitation"
         inviter = members[invitation.inviter]
         members[invitation.inviter] = replace(inviter, issued=inviter.issued.counted(invitation))
         may_validate = invitation.role is InvitedRole.VALIDATOR

@@ -79,7 +79,7 @@ class CheckpointRecord:
 
 
 def read_record(reader: Reader) -> CheckpointRecord:
-    """Take one record off the reader; raises ConsensusError for height 0 or an unsorted cut."""
+    """Read one record; raises ConsensusError for height 0 or an unsorted cut."""
     mesh_id, height, parent = reader.take(ID_BYTES), reader.u64(), reader.take(32)
     round_, proposer, attempt = reader.u64(), reader.take(ID_BYTES), reader.u32()
     anchor_root = reader.take(32)
@@ -89,12 +89,16 @@ def read_record(reader: Reader) -> CheckpointRecord:
     )
     parameters = reader.blob(PARAMETERS_BYTES_MAX)
     if height == 0:
-        raise ConsensusError("bad-height", "height 0 is the genesis")
+        raise ConsensusError(
+            "bad-height", "a checkpoint record cannot have height 0, which is the genesis"
+        )
     keys = [(entry.member, entry.sequence) for entry in cut]
     if any(first >= second for first, second in pairwise(keys)):
         raise ConsensusError("unsorted-cut")
     if round_ != max((entry.sequence for entry in cut), default=0):
-        raise ConsensusError("bad-round", "not the largest sequence in the cut")
+        raise ConsensusError(
+            "bad-round", "the record's round is not the largest sequence number of its deltas"
+        )
     return CheckpointRecord(
         mesh_id=mesh_id,
         height=height,
@@ -203,9 +207,11 @@ def _read_join(reader: Reader) -> Join:
     try:
         address = reader.take(reader.u8()).decode()
     except UnicodeDecodeError as error:
-        raise ConsensusError("bad-address", "not UTF-8") from error
+        raise ConsensusError("bad-address", "the member's address is not valid UTF-8") from error
     if not address.isprintable() or not address:
-        raise ConsensusError("bad-address", "empty or not printable")
+        raise ConsensusError(
+            "bad-address", "the member's address is empty or has unprintable characters"
+        )
     shard_tokens, share_permille, time_ms = reader.u64(), reader.u16(), reader.u64()
     if share_permille > SHARE_PERMILLE_MAX:
         raise ConsensusError("bad-share", str(share_permille))
@@ -224,7 +230,9 @@ def _read_join(reader: Reader) -> Join:
 def parse_operation(data: bytes) -> Operation:
     """Decode an operation, the inverse of `operation_bytes`; raises ConsensusError."""
     if len(data) > OPERATION_BYTES_MAX:
-        raise ConsensusError("too-large", f"operation of {len(data)} bytes")
+        raise ConsensusError(
+            "too-large", f"the operation has {len(data)} bytes; the limit is {OPERATION_BYTES_MAX}"
+        )
     if not data:
         return Null()
     reader = Reader(data)

@@ -41,13 +41,15 @@ class Validators:
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.keys) <= VALIDATORS_MAX:
-            raise ValueError(f"{len(self.keys)} validators; 1 to {VALIDATORS_MAX} can vote")
+            raise ValueError(f"a mesh needs 1 to {VALIDATORS_MAX} validators, not {len(self.keys)}")
         if list(self.keys) != sorted(set(self.keys)):
             raise ValueError("validator keys must be sorted and distinct")
         if any(len(key) != ID_BYTES for key in (self.mesh_id, *self.keys)):
-            raise ValueError("mesh id and validator keys are 32 bytes each")
+            raise ValueError("the mesh id and each validator key must be 32 bytes long")
         if not 1 <= self.interval <= INTERVAL_MAX:
-            raise ValueError(f"the stability interval is 1 to {INTERVAL_MAX}")
+            raise ValueError(
+                f"the stability interval must be between 1 and {INTERVAL_MAX}, not {self.interval}"
+            )
 
     @property
     def n(self) -> int:

@@ -73,7 +73,7 @@ class Vote:
 
 
 def read_vote(kind: VoteKind, reader: Reader) -> Vote:
-    """Take the rest of a vote off the reader, after its kind byte."""
+    """Read the rest of a vote, after its kind byte."""
     return Vote(kind, *reader.unpack(_WIRE_AFTER_KIND))
 
 

@@ -1,5 +1,4 @@
-"""Retransmission and state transfer. PBFT assumes reliable links, which the network does not
-offer.
+"""Retransmission and state transfer, which provide the reliable links that PBFT assumes.
 
 Every replica reports its progress in STATUS, and peers that are further on answer with what it
 lacks (Castro's thesis, 5.2): decided operations with their certificates, a snapshot with its
@@ -244,7 +243,7 @@ def _send_votes(core: Core, peer: bytes, status: Status) -> None:
         vote = core.safety.recall(VoteKind.PRE_PREPARE, view=core.view, sequence=sequence)
         if vote is not None and not flags & SLOT_PROPOSED and sequence not in core.plan:
             body = core.body(vote.digest)
-            assert body is not None, "a primary holds what it proposed"
+            assert body is not None, "a primary must have the operation that it proposed"
             core.send(peer, PrePrepare(vote, body))
         prepare = core.safety.recall(VoteKind.PREPARE, view=core.view, sequence=sequence)
         if prepare is not None and not flags & SLOT_PREPARED:

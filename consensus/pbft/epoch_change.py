@@ -49,10 +49,14 @@ def learn_epoch(core: Core, link: EpochLink) -> None:
     """Store a proved epoch permanently, if it is new to us."""
     number = link.record.number
     if number > core.epochs.last:
-        assert link.certificate.sequence == link.record.start, "an epoch starts where it is proved"
+        assert link.certificate.sequence == link.record.start, (
+            "an epoch must start at the sequence of its certificate"
+        )
         core.epochs.append(link)
         core.persist(f"epoch/{number:08d}", link.to_bytes())
-    assert core.epochs.record(number) == link.record, "two epochs of one number were certified"
+    assert core.epochs.record(number) == link.record, (
+        "two different epochs with the same number were certified"
+    )
 
 
 def begin_epoch(core: Core, link: EpochLink) -> None:

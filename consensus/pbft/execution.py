@@ -1,8 +1,8 @@
 """After the commit: execute in order, vote STABLE, move the watermark (PBFT 4.2 end, 4.3).
 
 A stability point is PBFT's own log checkpoint: after every K-th sequence each replica signs the
-digest of its ledger, and Q such signatures let everybody forget the log up to there. The word
-checkpoint is the model's alone.
+digest of its ledger, and Q such signatures let everybody forget the log up to there. In Shoal,
+"checkpoint" always means a model checkpoint.
 
 There are two traps. A replica that restarts after executing such a sequence must repeat its STABLE
 vote, or a mesh with exactly Q replicas alive never moves its window. And a replica must adopt a
@@ -134,7 +134,9 @@ def adopt_stability(core: Core, certificate: Certificate) -> None:
     if snapshot is None:
         # The snapshot has been dropped meanwhile; a later certificate will do.
         return
-    assert ledger_digest(snapshot) == certificate.digest, "our ledger differs from a quorum's"
+    assert ledger_digest(snapshot) == certificate.digest, (
+        "this node's ledger differs from the one that a quorum certified"
+    )
     _move_watermark(core, certificate, snapshot)
 
 

@@ -268,7 +268,9 @@ def encode(message: Message) -> bytes:
 def decode(data: bytes) -> Message:
     """Decode a message; raises ConsensusError and nothing else."""
     if len(data) > MESSAGE_BYTES_MAX:
-        raise ConsensusError("too-large", f"message of {len(data)} bytes")
+        raise ConsensusError(
+            "too-large", f"the message has {len(data)} bytes; the limit is {MESSAGE_BYTES_MAX}"
+        )
     reader = Reader(data)
     message = _read_message(reader.u8(), reader, data)
     reader.end()
@@ -298,7 +300,10 @@ def _read_message(kind: int, reader: Reader, data: bytes) -> Message:
             return Stability(read_certificate(reader), reader.blob(LEDGER_BYTES_MAX))
         case _ if kind == _REQUEST:
             if len(data) - 1 > OPERATION_BYTES_MAX:
-                raise ConsensusError("too-large", "requested operation")
+                raise ConsensusError(
+                    "too-large",
+                    f"the requested operation is larger than {OPERATION_BYTES_MAX} bytes",
+                )
             return Request(reader.take(len(data) - 1))
         case _ if kind == _EPOCHS:
             links = tuple(
@@ -310,7 +315,7 @@ def _read_message(kind: int, reader: Reader, data: bytes) -> Message:
 
 
 def read_view_change(reader: Reader) -> ViewChange:
-    """Take one VIEW-CHANGE off the reader; raises ConsensusError."""
+    """Read one VIEW-CHANGE; raises ConsensusError."""
     return ViewChange(
         epoch=reader.u64(),
         view=reader.u64(),

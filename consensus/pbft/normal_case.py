@@ -3,7 +3,7 @@
 One function per transition. Each one checks everything before it changes anything, so refusing has
 no side effects, and ends by checking whether the next transition is now possible.
 
-A PREPARE means "I hold this operation and have promised this slot to it". It is not a judgement of
+A PREPARE means "I hold this operation and have reserved this slot for it". It is not a judgement of
 the operation: only the deterministic, stateless part of validity is checked (ADR 0002).
 """
 
@@ -62,7 +62,7 @@ def _propose_one(core: Core, digest: bytes, operation: bytes) -> None:
 
 
 def on_pre_prepare(core: Core, message: PrePrepare) -> None:
-    """Handle the primary's PRE-PREPARE: promise it the slot and send PREPARE."""
+    """Handle the primary's PRE-PREPARE: reserve the slot for it and send PREPARE."""
     vote = message.vote
     _require_current(core, vote)
     if vote.signer != core.proposer(vote.sequence):
@@ -128,7 +128,11 @@ def _depose(core: Core, known: Vote, other: Vote) -> None:
 def _require_current(core: Core, vote: Vote) -> None:
     """Raise ConsensusError unless the proposal is of the current view and inside the window."""
     if vote.view != core.view or not core.active:
-        raise ConsensusError("other-view", f"{vote.view}, ours is {core.view}")
+        raise ConsensusError(
+            "other-view",
+            f"the message is for view {vote.view}, but this node is in view {core.view} or "
+            "changing views",
+        )
     if not core.in_window(vote.sequence):
         raise ConsensusError("outside-window", str(vote.sequence))
 
@@ -160,9 +164,11 @@ def adopt_plan(core: Core) -> None:
             break
         decision = core.decisions.get(sequence)
         if decision is not None and decision.certificate.digest != digest:
-            # A late NEW-VIEW, or a lying primary's second one, may differ from what was decided in
-            # this view or a later one, but never from a decision of an earlier view.
-            assert decision.certificate.view >= core.view, "agreement is broken"
+            # A late NEW-VIEW, or a Byzantine primary's second one, may differ from what was decided
+            # in this view or a later one, but never from a decision of an earlier view.
+            assert decision.certificate.view >= core.view, (
+                "a NEW-VIEW contradicts a decision of an earlier view"
+            )
             continue
         primary = core.validators.leader(core.view)
         epoch = core.validators.epoch

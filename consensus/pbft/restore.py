@@ -56,7 +56,7 @@ def build_core(
     if core.safety is not None:
         core.safety.restore(rows)
     elif not config.observes:
-        # It voted until it followed the log without a vote, and no longer does.
+        # It was a validator, but lost its vote while it was only following the log.
         for key in own:
             if key.startswith("vote/"):
                 core.persist(key, None)
@@ -113,7 +113,7 @@ def _restore_log(core: Core, rows: Mapping[str, bytes]) -> None:
         core.decisions[sequence] = Decision(certificate, body, result)
         if sequence > core.low:
             again = core.ledger.execute(sequence, parse_operation(body), operation_digest(body))
-            assert again == result, "execution is deterministic"
+            assert again == result, "executing a stored decision again gave a different result"
             if sequence % core.interval == 0:
                 core.keep_snapshot()
 

@@ -1,10 +1,9 @@
-"""SafetyRules: the only holder of the signing key, and the memory of every vote made with it.
+"""SafetyRules: the only holder of the signing key, and the record of every vote made with it.
 
 A validator that signs two different digests for one (kind, epoch, view, sequence) is Byzantine,
 whatever its intention. So all signatures are made here, and each vote is stored in the same
-transaction as the step that sends it. Asking for a vote again returns the old signature or fails
-an assertion, never a different vote. At a restart the rows are loaded before anything else
-happens.
+transaction as the step that sends it. Asking for a vote again returns the old signature or fails an
+assertion, never a different vote. At a restart the rows are loaded before anything else happens.
 """
 
 from collections.abc import Callable, Mapping
@@ -34,7 +33,9 @@ class SafetyRules:
         """Sign a vote, or return the one already made; asking for a different digest is a bug."""
         known = self._votes.get((kind, view, sequence))
         if known is not None:
-            assert known.digest == digest, f"second {kind.name} in view {view} at {sequence}"
+            assert known.digest == digest, (
+                f"conflicting {kind.name} vote in view {view} at sequence {sequence}"
+            )
             return known
         unsigned = Vote(kind, self._validators.epoch, view, sequence, digest, self.me, b"")
         signature = self._sign(unsigned.signed_bytes(self._validators.mesh_id))
@@ -79,7 +80,9 @@ class SafetyRules:
             if not key.startswith(start):
                 continue
             number, kind, view, sequence = (int(part) for part in key[len(start) :].split("/"))
-            assert number <= epoch, f"there are votes of epoch {number}, and this is {epoch}"
+            assert number <= epoch, (
+                f"votes of epoch {number} are stored, but the replica is restoring epoch {epoch}"
+            )
             if number < epoch:
                 self._persist(key, None)
                 continue

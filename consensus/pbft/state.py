@@ -50,7 +50,7 @@ class Config:
 
     def __post_init__(self) -> None:
         if not 4 <= self.timeout_ms <= self.timeout_cap_ms:
-            raise ValueError("timeout_ms is between 4 and timeout_cap_ms")
+            raise ValueError("timeout_ms must be between 4 and timeout_cap_ms")
 
 
 @dataclass(slots=True)
@@ -246,9 +246,10 @@ class Core:
         self.outbox.add(Send(peer, encode(message)))
 
     def accuse(self, kind: str, signer: int, first: Message, second: Message | None) -> None:
-        """Report evidence, once per kind and validator, so that a liar cannot fill our disk.
+        """Report evidence, once per kind and validator, so that a Byzantine node cannot fill our
+        disk.
 
-        If two signed messages prove the lie, propose to evict the signer.
+        If two signed messages prove the fault, propose to evict the signer.
         """
         if (kind, signer) in self.accused:
             return

@@ -197,7 +197,9 @@ def require_new_view(core: Core, message: NewView) -> None:
             signature,
         )
         if not vote.verified_by(core.verifier):
-            raise ConsensusError("bad-signature", "new-view proposal")
+            raise ConsensusError(
+                "bad-signature", "a proposal in the NEW-VIEW has an invalid signature"
+            )
 
 
 def enter_view(core: Core, message: NewView) -> None:

@@ -31,16 +31,21 @@ def split_address(address: str) -> tuple[str, int]:
     """Split "host:port" or "[v6]:port"; raises ValueError for anything else."""
     host, separator, port = address.rpartition(":")
     if not (separator and host and port.isascii() and port.isdigit() and int(port) <= 65535):
-        raise ValueError(f'"{address}" is not host:port, like {DEFAULT_LISTEN}')
+        raise ValueError(
+            f'"{address}" is not a valid address; use host:port, such as {DEFAULT_LISTEN}'
+        )
     if host.startswith("[") and host.endswith("]"):
         return host[1:-1], int(port)
     if ":" in host:
-        raise ValueError(f'"{address}": write an IPv6 address as [{host}]:{port}')
+        raise ValueError(
+            f'"{address}" is not a valid address; write an IPv6 address in brackets, as in '
+            f"[{host}]:{port}"
+        )
     return host, int(port)
 
 
 def bracketed(host: str) -> str:
-    """Return a host as it stands in front of a port: an IPv6 address with brackets."""
+    """Format a host for use before a port, with brackets around an IPv6 address."""
     return f"[{host}]" if ":" in host and not host.startswith("[") else host
 
 
@@ -72,7 +77,10 @@ def split_peer(text: str) -> tuple[bytes, str]:
     """Split "ID@host:port" into id and address; raises ValueError for anything else."""
     node_id, separator, address = text.rpartition("@")
     if not separator:
-        raise ValueError(f'"{text}" is not ID@host:port; `shoal identity show` shows a node\'s id')
+        raise ValueError(
+            f'"{text}" is not of the form ID@host:port; `shoal identity show` prints the id of a '
+            "node"
+        )
     split_address(address)
     return parse_node_id(node_id), address
 
@@ -93,6 +101,9 @@ def port_above(address: str, above: int, *, host: str = "") -> str:
     """
     own, port = split_address(address)
     if port + above > 65535:
-        raise ValueError(f"there is no port {above} above {port}: set the address explicitly")
+        raise ValueError(
+            f"port {port} + {above} is above 65535; choose a lower port, or set the address "
+            "explicitly"
+        )
     name = host or bracketed(own)
     return f"{name}:{port + above if port else 0}"

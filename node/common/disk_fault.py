@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from types import ModuleType
 
 _WHAT = {
-    errno.ENOSPC: "the disk is full; free some space, then start it again",
-    errno.EDQUOT: "the disk quota is used up; free some space, then start it again",
-    errno.EROFS: "the disk is read-only; mount it for writing, then start it again",
+    errno.ENOSPC: "the disk is full; free some space and try again",
+    errno.EDQUOT: "the disk quota is used up; free some space and try again",
+    errno.EROFS: "the disk is read-only; remount it writable and try again",
 }
 
 
@@ -18,11 +18,11 @@ def disk_fault(error: BaseException) -> str:
     for each in _behind(error, seen=set()):
         if isinstance(each, OSError) and each.errno in _WHAT:
             return f"{each.filename}: {_WHAT[each.errno]}" if each.filename else _WHAT[each.errno]
-        # Python's own words, also where another library looks for one when it is loaded.
+        # Python's own message, also raised when another library looks for one on import.
         if isinstance(each, FileNotFoundError) and "usable temporary directory" in str(each):
-            return "nothing can be written to /tmp: the disk is full or read-only; free some space"
-        if sqlite is not None and (said := _of_sqlite(each, sqlite)):
-            return said
+            return "cannot write to /tmp, because the disk is full or read-only; free some space"
+        if sqlite is not None and (fault := _of_sqlite(each, sqlite)):
+            return fault
     return ""
 
 
@@ -32,14 +32,14 @@ def _of_sqlite(error: BaseException, sqlite: ModuleType) -> str:
     if isinstance(error, sqlite.ReadOnlyError):
         return _WHAT[errno.EROFS]
     if isinstance(error, sqlite.IOError | sqlite.CantOpenError):
-        # Also where there is no room for the files that it keeps beside its own.
-        why = "the disk may be full, failing or closed to this user"
+        # SQLite also reports this if there is no space for its auxiliary files.
+        why = "the disk may be full or failing, or this user may lack write permission"
         return f"the database cannot be written ({error}); {why}"
     return ""
 
 
 def _behind(error: BaseException, seen: set[int]) -> Iterator[BaseException]:
-    """The exception, those in it if it is a group, and those that led to it."""
+    """Yield the exception, its members if it is a group, and its causes."""
     if id(error) in seen:
         return
     seen.add(id(error))

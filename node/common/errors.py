@@ -13,7 +13,7 @@ DAMAGED = 4
 # Findings of `shoal doctor`, which has itself succeeded.
 WARNINGS = 5
 PROBLEMS = 6
-# A full or read-only disk: worth another start once there is room.
+# A full or read-only disk: worth restarting once there is space.
 NO_SPACE = 7
 INTERRUPTED = 130
 
@@ -24,10 +24,10 @@ MESSAGE_MAX = 1200
 
 def one_line(text: str) -> str:
     """Reduce text from files or other machines to one line without escape sequences."""
-    shown = "".join(each if each.isprintable() else " " for each in text)
-    if len(shown) <= MESSAGE_MAX:
-        return shown
-    return f"{shown[: MESSAGE_MAX // 2]} ... {shown[-MESSAGE_MAX // 2 :]}"
+    printable = "".join(each if each.isprintable() else " " for each in text)
+    if len(printable) <= MESSAGE_MAX:
+        return printable
+    return f"{printable[: MESSAGE_MAX // 2]} ... {printable[-MESSAGE_MAX // 2 :]}"
 
 
 class UserError(Exception):

@@ -14,7 +14,7 @@ _PORTS_TRIED = 1000
 # Below the range of ephemeral ports, so that no outgoing connection takes one meanwhile.
 CHANCE_PORTS = range(16_000, 32_000)
 _LISTENERS = (0, JOIN_PORT_ABOVE, INSPECT_PORT_ABOVE, METRICS_PORT_ABOVE)
-# Only the first quarter of each block is given out: the rest is for those nodes' other listeners.
+# Only the first quarter of each block is handed out; the rest is for those nodes' other listeners.
 _BLOCK = len(_LISTENERS) * JOIN_PORT_ABOVE
 
 
@@ -23,25 +23,30 @@ def free_address() -> str:
     for port in range(_FIRST_PORT, _FIRST_PORT + _PORTS_TRIED):
         if _is_free(port):
             return f"127.0.0.1:{port}"
-    raise UserError(f"no free port from {_FIRST_PORT} up; choose one with --listen HOST:PORT")
+    raise UserError(
+        f"no port from {_FIRST_PORT} upwards is free; choose an address with --listen HOST:PORT"
+    )
 
 
 def free_ports(count: int) -> list[int]:
     """Return `count` consecutive loopback ports that nodes can listen on now.
 
-    A port comes again only after all others have, since its node may not have started yet.
+    A port is reused only after all others have been, since its node may not have started yet.
     """
     ports: list[int] = []
     for port in islice(_in_turn(), len(CHANCE_PORTS) + count):
         ports = [*ports, port] if port % _BLOCK < JOIN_PORT_ABOVE and _is_free(port) else []
         if len(ports) == count:
             return ports
-    raise UserError(f"no {count} consecutive ports are free from {CHANCE_PORTS[0]} up")
+    raise UserError(
+        f"cannot find {count} consecutive free ports from {CHANCE_PORTS[0]} upwards; stop other "
+        "nodes or start fewer"
+    )
 
 
 @cache
 def _in_turn() -> Iterator[int]:
-    """All ports again and again, from a random one, so that two processes seldom meet."""
+    """Cycle through all ports from a random start, so that two processes rarely collide."""
     return islice(cycle(CHANCE_PORTS), random.SystemRandom().randrange(len(CHANCE_PORTS)), None)
 
 

@@ -18,7 +18,7 @@ class Port(StrEnum):
     UNKNOWN_NAME = "unknown-name"
 
 
-# What a network or a name server that comes later changes by itself.
+# Failures that may resolve themselves once the network or DNS comes up.
 MAY_PASS = (Port.NOT_OURS, Port.UNKNOWN_NAME)
 
 

@@ -9,7 +9,7 @@ from shoal.node.common.errors import UserError
 
 # Two processes with torch loaded, without a model.
 PROCESSES_BYTES = 1 << 30
-# Bytes per parameter: live anchor, residual, and a cut while it is worked out (12); memory shared
+# Bytes per parameter: live anchor, residual, and a cut while it is computed (12); memory shared
 # between the node's processes, of which a quarter is hardly ever in use (16); weights, gradients
 # and two moments on the device that trains (16). benchmarks/sizes.py measures their sum.
 NODE_BYTES, SHARED_BYTES, TRAINING_BYTES = 12, 16, 16
@@ -22,8 +22,11 @@ _LIMITS = {
 
 @dataclass(frozen=True, slots=True)
 class MemoryFacts:
-    """Bytes. available: without swapping; limit: of this container, 0 for none; shared_*: of
-    /dev/shm, 0 if there is none."""
+    """Memory sizes in bytes.
+
+    available: without swapping; limit: of this container, 0 for none; shared_*: of /dev/shm, 0 if
+    there is none.
+    """
 
     total: int
     available: int
@@ -33,7 +36,7 @@ class MemoryFacts:
 
     @property
     def usable(self) -> int:
-        """What this machine or container has."""
+        """The total memory of this machine or container."""
         return min(self.total, self.limit or self.total)
 
 
@@ -80,9 +83,9 @@ def require_memory(parameters: int) -> None:
     # A small model may get by with less for the processes themselves.
     if needed - PROCESSES_BYTES > usable:
         raise UserError(
-            f"the model has {parameters:,} parameters to train, for which a node needs about "
-            f"{gib(needed)} of memory, and this machine has {gib(usable)}; use a machine with "
-            "more, or a mesh that trains a smaller model or adapters"
+            f"training {parameters:,} parameters needs about {gib(needed)} of memory, but this "
+            f"machine has {gib(usable)}; use a machine with more memory, or a mesh that trains a "
+            "smaller model or LoRA adapters"
         )
 
 

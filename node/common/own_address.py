@@ -19,10 +19,10 @@ _INNER = ("docker", "br-", "veth", "virbr", "cni", "flannel", "podman", "lxc")
 
 
 def own_address(towards: str = "") -> str:
-    """Return the address that this machine uses on the way to a host, or else on the way out.
+    """Return the local address of the route to a host, or else of the default route.
 
-    An IPv6 address has brackets. "" if there is no way, or only to this machine. Without a way out,
-    as in a network of its own, it is the address in that network.
+    An IPv6 address has brackets. The result is "" if there is no route, or only a loopback one.
+    Without a default route, as in an isolated network, it is the address in that network.
     """
     ways = _ELSEWHERE
     if towards:

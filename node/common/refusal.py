@@ -1,4 +1,4 @@
-"""Why a node last refused to start or ended itself, kept in its directory for whoever asks."""
+"""The reason why a node last refused to start or stopped, stored in its directory."""
 
 import json
 import time
@@ -13,24 +13,24 @@ NAME = "refusal.json"
 
 @contextmanager
 def kept_in(directory: Path) -> Iterator[None]:
-    """Write down the UserError that ends the block."""
+    """Record the UserError that ends the block."""
     try:
         yield
     except UserError as error:
         left = {"time_s": round(time.time()), "exit_code": error.exit_code, "why": str(error)}
-        # A disk that takes nothing more is what the error is about, or soon noticed.
+        # If the disk is full, either this error reports it or the next write will.
         with suppress(OSError):
             (directory / NAME).write_text(json.dumps(left) + "\n", encoding="utf-8")
         raise
 
 
 def forget(directory: Path) -> None:
-    """The node has started."""
+    """Clear the recorded error once the node has started."""
     (directory / NAME).unlink(missing_ok=True)
 
 
 def last_refusal(directory: Path) -> str:
-    """Return why the last start ended, "" if nothing is written down."""
+    """Return why the last run ended, or "" if no error is recorded."""
     try:
         left = json.loads((directory / NAME).read_text(encoding="utf-8"))
         return str(left["why"])

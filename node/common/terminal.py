@@ -22,9 +22,9 @@ def fitted(view: RenderableType, console: Console) -> RenderableType:
     lines = console.render_lines(view, pad=False)
     if len(lines) <= console.height:
         return view
-    room = console.height - 1
-    kept = [each for line in lines[:room] for each in (*line, Segment.line())]
-    note = f"{len(lines) - room} more lines: make the window taller, or omit --watch"
+    height = console.height - 1
+    kept = [each for line in lines[:height] for each in (*line, Segment.line())]
+    note = f"{len(lines) - height} more lines: make the window taller, or omit --watch"
     return Group(Segments(kept), Text(note, style="dim"))
 
 

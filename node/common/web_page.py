@@ -1,8 +1,8 @@
 """Pages that a command serves to a browser: static files and the look that they share.
 
-The policy lets a page run nothing but its own files and ask nobody else. What peers, people and
-models wrote is inserted as text; the policy blocks markup anyway, including `innerHTML` (trusted
-types).
+The content security policy lets a page run only its own files and contact no other server. Content
+from peers, users and models is inserted as text; the policy blocks markup anyway, including
+`innerHTML` (trusted types).
 """
 
 from pathlib import Path

@@ -160,7 +160,7 @@ class Node:
             join_address=addresses.join_advertised,
             meters=self.meters,
             boot=self._database.boots,
-            heard=self.member.voting.seen_votes,
+            seen_votes=self.member.voting.seen_votes,
             admitted=AdmittedPeers(self._identity, selection.admitted),
             on_up=lambda peer: self.driver.feed(LinkUp(peer)),
             on_down=lambda peer: self.driver.feed(LinkDown(peer)),

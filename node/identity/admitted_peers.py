@@ -1,4 +1,4 @@
-"""Whose connections the transport accepts: the current members only.
+"""TLS credentials that accept connections from current members only.
 
 gRPC asks for the roots before each handshake, from its own threads. It gets an immutable snapshot,
 or "unchanged", which keeps a handshake at 2 ms whatever the number of members. A new snapshot also
@@ -21,7 +21,7 @@ log = structlog.get_logger()
 
 # Seconds between checks of the members and of the leaf's age.
 REFRESH_INTERVAL_S = 0.5
-# More than this is not the clock's usual correction.
+# A clock that goes back by more than this was reset, not merely adjusted.
 SET_BACK_S = 60.0
 
 
@@ -85,20 +85,20 @@ class AdmittedPeers:
 
     def _renew(self) -> None:
         leaf, now = self._snapshot.leaf, self._clock()
-        # If the clock was ahead and has been put right, others do not accept the old one yet.
+        # If the clock was ahead and has been corrected, peers see the old leaf as not yet valid.
         if now >= leaf.rotate_at or now < leaf.issued_at - SET_BACK_S:
             leaf = issue_leaf(self.identity, now)
             log.info("leaf.rotated", good_until=int(leaf.not_after))
-        elif self._wanted() == self._snapshot.ids:
+        elif self._current_ids() == self._snapshot.ids:
             return
         self._snapshot = self._take(leaf)
 
-    def _wanted(self) -> frozenset[bytes]:
+    def _current_ids(self) -> frozenset[bytes]:
         # Includes its own id for its operator, whose commands use the node's key.
         return frozenset({*self._members(), self.identity.node_id})
 
     def _take(self, leaf: Leaf) -> Snapshot:
-        ids = self._wanted()
+        ids = self._current_ids()
         return Snapshot(leaf, ids, b"".join(map(trust_anchor, sorted(ids))))
 
     def mutual_credentials(self) -> grpc.ServerCredentials:

@@ -1,9 +1,10 @@
 """Tell the processes of one key apart: only one at a time may take part.
 
 Each start signs a boot: the count of starts in its directory, and a nonce. A later boot replaces an
-earlier one whose process no longer answers. While it does, or with the same count, the newcomer is
-refused: its directory is a copy, or a backup that does not know what the key has signed since.
-Nobody is evicted for that: only contradicting votes do harm, and those prove themselves.
+earlier one whose process no longer answers. While it does, or with the same count, the new process
+is refused: its directory is a copy, or a backup that does not know what the key has signed since.
+This is no reason for eviction: only conflicting votes do harm, and those are evidence in
+themselves.
 """
 
 import secrets
@@ -21,15 +22,16 @@ class Boots:
     """This process's signed boot, and the newest one that each peer has sent."""
 
     def __init__(
-        self, identity: Identity, mesh_id: bytes, count: int, heard: SeenVotes | None = None
+        self, identity: Identity, mesh_id: bytes, count: int, seen_votes: SeenVotes | None = None
     ) -> None:
-        """count: starts of this key so far; heard: keeps the newest boots of others."""
+        """count: how often this key has started; seen_votes: stores the newest boots of other
+        members."""
         self._mesh_id = mesh_id
         self._identity = identity
-        self._heard = heard or SeenVotes({})
+        self._seen_votes = seen_votes or SeenVotes({})
         self._known = {
             boot.node_id: (boot, statement)
-            for statement in self._heard.starts()
+            for statement in self._seen_votes.starts()
             if (boot := parse_boot(statement, mesh_id)) is not None
         }
         self.begin(count)
@@ -41,8 +43,8 @@ class Boots:
         self._mine = mine
         # The boot of a process that has replaced this one.
         self.successor: Boot | None = None
-        # That of another one with which a peer has explained its refusal. Anybody may show an old
-        # boot, so it means something only if all peers refuse this process.
+        # The boot of another process, which a peer cited when it refused this one. Anybody can
+        # replay an old boot, so it matters only if all peers refuse this process.
         self.rival: Boot | None = None
 
     def newest(self, peer: bytes) -> bytes:
@@ -54,7 +56,7 @@ class Boots:
         boot = self._other(statement)
         return boot.count if boot is not None and boot.count >= self._mine.count else 0
 
-    def shown(self, statement: bytes) -> None:
+    def note_rival(self, statement: bytes) -> None:
         """Record the boot that a peer sent as proof when it refused this process."""
         boot = self._other(statement)
         if boot is None:
@@ -73,23 +75,31 @@ class Boots:
     def check(self, peer: bytes, statement: bytes, *, answers: bool) -> bool:
         """Return whether a process replaces another one with the same key.
 
-        answers: whether the process with the newest known boot of this peer still does. Raises
-        PeerError for one that may not take part beside it.
+        answers: whether the process with this peer's newest known boot still responds. Raises
+        PeerError for a process that may not run alongside it.
         """
         boot = parse_boot(statement, self._mesh_id)
         if boot is None or boot.node_id != peer:
-            raise PeerError("bad-signature", "the boot of a link")
+            raise PeerError("bad-signature", "the peer's signed start record is invalid")
         known, proof = self._known.get(peer, (boot, statement))
         if boot.nonce == known.nonce:
             self._learn(boot, statement)
             return False
         if boot.count < known.count:
-            raise PeerError("stale-boot", f"{short(peer)} has restarted since", proof=proof)
+            raise PeerError(
+                "stale-boot",
+                f"node {short(peer)} has restarted since this process began",
+                proof=proof,
+            )
         if answers and boot.count > known.count:
-            raise PeerError("key-in-use", f"{short(peer)} runs already", proof=proof)
-        # Of two that have started at once, everybody keeps the same one.
+            raise PeerError(
+                "key-in-use",
+                f"another process is already running as node {short(peer)}",
+                proof=proof,
+            )
+        # If two processes start at the same time, every member keeps the same one.
         if boot.count == known.count and not (answers and boot.nonce < known.nonce):
-            why = f"another process of {short(peer)} had this start number"
+            why = f"another process of node {short(peer)} has the same start count"
             raise PeerError("two-processes", why, proof=proof)
         self._learn(boot, statement)
         return True
@@ -97,4 +107,4 @@ class Boots:
     def _learn(self, boot: Boot, statement: bytes) -> None:
         if self.newest(boot.node_id) != statement:
             self._known[boot.node_id] = (boot, statement)
-            self._heard.note_start(boot.node_id, statement)
+            self._seen_votes.note_start(boot.node_id, statement)

@@ -160,9 +160,9 @@ def read_leaf(pem: bytes) -> Presented:
     except _UNREADABLE as error:
         raise PeerError("bad-certificate", str(error) or type(error).__name__) from None
     if list(names) != [x509.DNSName(host_name(node_id))]:
-        raise PeerError("bad-certificate", "a leaf for another name than its issuer's")
+        raise PeerError("bad-certificate", "the TLS certificate's name does not match its issuer")
     if not verify(node_id, signed, signature):
-        raise PeerError("bad-certificate", "the signature of a leaf")
+        raise PeerError("bad-certificate", "the TLS certificate has an invalid signature")
     return Presented(
         node_id,
         certificate.not_valid_before_utc.timestamp(),

@@ -46,7 +46,7 @@ def parse_id_text(text: str) -> bytes:
     except binascii.Error:
         node_id = b""
     if len(node_id) != ID_BYTES or id_text(node_id) != text:
-        raise ValueError("not a node id in 52 characters of base32")
+        raise ValueError("a node id must be 52 characters of base32")
     return node_id
 
 
@@ -80,7 +80,7 @@ class Identity:
         try:
             return crypto_scalarmult(private, crypto_sign_ed25519_pk_to_curve25519(other))
         except CryptoError:
-            # Not a key, so nobody owns it.
+            # Not a valid public key, so no owner can share the secret.
             return os.urandom(32)
 
     def certify(self, builder: x509.CertificateBuilder) -> x509.Certificate:
@@ -103,7 +103,7 @@ class Identity:
         except (TypeError, UnsupportedAlgorithm) as error:
             raise ValueError(str(error)) from None
         if not isinstance(key, Ed25519PrivateKey):
-            raise ValueError("not an Ed25519 key")
+            raise ValueError("the key is not an Ed25519 key")
         return cls(key)
 
     @classmethod
@@ -145,19 +145,22 @@ class Identity:
             pem = path.read_bytes()
         except FileNotFoundError:
             raise UserError(
-                f"no identity key at {path}; create a node with `shoal init` or `shoal join`"
+                f"there is no identity key at {path}; create a node with `shoal init` or `shoal "
+                "join`"
             ) from None
         except OSError as error:
             raise UserError(f"the identity key {path} cannot be read: {error.strerror}") from None
         if mode & 0o077:
-            raise UserError(f"the identity key {path} is open to others; run: chmod 600 {path}")
+            raise UserError(
+                f"the identity key {path} is accessible to other users; run: chmod 600 {path}"
+            )
         try:
             key = serialization.load_pem_private_key(pem, password=None)
         except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):
             raise DamagedError(
-                f"the identity key {path} is damaged; restore it from your copy: rm {path}, and "
-                f"`shoal identity import FILE {path.parent}`. Without a copy replace the node: "
-                "`shoal replace` on a member, and `shoal join` here"
+                f"the identity key {path} is damaged. To restore it from a backup, run `rm "
+                f"{path}` and `shoal identity import FILE {path.parent}`. Without a backup, "
+                "replace the node: run `shoal replace` on another member and `shoal join` here"
             ) from None
         if not isinstance(key, Ed25519PrivateKey):
             raise DamagedError(f"the identity key {path} is not an Ed25519 key")

@@ -29,8 +29,8 @@ def backup_warnings(directory: Path, node_id: bytes) -> list[str]:
     if noted == node_id.hex():
         return []
     return [
-        "this node's key has no backup, and without the key its membership is lost; make one on "
-        f"another disk: shoal identity export {directory} FILE"
+        "this node's key has no backup, and losing the key means losing the membership; back it "
+        f"up to another disk with: shoal identity export {directory} FILE"
     ]
 
 
@@ -42,13 +42,15 @@ def export_key(directory: Path, target: Path, passphrase: str) -> Identity:
     try:
         descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
-        raise UserError(f"{target} already exists; name a new file") from None
+        raise UserError(f"{target} already exists; choose a new file name") from None
     with os.fdopen(descriptor, "wb") as file:
         file.write(identity.encrypted(passphrase.encode()))
         file.flush()
         os.fsync(file.fileno())
     if _read(target, passphrase).node_id != identity.node_id:
-        raise DamagedError(f"{target} does not hold what was written to it; try another disk")
+        raise DamagedError(
+            f"the backup {target} differs from what was written to it; try another disk"
+        )
     (directory / BACKUP_NAME).write_text(f"{identity.node_id.hex()}\n", encoding="ascii")
     return identity
 

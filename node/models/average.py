@@ -48,8 +48,8 @@ def average(
     parts = list(checkpoint_directories(directory).values())[-last:]
     if len(parts) < 2:
         raise UserError(
-            f"{directory} has {len(parts)} complete checkpoints, a mean needs two; wait for the "
-            "next one, or name a node's directory"
+            f"{directory} has {len(parts)} complete checkpoints, but averaging needs at least "
+            "two; pass a node directory, or wait for the next checkpoint"
         )
     proofs = prove(parts, trust, tell)
     with appearing_whole(target) as made:
@@ -64,12 +64,12 @@ def average(
 def require_new(target: Path) -> None:
     """Raise UserError if `target` exists."""
     if target.exists():
-        raise UserError(f"{target} already exists; name a new directory")
+        raise UserError(f"{target} already exists; choose a new output directory")
 
 
 @contextmanager
 def appearing_whole(target: Path) -> Iterator[Path]:
-    """Yield a directory that becomes `target` at the end, or is deleted after an error."""
+    """Yield a temporary directory that is renamed to `target` on success and deleted on error."""
     target.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=f".{target.name}.") as scratch:
         made = Path(scratch) / "made"

@@ -1,7 +1,7 @@
-"""Models that `shoal serve` offers beside a node's own, to compare them: `--also NAME=DIR`.
+"""Extra models that `shoal serve --also NAME=DIR` offers for comparison with a node's own.
 
-Each is opened once, and stays. A certified checkpoint is verified; others, like the model that a
-training began with or a result of `shoal compress`, are taken as they are.
+Each is loaded once and stays in memory. A certified checkpoint is verified; other models, such as
+the base model or a result of `shoal compress`, are loaded without verification.
 """
 
 import re
@@ -21,7 +21,7 @@ from shoal.training.compress import low_rank
 from shoal.training.model import count_parameters
 
 OTHERS_MAX = 7
-# Of each parameter: four for torch, and at most four for llama.cpp.
+# Bytes per parameter: four for torch, and at most four for llama.cpp.
 BYTES_EACH = 8
 _NAMED = re.compile(r"([\w.:/-]{1,64})=(.+)", re.ASCII)
 
@@ -29,21 +29,27 @@ _NAMED = re.compile(r"([\w.:/-]{1,64})=(.+)", re.ASCII)
 def places(named: Sequence[str]) -> dict[str, Path]:
     """Parse values of `--also`; DIR may be hub:MODEL.
 
-    Raises UserError, also if there is no model, before any is opened.
+    Raises UserError for an invalid value or a missing model, before any model is loaded.
     """
     if len(named) > OTHERS_MAX:
-        raise UserError(f"at most {OTHERS_MAX} models can be served beside the node's own")
+        raise UserError(
+            f"at most {OTHERS_MAX} models can be served in addition to the node's own; remove "
+            "some --also options"
+        )
     found: dict[str, Path] = {}
     for each in named:
         parts = _NAMED.fullmatch(each)
         if parts is None:
             raise UserError(
-                f"--also {each}: write NAME=DIR, as in old=runs/mesh/node0/checkpoints/1"
+                f"--also {each} is not of the form NAME=DIR; for example, use "
+                "old=runs/mesh/node0/checkpoints/1"
             )
         if parts[1] in (MODEL, *found):
-            raise UserError(f"--also {each}: {parts[1]} is the name of another model")
+            raise UserError(
+                f"--also {each}: the name {parts[1]} is already in use; choose another name"
+            )
         place = local_model(Path(parts[2]))
-        assert place is not None, "there is no directory only where none is named"
+        assert place is not None, "a named model always resolves to a directory"
         if is_certified(place):
             chosen_checkpoint(place)
         found[parts[1]] = place
@@ -66,11 +72,11 @@ def open_beside(directory: Path, open_text: TextOpener, clock: Callable[[], floa
 def _require_memory(directory: Path) -> None:
     config: Mapping[str, object] = read_configuration(directory)
     if config.get("model_type") == low_rank.TYPE:
-        # It is smaller than that.
+        # Low-rank factors are smaller, so the original size is an upper bound.
         config = low_rank.original(config)
     needed, free = BYTES_EACH * count_parameters(config), memory_facts().available
     if needed > free:
         raise UserError(
-            f"{directory} needs {gib(needed)} of memory, and {gib(free)} are free; serve fewer "
-            "models at a time"
+            f"loading {directory} needs {gib(needed)} of memory, but only {gib(free)} are free; "
+            "serve fewer models at a time"
         )

@@ -11,16 +11,17 @@ from shoal.serving.scheduler import ActiveRequest, Scheduler
 
 
 class Conversation:
-    """What was said; the oldest is forgotten when the model can no longer look at all of it."""
+    """A chat history. The oldest turns are dropped when it exceeds the model's context window."""
 
     def __init__(self, scheduler: Scheduler, drawing: Mapping[str, Any]) -> None:
-        """drawing: fields of each request, like the temperature."""
+        """drawing: sampling fields for each request, such as the temperature."""
         self._scheduler = scheduler
         self._drawing = drawing
         self.messages: list[dict[str, str]] = []
 
     async def ask(self, text: str) -> AsyncGenerator[str, None]:
-        """Yield the answer in pieces that are safe to print, and remember what was written of it.
+        """Yield the answer in pieces that are safe to print, and add the generated text to the
+        history.
 
         Raises RequestError.
         """
@@ -37,10 +38,10 @@ class Conversation:
 
     async def _begin(self, messages: list[dict[str, str]]) -> ActiveRequest:
         while True:
-            given = {**self._drawing, "messages": messages, "stream": True}
+            fields = {**self._drawing, "messages": messages, "stream": True}
             try:
-                asked = check_request(ChatRequest, given)
-                return await self._scheduler.begin(asked, self._scheduler.context.chance())
+                request = check_request(ChatRequest, fields)
+                return await self._scheduler.begin(request, self._scheduler.context.chance())
             except RequestError as error:
                 if error.code != TOO_LONG or len(messages) == 1:
                     raise

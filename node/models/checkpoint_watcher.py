@@ -1,5 +1,6 @@
-"""Finds, verifies and opens the certified checkpoint of a directory to use, for `shoal serve`: the
-best one, or the newest where nobody has judged any.
+"""Finds, verifies and loads the checkpoint that `shoal serve` should use.
+
+That is the best checkpoint of a directory, or the newest if none has been evaluated.
 
 The directory may be that of a training node, or one that checkpoints are copied to. Its files are
 not trusted: each checkpoint is verified by the independent implementation, and refused if it
@@ -35,7 +36,7 @@ T = TypeVar("T")
 
 
 class Opened(NamedTuple):
-    """A model that writes text. engine: None if `model` writes it itself."""
+    """A loaded language model. engine: None if `model` generates with torch."""
 
     model: TextFormat
     engine: Engine | None
@@ -45,7 +46,7 @@ class Opened(NamedTuple):
 class Open(Protocol):
     """Opens models; blocks, and raises UserError."""
 
-    # The directory of the model that adapters are for.
+    # The directory of the adapters' base model.
     base: Path | None
 
     def __call__(self, proofs: Sequence[Proof]) -> Opened:
@@ -56,7 +57,7 @@ class Open(Protocol):
 
 
 def uncertified(directory: Path, open_text: Open, clock: Callable[[], float]) -> Served:
-    """Open a model as it is."""
+    """Load a model without verifying it."""
     opened = open_text.plain(directory)
     return Served(
         model=opened.model,
@@ -97,19 +98,19 @@ class Watcher(Generic[T]):
         self._seen: object = None
 
     def first(self) -> T:
-        """Look for the first time."""
+        """Load the first checkpoint to serve."""
         served = self.look()
-        assert served is not None, "the first one is newer than none"
+        assert served is not None, "the first look always loads a checkpoint"
         return served
 
     def look(self) -> T | None:
-        """Open the checkpoint to use if it is another than the last one opened (blocks).
+        """Load the checkpoint to serve if it differs from the last one loaded (blocks).
 
-        Each is judged once, unless its files change. Raises UserError if there is none or it fails
-        verification.
+        Each is verified once, unless its files change. Raises UserError if there is none or it
+        fails verification.
         """
         while True:
-            paths = self._wanted()
+            paths = self._paths_to_load()
             with kept(paths) as here:
                 if here:
                     return self._look(paths)
@@ -122,7 +123,7 @@ class Watcher(Generic[T]):
         proofs = prove(paths, self._trust)
         newest = proofs[-1]
         height = newest.record.height
-        # What was served is better than what is older, unless the members found otherwise.
+        # Go back to an older checkpoint only if the members found it to be the best.
         is_named = self._find is chosen_checkpoint and best_height(self._directory) == height
         if height == self.height or (height < self.height and not is_named):
             return None
@@ -136,11 +137,11 @@ class Watcher(Generic[T]):
         served = self._opener(proofs, origin)
         if [_state(path) for path in paths] != seen:
             self._seen = None
-            raise DamagedError(f"{newest.directory} changed while it was being read")
+            raise DamagedError(f"{newest.directory} changed while it was being read; try again")
         self._trust, self.height = newest.mesh_id, newest.record.height
         return served
 
-    def _wanted(self) -> list[Path]:
+    def _paths_to_load(self) -> list[Path]:
         """The checkpoints to use, ascending; never empty."""
         found = self._find(self._directory)
         several = list(checkpoint_directories(self._directory).values())[-self._average :]
@@ -148,7 +149,7 @@ class Watcher(Generic[T]):
 
 
 class CheckpointWatcher(Watcher[Served]):
-    """Opens those of a language model. clock: seconds since 1970."""
+    """Loads the checkpoints of a language model. clock: seconds since 1970."""
 
     def __init__(
         self, directory: Path, *, open_text: Open, clock: Callable[[], float], **which: Any
@@ -162,7 +163,7 @@ class CheckpointWatcher(Watcher[Served]):
         return Served(**opened, origin=origin, created=int(self._clock()), name=str(name))
 
     def others(self) -> dict[str, Path]:
-        """What else is here to compare with, by name: a node's checkpoints, and their base."""
+        """Other models available for comparison, by name: the node's checkpoints and their base."""
         heights = checkpoint_directories(self._directory)
         found = {f"checkpoint-{height}": heights[height] for height in reversed(heights)}
         base = self._open_text.base
@@ -173,7 +174,7 @@ class CheckpointWatcher(Watcher[Served]):
         }
 
     def open_other(self, directory: Path) -> Served:
-        """Open one of these (blocks); raises UserError."""
+        """Load one of the models that `others` lists (blocks); raises UserError."""
         open_text, clock = self._open_text, self._clock
         if directory == open_text.base:
             return uncertified(directory, open_text, clock)
@@ -192,8 +193,7 @@ def _state(directory: Path) -> object:
 
 
 def chat_format(directory: Path, open_template: Callable[[Path], Render | None]) -> ChatFormat:
-    """Return how a checkpoint's conversations are written; raises DamagedError if its chat template
-    cannot be read."""
+    """Return a checkpoint's chat format; raises DamagedError if its template cannot be read."""
     try:
         render = open_template(directory)
     except TrainingError as error:
@@ -201,15 +201,19 @@ def chat_format(directory: Path, open_template: Callable[[Path], Render | None])
     stop = (PLAIN_CHAT_STOP,) if render is None else ()
 
     def write(messages: list[dict[str, Any]], tools: list[dict[str, Any]]) -> str:
-        asked = messages_of(messages, "messages")
+        turns = messages_of(messages, "messages")
         try:
-            prompt = (render or plain_chat)(asked, tools or None, True)
-            if tools and prompt == (render or plain_chat)(asked, None, True):
-                raise RequestError("the model's chat template has no tools", parameter="tools")
+            prompt = (render or plain_chat)(turns, tools or None, True)
+            if tools and prompt == (render or plain_chat)(turns, None, True):
+                raise RequestError(
+                    "the model's chat template does not support tools; remove them from the "
+                    "request",
+                    parameter="tools",
+                )
             return prompt
         except TemplateRefusal as error:
             raise RequestError(
-                f"the model's chat template refuses this conversation: {error}",
+                f"the model's chat template rejected this conversation: {error}",
                 parameter="messages",
             ) from None
 

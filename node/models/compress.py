@@ -1,8 +1,8 @@
-"""`shoal compress`: a smaller model from a larger one, as a directory that other programs open.
+"""`shoal compress`: shrink a model and write it as a directory that other programs can load.
 
-In this order: smaller sizes, low-rank factors, zeros, distillation from the parent, fewer bits.
-With a size to reach, the finest precision that reaches it is taken, and where none does, hidden
-values, neurons and heads leave until the file fits.
+The steps are, in order: structured pruning, low-rank factorisation, unstructured pruning,
+distillation from the parent, and quantisation. Given a target size, the highest precision that
+reaches it is used. If none does, hidden dimensions, neurons and heads are pruned until it fits.
 """
 
 import hashlib
@@ -38,30 +38,30 @@ from shoal.training.flat_model import FlatModel
 
 BUILTIN = "builtin:0/1"
 BATCH, SEQUENCE = 8, 256
-# Batches that show what matters in a model, and that measure its loss.
-SHOWN, MEASURED = 2, 2
-# For distillation, unless its steps are given.
+# The number of batches for calibration (importance scores) and for measuring the loss.
+CALIBRATION_BATCHES, EVALUATION_BATCHES = 2, 2
+# The duration of distillation, unless a number of steps is given.
 SECONDS = 120.0
-# Sequences in its steps: fewer in those of large models, or they would take a minute each, and few
-# fit into the time.
+# Large models distil with a smaller batch; otherwise each step would take a minute, and few steps
+# would fit into the time.
 LARGE, LARGE_BATCH = 30_000_000, 2
-# A model that has lost less, in nats per token, has nothing to learn from its parent.
+# Distillation is skipped if the loss rose by less than this, in nats per token.
 NOTHING_LOST = 0.01
-# For each parameter, if nothing is asked for: fewer bits alone reach it, even where most are in
-# embeddings, which keep eight and a half.
+# The default target in bytes per parameter. Quantisation alone reaches it, even if most parameters
+# are embeddings, which keep 8.5 bits.
 USUAL_BYTES = 1.1
-# A header does not count as a missed size.
+# Tolerance on the target size, to allow for the file header.
 ROUNDING = 1.005
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompressOptions:
-    """What to do. Shares are of the parameters, or of the values in the matrices for zeros.
+    """How to compress. Fractions refer to parameters, or to matrix values for `zeros`.
 
-    size: bytes to reach as a function of the parent's, or None for exactly the other steps; without
-    any, for a byte a parameter.
-    precision: None for the finest that reaches `size`. steps: of distillation; None for as many as
-    take two minutes, if the model has lost anything.
+    size: the target in bytes as a function of the parent's size, or None to apply exactly the other
+    options; without any option, the target is about one byte per parameter. precision: None for the
+    highest that reaches `size`. steps: distillation steps; None for as many as fit into two
+    minutes, if the loss has risen.
     """
 
     size: Callable[[int], float] | None = None
@@ -74,7 +74,7 @@ class CompressOptions:
 
 @dataclass(frozen=True, slots=True)
 class Compressed:
-    """What `shoal compress` has written. facts: those of compressed.json."""
+    """The result of `shoal compress`. facts: the content of compressed.json."""
 
     directory: Path
     file: Path
@@ -84,7 +84,7 @@ class Compressed:
 def compress(
     directory: Path,
     target: Path,
-    wanted: CompressOptions,
+    options: CompressOptions,
     *,
     data: str | None = None,
     base: Path | None = None,
@@ -94,47 +94,52 @@ def compress(
 ) -> Compressed:
     """Write a smaller model to `target`, a directory that does not exist yet.
 
-    directory, base, trust: as in `open_parent`. data: local text, by default that of the node, or
-    else the built-in one. Raises UserError, TrainingError, and Refused if the proof fails.
+    directory, base, trust: as in `open_parent`. data: local training data; by default the node's,
+    or else the built-in text. Raises UserError, TrainingError, and Refused if verification fails.
     """
     require_new(target)
     known = tuple(dict.fromkeys([*DTYPES, *PRECISIONS]))
-    if wanted.precision not in (None, *known):
-        raise UserError(f"there is no precision {wanted.precision}; use {', '.join(known)}")
+    if options.precision not in (None, *known):
+        raise UserError(f"unknown precision {options.precision}; use one of {', '.join(known)}")
     parent = open_parent(directory, base, trust, pick_device(device))
-    if wanted.precision in PRECISIONS[1:]:
-        # What llama.cpp cannot run is refused before all the work.
+    if options.precision in PRECISIONS[1:]:
+        # Reject a model that llama.cpp cannot run before doing any work.
         module: Any = parent.model.module
         architecture_of(by_usual_names(module.config.to_dict()))
     if parent.model.mask_token is not None:
-        raise UserError("masked models cannot be compressed yet, only those that write text")
+        raise UserError(
+            "masked language models cannot be compressed; only causal language models are supported"
+        )
     source = data or own_text(directory, parent)
     corpus = _read(source, parent, target)
     sequence = min(SEQUENCE, parent.model.context_length or SEQUENCE)
     corpus.require(sequence=sequence, vocabulary_size=parent.model.vocabulary_size)
     texts = [
         corpus.batch(seed=seed, round=1, step=step, batch=BATCH, sequence=sequence)
-        for step in range(SHOWN)
+        for step in range(CALIBRATION_BATCHES)
     ]
 
     def loss(model: FlatModel) -> float:
         report_progress("measuring")
-        size: dict[str, Any] = {"batches": MEASURED, "batch": BATCH, "sequence": sequence}
+        size: dict[str, Any] = {"batches": EVALUATION_BATCHES, "batch": BATCH, "sequence": sequence}
         marks = corpus.held_out_marks
         return held_out_loss(model, model.flat, corpus.held_out, marks=marks, **size)
 
-    model, config, precision, recipe = _smaller(parent, wanted, texts)
+    model, config, precision, recipe = _smaller(parent, options, texts)
     of_parent = loss(parent.model)
     is_worse = model is not parent.model and loss(model) > of_parent + NOTHING_LOST
-    if wanted.steps or (is_worse and wanted.steps is None):
+    if options.steps or (is_worse and options.steps is None):
         if model is parent.model:
-            raise UserError("only bits are removed, so there is nothing to distil; omit --steps")
+            raise UserError(
+                "--steps has no effect, because quantisation alone needs no distillation; omit "
+                "--steps"
+            )
         batch = LARGE_BATCH if model.size > LARGE else BATCH
         done = distil(
             model,
             parent.model,
             corpus,
-            steps=wanted.steps,
+            steps=options.steps,
             seconds=SECONDS,
             batch=batch,
             sequence=sequence,
@@ -157,7 +162,7 @@ def compress(
         file = write_model(made, on_cpu, config, parent.tokenizer, parent.files, precision, names)
         with file.open("rb") as content:
             digest = hashlib.file_digest(content, "sha256").hexdigest()
-        # Of the very file, as everybody opens it.
+        # Evaluate the written file, exactly as users will load it.
         opened = FlatModel(open_model(made)[0].module, parent.model.device)
         losses = {"parent": of_parent, "here": loss(opened)}
         facts = {
@@ -173,43 +178,43 @@ def compress(
 
 
 def _smaller(
-    parent: Parent, wanted: CompressOptions, texts: Sequence[Any]
+    parent: Parent, options: CompressOptions, texts: Sequence[Any]
 ) -> tuple[FlatModel, Mapping[str, Any], str, list[str]]:
     """Return a smaller model, its configuration, the precision to write it in, and what was done.
 
     It is the parent's own model if nothing had to change.
     """
     model, config, recipe = parent.model, parent.config, list[str]()
-    precision, sizes = wanted.precision or "f32", None
-    limit = None if wanted.size is None else wanted.size(parent.bytes) * ROUNDING
-    if wanted == CompressOptions(steps=wanted.steps):
+    precision, sizes = options.precision or "f32", None
+    limit = None if options.size is None else options.size(parent.bytes) * ROUNDING
+    if options == CompressOptions(steps=options.steps):
         limit = USUAL_BYTES * model.size
     if limit is not None:
-        precision, sizes = fitted(parent, limit, wanted.precision)
-    elif wanted.prune:
-        sizes = structured.fitting(model, config, int((1 - wanted.prune) * model.size))
+        precision, sizes = fitted(parent, limit, options.precision)
+    elif options.prune:
+        sizes = structured.fitting(model, config, int((1 - options.prune) * model.size))
     if sizes is not None:
         report_progress("choosing what to keep")
         recipe.append(_kept(sizes, Sizes.of(config)))
         tensors = structured.prune(model, config, sizes, texts)
         config = sizes.within(config)
         model = copy_of(config, tensors, model.device)
-    if (wanted.low_rank or wanted.zeros) and model is parent.model:
+    if (options.low_rank or options.zeros) and model is parent.model:
         # The parent itself is the teacher.
         model = copy_of(config, dict(model.module.named_parameters()), model.device)
-    if wanted.low_rank:
+    if options.low_rank:
         if precision not in DTYPES:
-            raise UserError(f"{precision} files have no low-rank factors; use bf16 or f32")
+            raise UserError(f"low-rank factors cannot be stored in {precision}; use bf16 or f32")
         report_progress("splitting matrices")
-        ranks = low_rank.factorise(model, int((1 - wanted.low_rank) * model.size), texts)
+        ranks = low_rank.factorise(model, int((1 - options.low_rank) * model.size), texts)
         model, config = FlatModel(model.module, model.device), low_rank.configuration(config, ranks)
         least, most = min(ranks.values(), default=0), max(ranks.values(), default=0)
         recipe.append(f"{len(ranks)} matrices as factors of ranks from {least} to {most}")
-    if wanted.zeros:
+    if options.zeros:
         report_progress("choosing zeros")
-        zeros.set_zeros(model, wanted.zeros, texts)
+        zeros.set_zeros(model, options.zeros, texts)
         model = FlatModel(model.module, model.device)
-        recipe.append(f"{wanted.zeros:.0%} of the values in each matrix are zero")
+        recipe.append(f"{options.zeros:.0%} of the values in each matrix are zero")
     return model, config, precision, recipe
 
 
@@ -222,23 +227,23 @@ def _kept(sizes: Sizes, before: Sizes) -> str:
 
 
 def _read(source: str, parent: Parent, target: Path) -> Corpus:
-    """The text of a source, as a node would read it."""
+    """Load a data source as a node would."""
 
-    def told(done: int, of: int) -> None:
+    def on_progress(done: int, of: int) -> None:
         report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
 
     cache = token_cache(TrainSettings(), target.parent)
-    return load(local_data(source), parent.tokenizer, cache=cache, tell=told)
+    return load(local_data(source), parent.tokenizer, cache=cache, tell=on_progress)
 
 
 def own_text(directory: Path, parent: Parent) -> str:
-    """The text that a node's directory names; raises UserError if the mesh promises privacy."""
+    """The training data in a node's settings; raises UserError if the mesh uses privacy."""
     if not (directory / CONFIG_NAME).is_file():
         return BUILTIN
     if parent.proof is not None and parent.proof.privacy is not None:
         raise UserError(
-            "this mesh promises privacy for each record, and the result would learn from this "
-            "node's own; name text that may be known with --data, like builtin:0/1"
+            "this mesh uses privacy protection, but distilling on this node's data could leak "
+            "it into the result; pass public data with --data, such as builtin:0/1"
         )
     return load_settings(directory).train.data
 
@@ -252,5 +257,5 @@ def _parent_facts(parent: Parent) -> dict[str, Any] | None:
 
 
 def _report_distillation(done: int, of: int, loss: float, left: float) -> None:
-    what = f"distilling, {loss:.3f} nats from its parent, {duration(left)} left; Ctrl-C ends it"
+    what = f"distilling, {loss:.3f} nats from its parent, {duration(left)} left; Ctrl-C stops it"
     report_progress(what, done, of)

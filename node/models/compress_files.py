@@ -1,5 +1,4 @@
-"""The files of a compressed model: a directory of transformers, with a GGUF file where it has fewer
-than 16 bits a value."""
+"""Write a compressed model: a Transformers directory, with a GGUF file below 16 bits per value."""
 
 import json
 from collections.abc import Mapping
@@ -35,8 +34,8 @@ def write_model(
 ) -> Path:
     """Write a model to a directory; returns the file with its weights.
 
-    files: of the tokenizer; names: what a GGUF file says about itself.
-    Raises UserError as `write_gguf`.
+    files: the tokenizer's files; names: metadata for the GGUF file. Raises UserError as
+    `write_gguf`.
     """
     dtype = DTYPES.get(precision, torch.float32)
     document = {**config, "dtype": str(dtype).removeprefix("torch.")}

@@ -1,4 +1,4 @@
-"""The model that `shoal compress` begins with: certified, or any directory of transformers."""
+"""The input model of `shoal compress`: a certified checkpoint or any Transformers directory."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -31,8 +31,11 @@ from shoal.training.tokenizer import (
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """A whole model in float32. files: of its tokenizer and generation; bytes: of its weights;
-    proof: None without a certificate."""
+    """A full model in float32.
+
+    files: its tokenizer and generation files; bytes: the size of its weights; proof: None without a
+    certificate.
+    """
 
     model: FlatModel
     config: Mapping[str, Any]
@@ -47,12 +50,15 @@ def open_parent(
 ) -> Parent:
     """Verify and open a checkpoint, or the newest one of a node; or open a plain model.
 
-    base: of adapters, which are merged with it. Raises UserError, TrainingError, and Refused if the
-    proof fails.
+    base: the base model, into which adapters are merged. Raises UserError, TrainingError, and
+    Refused if verification fails.
     """
     if not is_certified(directory):
         if trust is not None:
-            raise UserError(f"{directory} has no certificate of any mesh; omit --trust")
+            raise UserError(
+                f"{directory} is not a certified checkpoint, so --trust cannot be checked; omit "
+                "--trust"
+            )
         return _plain(directory, device)
     with reading(directory) as checkpoint:
         (proof,) = prove([checkpoint], trust, report_progress)
@@ -83,7 +89,7 @@ def _plain(directory: Path, device: torch.device) -> Parent:
     config, files = as_trained(read_configuration(directory)), model_files(directory)
     tokenizer = open_tokenizer(files[TOKENIZER_FILE], str(directory / TOKENIZER_FILE))
     if isinstance(tokenizer, FileTokenizer):
-        # As a mesh that is founded with this model would read text.
+        # Tokenize documents as a mesh created from this model would.
         around = DocumentTokens.of(tokenizer, files, config)
         tokenizer.agree(around)
         config[DOCUMENT_TOKENS] = around.to_json()

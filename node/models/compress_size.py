@@ -1,4 +1,4 @@
-"""Which precision and sizes give a model a file of a certain size, found by writing such files."""
+"""Find the precision and layer sizes that reach a target file size, by writing trial files."""
 
 import tempfile
 from pathlib import Path
@@ -12,11 +12,12 @@ from shoal.training.compress import structured
 from shoal.training.compress.structured import Sizes
 
 
-def fitted(parent: Parent, limit: float, given: str | None) -> tuple[str, Sizes | None]:
+def fitted(parent: Parent, limit: float, requested: str | None) -> tuple[str, Sizes | None]:
     """Return the precision and the sizes with which the model's file has at most `limit` bytes.
 
-    given: the precision to take; None for the finest that needs no smaller sizes than its format
-    does. If none reaches the limit, the coarsest is taken, and smaller sizes.
+    requested: the precision to use; None for the highest that needs no pruning beyond what its
+    format requires. If none reaches the limit, the lowest precision is used and the model is
+    pruned.
     """
 
     def measured(sizes: Sizes | None, precision: str) -> tuple[int, int]:
@@ -34,7 +35,7 @@ def fitted(parent: Parent, limit: float, given: str | None) -> tuple[str, Sizes 
             return file.stat().st_size, model.size
 
     found: dict[str, tuple[int, int]] = {}
-    for precision in ("bf16", *PRECISIONS[1:]) if given is None else (given,):
+    for precision in ("bf16", *PRECISIONS[1:]) if requested is None else (requested,):
         found[precision] = measured(_usual(parent, precision), precision)
         if precision in DTYPES and found[precision][0] <= limit:
             # The others are coarser.
@@ -46,8 +47,8 @@ def fitted(parent: Parent, limit: float, given: str | None) -> tuple[str, Sizes 
     (size, parameters), sizes = found[precision], None
     if not structured.is_known(parent.config):
         raise UserError(
-            f"in {precision} it has {size / 1e6:.3g} MB, and only models of type "
-            f"{', '.join(structured.TYPES)} can have fewer parameters"
+            f"the model still takes {size / 1e6:.3g} MB in {precision}, and only models of type "
+            f"{', '.join(structured.TYPES)} can be pruned; choose a larger target size"
         )
     while size > limit:
         sizes = structured.fitting(parent.model, parent.config, int(parameters * limit / size))

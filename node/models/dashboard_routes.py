@@ -1,6 +1,6 @@
-"""What the dashboard does with a node's model: talk to it as `shoal serve` does, and export it.
+"""Dashboard routes for chatting with a node's model, as in `shoal serve`, and exporting it.
 
-A model takes memory and torch takes seconds, so neither is loaded until somebody asks.
+A model takes memory and torch takes seconds, so neither is loaded before the first request.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ async def model_routes(node: Path | None) -> AsyncIterator[list[BaseRoute]]:
 
 
 class _Api:
-    """That of `shoal serve`, from the first request on."""
+    """The API of `shoal serve`, loaded at the first request."""
 
     def __init__(self, node: Path, opened: AsyncExitStack) -> None:
         self._node, self._opened = node, opened
@@ -70,7 +70,7 @@ class _Api:
 def _serving(node: Path) -> "Serving":
     from shoal.training.process import limit_threads
 
-    # The node trains beside it.
+    # Leave the other cores to the node's training.
     limit_threads(1)
     from shoal.node.models.checkpoint_watcher import CheckpointWatcher
     from shoal.node.models.llama_engine import EngineSettings
@@ -95,7 +95,7 @@ async def _export(node: Path, turn: asyncio.Lock, request: Request) -> Response:
 
 
 def _write(node: Path) -> list[str]:
-    """Export the best checkpoint, unless that has been done; returns what to do with it."""
+    """Export the best checkpoint, unless already done; returns instructions for using the file."""
     from shoal.node.models.gguf_file import export, how_to_use
     from shoal.node.models.modelfile import MODELFILE
     from shoal.node.models.open_model import own_base
@@ -108,9 +108,9 @@ def _write(node: Path) -> list[str]:
 
 
 def _require_own_page(request: Request) -> None:
-    """Pages of other sites cannot send this header without a permission, which nobody gives."""
+    """Block cross-site requests: browsers need CORS permission for this header, and get none."""
     if request.headers.get("content-type") != "application/json":
-        raise UserError("send Content-Type: application/json")
+        raise UserError("the request must have the header Content-Type: application/json")
 
 
 def _refusal(error: Exception) -> Response:

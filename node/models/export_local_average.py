@@ -1,4 +1,4 @@
-"""`shoal own`: export a node's own model as a directory that opens like a checkpoint."""
+"""`shoal own`: export a node's local model as a directory that opens like a checkpoint."""
 
 import json
 import shutil
@@ -16,7 +16,7 @@ FACTS = "own.json"
 
 
 def own_model(directory: Path, target: Path) -> dict[str, object]:
-    """Write a node's own model to a directory that opens like a checkpoint; returns own.json.
+    """Write a node's local model to a directory that opens like a checkpoint; returns own.json.
 
     target: a directory that does not exist yet. Raises UserError if it exists, if the node keeps no
     mean of its weights, or if it has no checkpoint with the model's configuration.
@@ -24,12 +24,12 @@ def own_model(directory: Path, target: Path) -> dict[str, object]:
     require_new(target)
     if not (directory / OWN).is_file():
         raise UserError(
-            f"{directory} has no {OWN}; set train.own_mean_rounds (e.g. 8) in its node.toml and "
-            "train until the next checkpoint"
+            f"{directory} has no {OWN}; set train.own_mean_rounds (for example to 8) in its "
+            "node.toml and train until the next checkpoint"
         )
     checkpoints = list(checkpoint_directories(directory).values())
     if not checkpoints:
-        raise UserError(f"{directory} has no complete checkpoint yet; wait for the first")
+        raise UserError(f"{directory} has no complete checkpoint yet; wait for the first one")
     with appearing_whole(target) as made:
         genesis = copy_what_is_no_weights(checkpoints[-1], made)
         weights = made / (MODEL_WEIGHTS if genesis.lora is None else ADAPTER_WEIGHTS)
@@ -42,7 +42,7 @@ def own_model(directory: Path, target: Path) -> dict[str, object]:
 def _facts(path: Path) -> dict[str, object]:
     try:
         with safe_open(path, framework="pt") as file:
-            said = file.metadata()
-        return {name: int(said[name]) for name in (ROUND, ROUNDS)}
+            metadata = file.metadata()
+        return {name: int(metadata[name]) for name in (ROUND, ROUNDS)}
     except (OSError, SafetensorError, KeyError, TypeError, ValueError) as error:
         raise DamagedError(f"{path} cannot be read: {error}") from None

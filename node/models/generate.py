@@ -30,7 +30,9 @@ def text_model(
     Raises UserError for a masked model, or for an invalid file.
     """
     if model.mask_token is not None:
-        raise UserError("this is a masked model: it fills in hidden tokens and generates no text")
+        raise UserError(
+            "this is a masked language model, which predicts masked tokens and cannot generate text"
+        )
     parsed: Any = model.module.config
     settings = settings_in(
         directory,
@@ -52,21 +54,21 @@ def continue_text(
 ) -> str:
     """Return the prompt and its continuation, safe to print on a terminal.
 
-    chat: return the answer alone of a model with a chat template, which writes the prompt.
+    chat: if the model has a chat template, apply it to the prompt and return only the answer.
     tokens: None for up to 200; temperature: None for the model's own, or else 0.8, and for an
     answer 0.3. Other generation settings come from the checkpoint's files.
     """
     writer = text_model(directory, *open_model(directory, base))
     drawing = {"temperature": TEMPERATURE, **writer.settings.drawing}
-    shown, begin = prompt, True
+    rendered, begin = prompt, True
     try:
         # A chat template writes the begin token itself.
         if chat and not (template := chat_format(directory, open_template)).begin:
             drawing |= writer.settings.of_talks
-            shown, begin = template.write([{"role": "user", "content": prompt}], []), False
+            rendered, begin = template.write([{"role": "user", "content": prompt}], []), False
         if temperature is not None:
             drawing["temperature"] = temperature
-        before = writer.encode(shown, begin=begin)
+        before = writer.encode(rendered, begin=begin)
         tokens = min(NEW_TOKENS, writer.tokens_left(before)) if tokens is None else tokens
         sampling = Sampling(**drawing, tokens_max=tokens, seed=seed)
         text = "".join(piece.text for piece in writer.stream(before, sampling))

@@ -1,10 +1,10 @@
-"""Write a certified checkpoint as one GGUF file, for llama.cpp and all that is built on it.
+"""Write a certified checkpoint as one GGUF file, for llama.cpp and programs built on it.
 
-The recipe has no choices but the precision, so a file follows from its checkpoint: `matches` makes
-it again and compares every byte. The file names the height, the root and the mesh.
+The precision is the only option, so a file is determined by its checkpoint: `matches` writes it
+again and compares every byte. The file records the height, the Merkle root and the mesh id.
 
-llama.cpp has its own tokenizer. After writing, it splits sample texts, and a file that would give
-other tokens than the model was trained on is refused.
+llama.cpp has its own tokenizer. After writing, it tokenizes sample texts, and the file is rejected
+if the tokens differ from those that the model was trained on.
 """
 
 import filecmp
@@ -52,12 +52,12 @@ SAMPLES = (
 
 @dataclass(frozen=True, slots=True)
 class Exported:
-    """A written file, and the checkpoint that it follows from."""
+    """An exported file and the checkpoint that it was made from."""
 
     file: Path
     proof: Proof
     precision: str
-    # For Ollama; None for adapters alone.
+    # For Ollama; None if only adapters were exported.
     modelfile: Path | None = None
 
     def as_plain(self) -> dict[str, object]:
@@ -82,16 +82,16 @@ def export(
     trust: bytes | None = None,
     adapters_alone: bool = False,
 ) -> Exported:
-    """Prove a checkpoint and write it as `file`; one of adapters is merged with its `base`.
+    """Verify a checkpoint and write it as `file`; adapters are merged into their `base`.
 
-    precision: one of PRECISIONS; adapters_alone: write them in float32, to be loaded beside a file
-    of their base. Raises UserError if llama.cpp cannot run the model, or would split text in
-    another way; Refused if the proof fails.
+    precision: one of PRECISIONS; adapters_alone: write only the adapters, in float32, to be loaded
+    with a file of their base. Raises UserError if llama.cpp cannot run the model, or would tokenize
+    differently; Refused if verification fails.
     """
     if file.exists():
-        raise UserError(f"{file} already exists; name a new file")
+        raise UserError(f"{file} already exists; choose a new output file")
     if adapters_alone and precision != "f32":
-        raise UserError("adapters alone are written in f32; omit --quantize")
+        raise UserError("--adapters-alone always writes f32; omit --quantize")
     (proof,) = prove([checkpoint], trust, report_progress)
     file.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=file.parent, prefix=".shoal-") as place:
@@ -112,7 +112,7 @@ def export(
 
 
 def how_to_use(file: Path, modelfile: Path) -> list[str]:
-    """The commands that give an exported model to other programs."""
+    """The commands that load an exported model in other programs."""
     return [
         f"Ollama:    ollama create {file.stem.lower()} -f {quote(str(modelfile))}",
         f"LM Studio: lms import {quote(str(file))}",
@@ -121,7 +121,7 @@ def how_to_use(file: Path, modelfile: Path) -> list[str]:
 
 
 def matches(file: Path, checkpoint: Path, *, base: Path | None, trust: bytes | None) -> Exported:
-    """Prove that a file follows from a checkpoint, by making it again; raises DamagedError.
+    """Verify that a file was exported from a checkpoint, by exporting again; raises DamagedError.
 
     checkpoint: its directory, or that of a node that keeps it.
     """
@@ -133,9 +133,11 @@ def matches(file: Path, checkpoint: Path, *, base: Path | None, trust: bytes | N
         height = int(fields[f"{KEY}height"].contents())
         recipe = int(fields[f"{KEY}recipe"].contents()) if f"{KEY}recipe" in fields else 0
     except (KeyError, OSError, ValueError) as error:
-        raise DamagedError(f"{file} is not a file that `shoal export` wrote: {error}") from None
+        raise DamagedError(f"{file} was not written by `shoal export`: {error}") from None
     if recipe >= len(FINER):
-        raise UserError(f"{file} is of recipe {recipe}, which a newer version of Shoal has")
+        raise UserError(
+            f"{file} was written by a newer version of Shoal (export recipe {recipe}); update Shoal"
+        )
     if (checkpoint / "checkpoints").is_dir():
         checkpoint = checkpoint / "checkpoints" / str(height)
     (proof,) = prove([checkpoint], trust, report_progress)
@@ -146,7 +148,7 @@ def matches(file: Path, checkpoint: Path, *, base: Path | None, trust: bytes | N
         else:
             write_gguf(again, *open_model(proof.directory, base), proof, precision, recipe)
         if not filecmp.cmp(file, again, shallow=False):
-            raise DamagedError(f"{file} does not follow from the checkpoint {checkpoint}")
+            raise DamagedError(f"{file} does not match an export of the checkpoint {checkpoint}")
     return Exported(file, proof, precision)
 
 
@@ -158,9 +160,9 @@ def write_gguf(
     precision: str,
     recipe: int = len(FINER) - 1,
 ) -> None:
-    """Write the model of a proved checkpoint; adapters are merged with its base from now on.
+    """Write the model of a verified checkpoint; its adapters stay merged into the base afterwards.
 
-    recipe: which of FINER. Raises UserError if llama.cpp cannot run it.
+    recipe: an index into FINER. Raises UserError if llama.cpp cannot run it.
     """
     settings = text_model(proof.directory, model, tokenizer).settings
     source = source_of(proof.directory, model, tokenizer, settings.ends)
@@ -179,19 +181,21 @@ def source_of(
 
 
 def write_adapters(file: Path, proof: Proof) -> None:
-    """Write the adapters of a proved checkpoint, without their base; raises UserError."""
+    """Write the adapters of a verified checkpoint, without their base; raises UserError."""
     try:
         from gguf import GGUFType, GGUFWriter, Keys
     except ImportError:
         raise UserError(
-            "GGUF files need two libraries; pip install '.[serve]' in a clone of Shoal"
+            "GGUF support is not installed; run pip install '.[serve]' in a clone of Shoal"
         ) from None
     from safetensors.numpy import load_file
     from transformers import AutoConfig
 
     path = proof.directory / ADAPTER_WEIGHTS
     if not path.exists():
-        raise UserError("this mesh trains a whole model, no adapters; omit --adapters-alone")
+        raise UserError(
+            "this mesh trains a full model, so it has no adapters; omit --adapters-alone"
+        )
     # With the defaults of its class, as for whole models.
     config = by_usual_names(AutoConfig.from_pretrained(proof.directory).to_dict())
     architecture = architecture_of(config)
@@ -205,7 +209,10 @@ def write_adapters(file: Path, proof: Proof) -> None:
     for tensor, values in sorted(load_file(path).items()):
         module, _, part = tensor.removeprefix("base_model.model.").rpartition(".lora_")
         if part.startswith("embedding"):
-            raise UserError("adapters of embeddings cannot be written alone; omit --adapters-alone")
+            raise UserError(
+                "adapters on embedding layers cannot be exported without their base model; omit "
+                "--adapters-alone"
+            )
         if part.startswith("B"):
             values = named.reordered(module.rpartition(".")[2], values)
         writer.add_tensor(f"{named.of(f'{module}.weight')}.lora_{part[0].lower()}", values)
@@ -213,18 +220,18 @@ def write_adapters(file: Path, proof: Proof) -> None:
 
 
 def _require_same_tokens(file: Path, tokenizer: Tokenizer) -> None:
-    """Raise UserError if llama.cpp splits sample texts in another way."""
+    """Raise UserError if llama.cpp tokenizes sample texts differently."""
     import httpx
 
     process = LlamaProcess(file, context_tokens=64)
     transport = httpx.HTTPTransport(uds=process.socket)
     with httpx.Client(transport=transport, base_url="http://llama.cpp", timeout=60) as client:
         for text in SAMPLES:
-            asked = {"content": text, "add_special": False, "parse_special": True}
-            found = client.post("/tokenize", json=asked).json()["tokens"]
+            payload = {"content": text, "add_special": False, "parse_special": True}
+            found = client.post("/tokenize", json=payload).json()["tokens"]
             if found != [int(token) for token in tokenizer.encode(text)]:
                 raise UserError(
-                    "llama.cpp would split text into other tokens than the model was trained on, "
-                    f"like {text!r:.60}; such a tokenizer is not exported yet"
+                    "this tokenizer cannot be exported to GGUF: llama.cpp tokenizes "
+                    f"{text!r:.60} differently from the model's own tokenizer"
                 )
     process.close()

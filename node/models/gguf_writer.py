@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from gguf import GGUFWriter
 
 PRECISIONS = ("f32", "q8_0", "q4_1", "q4_0")
-# Tensors whose rounding costs the most have more bits than a file's precision says. llama.cpp also
-# rounds what a tensor is multiplied with: to 8 bits, unless the tensor has 16 or more.
+# The tensors that are most sensitive to rounding get more bits than the file's precision. llama.cpp
+# also rounds a tensor's input activations to 8 bits, unless the tensor has 16 or more.
 EMBEDDINGS = ("token_embd", "output")
-# Of the first and the last layer, unless there are so few that this is much of the model.
+# The first and last layers get more bits only in models with at least this many layers.
 LAYERS_MIN = 8
 OUTER = ("ffn_gate, outer", "ffn_up, outer", "ffn_down, outer")
 EIGHT_BITS = (*EMBEDDINGS, *OUTER, "attn_v", "attn_qkv", "ffn_down, uneven")
 FIVE_BITS = ("attn_q", "attn_k", "attn_output", "ffn_up", "ffn_down")
 _BY_COST: Mapping[str, Mapping[str, str]] = {
-    # What ffn_down is multiplied with can be more than float16 holds.
+    # The inputs of ffn_down can exceed the range of float16.
     "q8_0": {
         **dict.fromkeys(("output", "attn_v", "attn_k"), "f16"),
         **dict.fromkeys(OUTER, "bf16"),
@@ -39,36 +39,36 @@ _BY_COST: Mapping[str, Mapping[str, str]] = {
     "q4_1": {**dict.fromkeys(FIVE_BITS, "q5_1"), **dict.fromkeys(EIGHT_BITS, "q8_0")},
     "q4_0": {**dict.fromkeys(FIVE_BITS, "q5_0"), **dict.fromkeys(EIGHT_BITS, "q8_0")},
 }
-# What they are held in, by recipe and precision. A file has the number of its recipe, and is of the
-# first if it has none.
+# The types of these tensors, by recipe and precision. A file records its recipe number; one without
+# a number uses the first recipe.
 FINER: tuple[Mapping[str, Mapping[str, str]], ...] = (
     dict.fromkeys(PRECISIONS, dict.fromkeys(EMBEDDINGS, "q8_0")),
     _BY_COST,
     _BY_COST,
 )
-# From this recipe on, a file says how chats are written also where the model has no template.
+# From this recipe on, a file contains a chat template even if the model has none.
 ALWAYS_TEMPLATE = 2
-# Large models say much by a few huge weights of ffn_down, and what shares a block with one is
-# rounded coarsely. Such a tensor is uneven: its greatest weight is so many times its root mean
-# square.
+# Large models depend on a few outlier weights in ffn_down, and values that share a block with an
+# outlier are rounded coarsely. A tensor is "uneven" if its largest weight exceeds its root mean
+# square by this factor.
 UNEVEN = 24
 # Quantised formats have blocks of this many values; other rows stay in float32.
 BLOCK_VALUES = 32
-# llama.cpp adds these as they are.
+# llama.cpp needs these unquantised.
 WHOLE = ("position_embd",)
 KEY = "shoal."
-# That a file can name.
+# The number of end tokens that a GGUF file can record.
 ENDS_MAX = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Architecture:
-    """How llama.cpp runs a type of models.
+    """How llama.cpp runs a model type.
 
-    name: llama.cpp's; fixed: settings that it cannot change, with their values; interleaved:
-    whether it rotates neighbouring values, where transformers rotates halves; rotates: whether it
-    rotates at all, rather than add learned positions; turned: modules whose matrices are to be
-    turned.
+    name: llama.cpp's name for it; fixed: settings that llama.cpp cannot change, with their values;
+    interleaved: whether its rotary embedding pairs neighbouring values, where transformers pairs
+    halves; rotates: whether it uses rotary rather than learned positions; turned: modules whose
+    matrices must be transposed.
     """
 
     name: str
@@ -94,18 +94,17 @@ ARCHITECTURES = {
     "qwen2": Architecture(name="qwen2"),
     "qwen3": Architecture(name="qwen3"),
 }
-# What llama.cpp calls the ways to split text before merging, by what a tokenizer.json says; the
-# first that it contains counts.
+# llama.cpp's names for pre-tokenizers, by a substring of tokenizer.json; the first match wins.
 SPLITTERS = {"{1,3}": "llama-bpe", '"Split"': "qwen2", '"Digits"': "smollm", "": "gpt-2"}
 # A byte tokenizer has no merges, and llama.cpp needs one: of two bytes that no text contains.
 NO_MERGE = "\u00ff \u00ff"
 
 
 class Source(NamedTuple):
-    """What a file is made of.
+    """The inputs for writing a GGUF file.
 
-    directory: of the tokenizer's files; config: complete, by its usual names; tensors: by
-    transformers' names, adapters merged; context_tokens: 0 for no limit; ends: tokens that end a
+    directory: contains the tokenizer's files; config: complete, with standard key names; tensors:
+    by transformers' names, adapters merged; context_tokens: 0 for no limit; ends: tokens that end a
     text.
     """
 
@@ -123,21 +122,21 @@ class Source(NamedTuple):
 
     @property
     def key_heads(self) -> int:
-        """Heads that have keys and values of their own."""
+        """The number of key-value heads."""
         return int(self.config.get("num_key_value_heads") or self.heads)
 
     @property
     def head_size(self) -> int:
-        """Values of a head."""
+        """The dimension of a head."""
         return int(self.config.get("head_dim") or int(self.config["hidden_size"]) // self.heads)
 
 
-# Writes what a file says about itself.
+# Writes a file's metadata.
 Label: TypeAlias = "Callable[[GGUFWriter], None]"
 
 
 def label_of(proof: Proof, precision: str) -> Label:
-    """Say which checkpoint a file is."""
+    """Return a writer of the metadata that identifies the checkpoint."""
 
     def write(writer: "GGUFWriter") -> None:
         writer.add_name(f"shoal-{proof.mesh_id.hex()[:12]}-{proof.record.height}")
@@ -152,13 +151,13 @@ def label_of(proof: Proof, precision: str) -> Label:
 def write_gguf(
     file: Path, source: Source, label: Label, precision: str, recipe: int = len(FINER) - 1
 ) -> None:
-    """Write a model; recipe: which of FINER. Raises UserError if llama.cpp cannot run it."""
+    """Write a model; recipe: an index into FINER. Raises UserError if llama.cpp cannot run it."""
     try:
         from gguf import GGMLQuantizationType, GGUFWriter, LlamaFileType
         from gguf.quants import quantize
     except ImportError:
         raise UserError(
-            "GGUF files need two libraries; pip install '.[serve]' in a clone of Shoal"
+            "GGUF support is not installed; run pip install '.[serve]' in a clone of Shoal"
         ) from None
 
     config = source.config
@@ -185,7 +184,7 @@ def write_gguf(
 def _type_of(
     tensor: str, values: NDArray[np.float32], precision: str, recipe: int, config: Mapping[str, Any]
 ) -> str:
-    """What a tensor is held in: float32 if it has no whole blocks."""
+    """The storage type of a tensor; float32 if its rows are not whole blocks."""
     if precision == "f32" or values.ndim != 2 or values.shape[1] % BLOCK_VALUES:
         return "f32"
     finer = {**dict.fromkeys(WHOLE, "f32"), **FINER[recipe][precision]}
@@ -195,7 +194,7 @@ def _type_of(
 
 
 def _kinds(tensor: str, values: NDArray[np.float32], config: Mapping[str, Any]) -> Iterator[str]:
-    """What a recipe can call a tensor, the most special name first."""
+    """The names by which a recipe can refer to a tensor, the most specific first."""
     *place, part = tensor.removesuffix(".weight").split(".")
     if part == "token_embd" and config.get("tie_word_embeddings"):
         yield "output"
@@ -203,7 +202,7 @@ def _kinds(tensor: str, values: NDArray[np.float32], config: Mapping[str, Any]) 
     if layers >= LAYERS_MIN and place in (["blk", "0"], ["blk", str(layers - 1)]):
         yield f"{part}, outer"
     if part == "ffn_down":
-        # In float64, so that the order of adding does not decide.
+        # In float64, so that the order of summation does not affect the result.
         usual = np.sqrt(np.square(values, dtype=np.float64).mean())
         if np.abs(values).max() > UNEVEN * usual:
             yield f"{part}, uneven"
@@ -215,22 +214,25 @@ def architecture_of(config: Mapping[str, Any]) -> Architecture:
     architecture = ARCHITECTURES.get(str(config.get("model_type")))
     if architecture is None:
         raise UserError(
-            f"models of type {config.get('model_type')} cannot be exported yet; "
-            f"{', '.join(ARCHITECTURES)} can"
+            f"models of type {config.get('model_type')} cannot be exported to GGUF; the "
+            f"supported types are {', '.join(ARCHITECTURES)}"
         )
     for name, value in architecture.fixed.items():
         if config.get(name, value) != value:
-            raise UserError(f"its {name} is {config[name]}, and llama.cpp knows only {value}")
+            raise UserError(
+                f"the model has {name} = {config[name]}, but llama.cpp supports only {value}"
+            )
     window = _window(config)
     if window is not None and window < int(config["max_position_embeddings"]):
         raise UserError(
-            f"its attention sees only the last {window} tokens, and llama.cpp would let it see all"
+            f"the model uses sliding-window attention over {window} tokens, which llama.cpp "
+            "would ignore for this architecture"
         )
     return architecture
 
 
 def _window(config: Mapping[str, Any]) -> int | None:
-    """How far back some layers see; None if all see everything."""
+    """The size of the sliding attention window; None if all layers use full attention."""
     slides = "sliding_attention" in (config.get("layer_types") or ["sliding_attention"])
     used = slides and config.get("use_sliding_window") is not False
     window: int | None = config.get("sliding_window") if used else None
@@ -259,7 +261,9 @@ def _describe(writer: "GGUFWriter", source: Source, architecture: Architecture) 
     rope = config.get("rope_parameters") or config.get("rope_scaling") or {}
     kind = rope.get("rope_type", rope.get("type", "default"))
     if kind not in ("default", None):
-        raise UserError(f"its positions are scaled by the rule {kind}, which is not exported yet")
+        raise UserError(
+            f"the model uses RoPE scaling of type {kind}, which cannot be exported to GGUF"
+        )
     writer.add_head_count_kv(source.key_heads)
     size = source.head_size
     writer.add_rope_dimension_count(size)
@@ -281,9 +285,12 @@ def _describe_tokenizer(
 
     content = json.loads((directory / TOKENIZER_FILE).read_bytes())
     model = content["model"]
-    # Old files do not say the type.
+    # Old files do not state the type.
     if model.get("type", "BPE") != "BPE" or "merges" not in model or model.get("byte_fallback"):
-        raise UserError("its tokenizer is not a byte-level BPE, which alone is exported yet")
+        raise UserError(
+            "the model's tokenizer is not a byte-level BPE, the only type that can be exported "
+            "to GGUF"
+        )
     size = int(config["vocab_size"])
     texts = [f"[UNUSED{number}]" for number in range(size)]
     kinds = [TokenType.UNUSED] * size
@@ -302,7 +309,7 @@ def _describe_tokenizer(
     writer.add_token_merges(merges or [NO_MERGE])
     writer.add_add_bos_token(bool(tokenizer.begin))
     writer.add_add_eos_token(False)
-    # Without them llama.cpp takes ids of its own.
+    # Without them, llama.cpp uses its own default ids.
     own_end = config.get("eos_token_id")
     first = next((end for end in ends if end == own_end), min(ends, default=0))
     writer.add_eos_token_id(first)
@@ -337,10 +344,13 @@ class Names:
         self._of_keys = int(config.get("num_key_value_heads") or self._heads)
 
     def of(self, name: str) -> str:
-        """Raises UserError if there is none."""
+        """Return llama.cpp's name for a tensor; raises UserError if there is none."""
         found: str | None = self._names.get_name(name, try_suffixes=(".weight", ".bias"))
         if found is None:
-            raise UserError(f"llama.cpp's {self._architecture.name} has no tensor like {name}")
+            raise UserError(
+                f"tensor {name} has no equivalent in llama.cpp's {self._architecture.name} "
+                "architecture"
+            )
         return found
 
     def arranged(self, name: str, values: NDArray[np.float32]) -> NDArray[np.float32]:

@@ -1,4 +1,4 @@
-"""llama.cpp as an engine of `shoal serve`: it writes many texts in one batch."""
+"""llama.cpp as an engine of `shoal serve`: it generates for many requests in one batch."""
 
 import asyncio
 import json
@@ -31,7 +31,7 @@ from shoal.serving.errors import RequestError
 from shoal.serving.sampling import TEMPERATURE_MIN, Sampling
 from shoal.serving.text_format import Finish, Piece, TextFormat
 
-# For keys and values of the texts being written, and as much again for those of earlier ones.
+# The KV cache for running requests; the same amount again is kept for earlier ones.
 CACHE_BYTES = 512 * 1024 * 1024
 # In transformers' order.
 SAMPLERS = ("penalties", "temperature", "top_k", "top_p", "min_p")
@@ -39,13 +39,14 @@ FINISHES: Mapping[str, Finish] = {"eos": "stop", "word": "stop", "limit": "lengt
 
 
 class LlamaEngine:
-    """Writes texts with a server of llama.cpp (serving.scheduler.Engine)."""
+    """Generates text with a llama.cpp server (serving.scheduler.Engine)."""
 
     def __init__(
         self, process: LlamaProcess, *, context_tokens: int, ends: Collection[str] = ()
     ) -> None:
-        """context_tokens: as for the process. ends: the texts of end tokens that are not special,
-        which the server writes too."""
+        """context_tokens: as in LlamaProcess. ends: the text of end tokens that are not special,
+        which the server includes in its output.
+        """
         self._process = process
         self._ends = ends
         self._context_tokens = context_tokens
@@ -65,7 +66,7 @@ class LlamaEngine:
     def can_write(self, sampling: Sampling) -> bool:
         """Whether it runs and supports these settings; raises RequestError for an invalid schema.
 
-        Its reports of likelihoods lack the tokens that end within a character.
+        Its log probabilities omit the tokens that end within a character.
         """
         if sampling.schema is not None:
             _require_schema(sampling.schema)
@@ -75,11 +76,11 @@ class LlamaEngine:
         self, prompt: Sequence[int], sampling: Sampling, *, stream: bool
     ) -> AsyncGenerator[Piece, None]:
         """Continue a prompt; raises RequestError if the server fails."""
-        asked = self._request(prompt, sampling, stream=stream)
+        payload = self._request(prompt, sampling, stream=stream)
         with self._counted():
             async with self._cache.reserve(len(prompt) + sampling.tokens_max):
                 try:
-                    async with self._client.stream("POST", "/completion", json=asked) as response:
+                    async with self._client.stream("POST", "/completion", json=payload) as response:
                         async for line in _lines(response):
                             if line:
                                 piece = _piece(line.removeprefix("data: "))
@@ -90,7 +91,7 @@ class LlamaEngine:
                     raise RequestError(f"llama.cpp failed: {error!r:.200}", status=500) from None
 
     def retire(self) -> None:
-        """End the process once the texts in progress are written."""
+        """Stop the process once the running requests have finished."""
         self._retired = True
         if not self._writing:
             self._process.close()
@@ -119,7 +120,7 @@ class LlamaEngine:
             "min_p": sampling.min_p,
             "repeat_penalty": sampling.repetition_penalty,
             "repeat_last_n": self._context_tokens,
-            # Of 32 bits, and the greatest means a random one.
+            # The seed has 32 bits, and the largest value means a random seed.
             "seed": sampling.seed % 0xFFFFFFFF,
             "stop": sampling.stop,
             **({} if sampling.schema is None else {"json_schema": sampling.schema}),
@@ -132,7 +133,7 @@ def _require_schema(schema: Mapping[str, Any]) -> None:
 
     if why := LLMatcher.validate_grammar(LLMatcher.grammar_from_json_schema(json.dumps(schema))):
         why = " ".join(why.split())
-        raise RequestError(f"the schema is invalid: {why:.200}", parameter="response_format")
+        raise RequestError(f"the JSON schema is invalid: {why:.200}", parameter="response_format")
 
 
 def _piece(line: str) -> Piece:
@@ -160,7 +161,7 @@ async def _lines(response: httpx.Response) -> AsyncIterator[str]:
 class SharedCache:
     """Reserves a part of the cache for each text, in the order of the requests.
 
-    llama.cpp ends all texts when their common cache is full.
+    llama.cpp aborts all requests when their shared KV cache is full.
     """
 
     def __init__(self, tokens: int) -> None:
@@ -170,7 +171,7 @@ class SharedCache:
 
     @asynccontextmanager
     async def reserve(self, tokens: int) -> AsyncIterator[None]:
-        """Wait until there is room for so many tokens."""
+        """Wait until the cache has space for this many tokens."""
         async with self._turn:
             while self._free < tokens:
                 self._returned.clear()
@@ -185,8 +186,11 @@ class SharedCache:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineSettings:
-    """precision: one of gguf_writer.PRECISIONS; texts: written at a time; threads: of the CPU;
-    cache_bytes: for keys and values."""
+    """Settings of the llama.cpp engine.
+
+    precision: one of gguf_writer.PRECISIONS; texts: concurrent sequences; threads: CPU threads;
+    cache_bytes: the size of the KV cache.
+    """
 
     precision: str = "f32"
     texts: int = 1
@@ -203,14 +207,19 @@ def start_engine(
 ) -> LlamaEngine:
     """Start an engine for a model; blocks.
 
-    label: what its GGUF file says about itself; file: the one to use, if the model has its own.
-    Raises UserError if llama.cpp cannot run the model, or not as transformers does.
+    label: writes the GGUF metadata; file: the model's own GGUF file, if it has one. Raises
+    UserError if llama.cpp cannot run the model, or would differ from transformers.
     """
     if any(text.settings.rules):
-        raise UserError("the model's generation_config.json has rules that llama.cpp lacks")
+        raise UserError(
+            "the model's generation_config.json has constraints that llama.cpp does not support"
+        )
     if not 0 < len(text.settings.ends) <= ENDS_MAX:
-        raise UserError(f"the model has {len(text.settings.ends)} end tokens, not 1 to {ENDS_MAX}")
-    # Other types have other names for what follows.
+        raise UserError(
+            f"the model has {len(text.settings.ends)} end-of-sequence tokens, but llama.cpp "
+            f"needs 1 to {ENDS_MAX}"
+        )
+    # Reject unsupported types first, since they use other names for the settings below.
     architecture_of(source.config)
     # Keys and values, of two bytes each.
     per_token = 4 * int(source.config["num_hidden_layers"]) * source.key_heads * source.head_size

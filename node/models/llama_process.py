@@ -1,4 +1,4 @@
-"""llama.cpp's server in a process of its own, since a fault in it ends its process.
+"""Runs llama.cpp's server in a child process, so that a crash in it does not end this one.
 
 It listens on a socket file that only this user can open, and ends with its parent.
 """
@@ -30,8 +30,8 @@ class LlamaProcess:
         threads: int = 1,
         kept_bytes: int = 0,
     ) -> None:
-        """Open a GGUF file; blocks. context_tokens: of all texts together; texts: written at a
-        time; kept_bytes: of memory for keys and values of texts that were written.
+        """Open a GGUF file; blocks. context_tokens: the total for all sequences; texts: concurrent
+        sequences; kept_bytes: memory for the KV cache of finished sequences.
 
         Raises UserError if it cannot be opened.
         """
@@ -58,15 +58,17 @@ class LlamaProcess:
         if not any(b"listening on" in line for line in self._process.stdout):
             why = " ".join(errors.read_text(errors="replace").split()[-40:])
             self.close()
-            raise UserError(f"llama.cpp cannot open the model: {why or 'it ended without a word'}")
+            raise UserError(
+                f"llama.cpp cannot open the model: {why or 'it exited without an error message'}"
+            )
 
     @property
     def running(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the process is still running."""
         return self._process.poll() is None
 
     def close(self) -> None:
-        """End it now."""
+        """Stop the process immediately."""
         self._end()
 
 
@@ -90,8 +92,8 @@ def main() -> None:
     params.n_ctx = settings["context_tokens"]
     # The texts share one cache, so that few long ones fit as well as many short ones.
     params.n_parallel, params.kv_unified = settings["texts"], True
-    # Its own limit is 8 GiB. In whole MiB, of which none would leave the texts in the shared cache,
-    # where they slow down the others.
+    # The default is 8 GiB. At least 1 MiB, because 0 would leave finished sequences in the shared
+    # cache, where they slow down the others.
     params.cache_ram_mib = max(1, settings["kept_bytes"] >> 20)
     params.n_threads_http = 2 * settings["texts"] + 4
     params.cpuparams.n_threads = params.cpuparams_batch.n_threads = settings["threads"]

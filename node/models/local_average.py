@@ -1,15 +1,15 @@
-"""A node's own model: the running mean of its weights over its last rounds.
+"""A node's local model: the running mean of its weights over its last rounds.
 
-Between exchanges a node knows more than it has sent, and the smaller the budget, the more. With a
-small budget its own weights beat the anchor on everybody's text, and they always fit its own text
-better. The mean removes noise that a constant learning rate leaves. With x_n its weights after
-round n, and a window of N rounds,
+Between exchanges a node's weights contain updates that it has not sent, more so with a small
+bandwidth budget. With a small budget its own weights beat the anchor on everybody's data, and they
+always fit its own data better. The mean removes noise that a constant learning rate leaves. With
+x_n its weights after round n, and a window of N rounds,
 
     m_n = m_{n-1} + (x_n - m_{n-1}) / min(n, N)
 
 (Izmailov et al. 2018, arXiv:1803.05407; Kaddour 2022, arXiv:2209.14981). It is never sent or
-signed. It reveals more of the node's own text than the deltas do: share it only if you would share
-the text.
+signed. It reveals more of the node's own data than the deltas do: share it only if you would share
+the data.
 """
 
 from pathlib import Path
@@ -62,10 +62,10 @@ class OwnMean:
             tensor.name: part.view(tensor.shape)
             for tensor, part in zip(self._schema.tensors, parts, strict=True)
         }
-        said = {"format": "pt", ROUND: str(round), ROUNDS: str(self._rounds)}
+        metadata = {"format": "pt", ROUND: str(round), ROUNDS: str(self._rounds)}
         partial = self._path.with_suffix(".partial")
         try:
-            save_file(named, partial, said)
+            save_file(named, partial, metadata)
             partial.rename(self._path)
         except (OSError, SafetensorError) as error:
             # The mesh does not depend on this file; the previous one stays.

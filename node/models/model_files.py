@@ -19,7 +19,7 @@ from shoal.training.document_tokens import DocumentTokens
 from shoal.training.lora import INDEX
 
 NORM: Mapping[str, Any] = {"rms_norm_eps": 1e-6}
-# What transformers' classes add where a configuration is silent.
+# The defaults that transformers' classes use for settings missing from a configuration.
 DEFAULTS: Mapping[str, Mapping[str, Any]] = {
     "gpt2": {
         "n_positions": 1024,
@@ -60,7 +60,7 @@ DEFAULTS: Mapping[str, Mapping[str, Any]] = {
     },
 }
 COMMON_DEFAULTS: Mapping[str, Any] = {"tie_word_embeddings": False}
-# Types that have names of their own for the usual settings.
+# Model types that use their own names for the standard settings.
 OWN_NAMES: Mapping[str, Mapping[str, str]] = {
     "gpt2": {
         "hidden_size": "n_embd",
@@ -119,9 +119,9 @@ def no_checkpoint(directory: Path, error: Exception) -> DamagedError:
 def settings_in(
     directory: Path, *, vocabulary_size: int, end_token: int | None
 ) -> GenerationSettings:
-    """Return how a checkpoint's files want text to be generated; raises UserError.
+    """Return the generation settings in a checkpoint's files; raises UserError.
 
-    end_token: of the configuration's class.
+    end_token: the default of the configuration's class.
     """
     config = read_configuration(directory)
     around = DocumentTokens.agreed(config)
@@ -160,7 +160,7 @@ def read_tensors(
         for name, stored in _all_of(directory).items():
             yield name, stored.read()
         return
-    assert base is not None, "whoever opens adapters has checked their base"
+    assert base is not None, "the base must be checked before adapters are opened"
     settings = json.loads((directory / ADAPTER_CONFIG).read_bytes())
     turned = TURNED.get(str(read_configuration(directory).get("model_type")), ())
     adapters, scale = _listed(directory / ADAPTER_WEIGHTS), settings["lora_alpha"] / settings["r"]
@@ -192,7 +192,7 @@ def _listed(file: Path) -> dict[str, Stored]:
         with file.open("rb") as opened:
             length = int.from_bytes(opened.read(8), "little")
             if length > HEADER_BYTES_MAX:
-                raise ValueError(f"a header of {length} bytes")
+                raise ValueError(f"its header has an invalid size of {length} bytes")
             header = json.loads(opened.read(length))
         found = {}
         for name, each in header.items():
@@ -201,7 +201,9 @@ def _listed(file: Path) -> dict[str, Stored]:
             begin, end = each["data_offsets"]
             kind, shape = each["dtype"], tuple(each["shape"])
             if end - begin != TYPES[kind].itemsize * math.prod(shape):
-                raise ValueError(f"{name} has {end - begin} bytes")
+                raise ValueError(
+                    f"tensor {name} has {end - begin} bytes, which does not match its shape"
+                )
             found[name] = Stored(file, 8 + length + begin, kind, shape)
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
         raise DamagedError(f"{file} cannot be read: {error}") from None

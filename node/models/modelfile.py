@@ -1,7 +1,7 @@
-"""A Modelfile, with which Ollama writes chats as `shoal serve` does.
+"""Write a Modelfile, with which Ollama formats chats as `shoal serve` does.
 
-Ollama has templates of its own kind. The model's template is asked for conversations, and what it
-writes around their texts goes into one for Ollama.
+Ollama has its own template language. The model's chat template is rendered on probe conversations,
+and the text that it puts around the messages becomes an Ollama template.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from shoal.serving.sampling import Sampling
 from shoal.serving.scheduler import ChatFormat
 from shoal.training.tokenizer import ByteTokenizer, Tokenizer
 
-# Ollama's names of what requests may leave to the model.
+# Ollama's names for the sampling settings that default to the model's own.
 PARAMETERS = {
     "temperature": "temperature",
     "top_k": "top_k",
@@ -26,9 +26,9 @@ PARAMETERS = {
 MODELFILE = "Modelfile"
 QUOTES = '"""'
 NO_TEMPLATE = (
-    "# What the model's chat template writes cannot be said here; Ollama chooses another one."
+    "# The model's chat template cannot be translated for Ollama, which will choose another one."
 )
-# Texts to find out with what is around them, and to check it with.
+# Placeholders for probing the template, and a conversation for checking the result.
 SYSTEM, FIRST, ANSWER, SECOND = "QSYSTEMQ", "QFIRSTQ", "QANSWERQ", "QSECONDQ"
 CHECKED = ("Hello!", "Hi. How are you?", "Fine\nand you?", "Good.", "Bye.")
 
@@ -38,7 +38,7 @@ def write_modelfile(
 ) -> Path:
     """Write a Modelfile beside a GGUF file; returns its path."""
     lines = [f"FROM ./{file.name}"]
-    # llama.cpp puts it before a text itself.
+    # llama.cpp adds the begin token itself.
     begin = tokenizer.spelled([*tokenizer.begin])
     template = _template(chat, begin)
     lines.append(NO_TEMPLATE if template is None else f"TEMPLATE {QUOTES}{template}{QUOTES}")
@@ -56,8 +56,9 @@ def write_modelfile(
 
 
 class _Around(NamedTuple):
-    """What a template writes around texts: of a system message, or instead of one; of answers; and
-    at the end."""
+    """The text that a template puts around a system message (or in its place), around answers, and
+    at the end.
+    """
 
     system: tuple[str, str] | None
     no_system: str
@@ -93,8 +94,8 @@ def _template(chat: ChatFormat, begin: str) -> str | None:
             # It refuses system messages, or leaves them out.
             system = None
         found = _Around(system, no_system, (before, after), end)
-        for count, told in product((1, 3, 5), ("", "Be brief.") if system else ("",)):
-            if found.written(CHECKED[:count], told) != written(CHECKED[:count], told):
+        for count, instruction in product((1, 3, 5), ("", "Be brief.") if system else ("",)):
+            if found.written(CHECKED[:count], instruction) != written(CHECKED[:count], instruction):
                 return None
     except (RequestError, ValueError):
         return None
@@ -110,8 +111,8 @@ def _for_ollama(around: _Around) -> str:
     begin = plain(around.no_system)
     if around.system is not None:
         first, second = map(plain, around.system)
-        told = f"{first}{{{{ .System }}}}{second}"
-        begin = f"{{{{ if .System }}}}{told}{{{{ else }}}}{begin}{{{{ end }}}}"
+        instruction = f"{first}{{{{ .System }}}}{second}"
+        begin = f"{{{{ if .System }}}}{instruction}{{{{ else }}}}{begin}{{{{ end }}}}"
     before, after = map(plain, around.answer)
     return (
         begin

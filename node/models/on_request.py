@@ -1,4 +1,4 @@
-"""Models that are opened when a request names them: other checkpoints, and the untuned base."""
+"""Models that are loaded when a request names them: other checkpoints and the base model."""
 
 import asyncio
 from collections.abc import Callable
@@ -18,7 +18,7 @@ MEMORY_FACTOR = 4
 
 
 class OnRequest:
-    """Opens one at a time, and keeps those that were asked last (serving.scheduler.More)."""
+    """Loads one model at a time and keeps the most recently used (serving.scheduler.LazyModels)."""
 
     def __init__(self, watcher: CheckpointWatcher, current: Callable[[], Served]) -> None:
         self._watcher, self._current = watcher, current
@@ -26,7 +26,7 @@ class OnRequest:
         self._turn = asyncio.Lock()
 
     def names(self) -> list[str]:
-        """What may be asked for now."""
+        """The names of the models that can be requested now."""
         return [*self._watcher.others()]
 
     async def open(self, name: str) -> Served | None:
@@ -45,12 +45,14 @@ class OnRequest:
                     _require_memory({place, others.get(UNTUNED, place)})
                     served = await asyncio.to_thread(self._watcher.open_other, place)
                 except (UserError, TrainingError, OSError) as error:
-                    raise RequestError(f"{name}: {error}", status=503, parameter="model") from None
+                    raise RequestError(
+                        f"the model {name} cannot be loaded: {error}", status=503, parameter="model"
+                    ) from None
             self._open[place] = served
             return served
 
     def close(self, but: int = 0) -> None:
-        """Give up all but so many, those first that were asked longest ago."""
+        """Unload all but `but` models, the least recently used first."""
         while len(self._open) > but:
             self._open.pop(next(iter(self._open))).retire()
 
@@ -59,4 +61,4 @@ def _require_memory(directories: set[Path]) -> None:
     files = (file for each in directories for file in each.glob("*.safetensors"))
     needed = MEMORY_FACTOR * sum(file.stat().st_size for file in files)
     if needed > (free := memory_facts().available):
-        raise UserError(f"it may need {gib(needed)} of memory, and {gib(free)} are free")
+        raise UserError(f"it may need {gib(needed)} of memory, but only {gib(free)} are free")

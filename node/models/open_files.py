@@ -40,7 +40,7 @@ class FileOpener:
         base = None
         if (directory / ADAPTER_CONFIG).is_file():
             lora = parse_document((directory / "genesis.json").read_bytes()).lora
-            assert lora is not None, "a verified checkpoint of adapters is of a mesh with them"
+            assert lora is not None, "a verified adapter checkpoint implies a mesh with adapters"
             base = require_base(lora, None if self.base is None else str(self.base))
         return self._opened(directory, base, label_of(proof, self._engine.precision))
 

@@ -43,13 +43,13 @@ def open_model(directory: Path, base: Path | None = None) -> tuple[FlatModel, To
     config = read_configuration(directory)
     if (task := TaskName.of(config)) is not None:
         raise UserError(
-            f'{directory} is of the task "{task.name}", which produces no text; open it with '
-            "shoal.load(DIR) in Python"
+            f'{directory} is a checkpoint of the task "{task.name}", which does not generate '
+            "text; open it with shoal.load(DIR) in Python"
         )
     if KIND in config:
         raise UserError(
-            f"{directory} is no language model, but one for {config[KIND]!s:.60}; `shoal serve` "
-            "answers from it, and transformers opens it"
+            f"{directory} is a model for {config[KIND]!s:.60}, not a language model; use `shoal "
+            "serve`, or load it with transformers"
         )
     lora = _adapters_of(directory)
     if (directory / GGUF_WEIGHTS).is_file():
@@ -68,9 +68,10 @@ def open_model(directory: Path, base: Path | None = None) -> tuple[FlatModel, To
 
 
 def open_kind(directory: Path, base: Path | None) -> tuple[Kind, Any]:
-    """Return what a checkpoint of a classifier or its like does, and its module on the CPU.
+    """Return the built-in task of a checkpoint, such as classification, and its module on the CPU.
 
-    base: as in `open_model`. Raises DamagedError or TrainingError."""
+    base: as in `open_model`. Raises DamagedError or TrainingError.
+    """
     kind, lora = kind_of(read_configuration(directory), directory), _adapters_of(directory)
     if lora is None:
         return kind, module_of(kind, directory, None).eval()
@@ -99,27 +100,35 @@ def _read_gguf(directory: Path) -> torch.nn.Module:
             module = AutoModelForCausalLM.from_pretrained(
                 directory,
                 gguf_file=GGUF_WEIGHTS,
-                # What it reads from the file alone lacks GPT-2's number of positions.
+                # The GGUF file alone lacks GPT-2's number of positions.
                 config=AutoConfig.from_pretrained(directory, local_files_only=True),
                 local_files_only=True,
                 dtype=torch.float32,
             )
     except ImportError:
         raise UserError(
-            "GGUF files need two libraries; pip install '.[serve]' in a clone of Shoal"
+            "GGUF support is not installed; run pip install '.[serve]' in a clone of Shoal"
         ) from None
     assert isinstance(module, torch.nn.Module)
     return module
 
 
 def load(directory: str | Path, task: str | None = None) -> torch.nn.Module:
-    """Return the module of a checkpoint with its weights, on the CPU, in evaluation mode.
+    """Load a checkpoint as a `torch.nn.Module` on the CPU, in evaluation mode.
 
-    directory: a checkpoint, or a node for the one that it serves. A language model is that of
-    transformers, and its `name_or_path` is the directory of the checkpoint, with the tokenizer.
-    task: module:Class to import, if the mesh trains a task that no installed package registers.
-    Raises UserError or TrainingError if this is no checkpoint, or the task is missing or has
-    another version.
+    Args:
+        directory: A checkpoint directory, or a node directory for its best checkpoint (the newest
+            if none has been evaluated).
+        task: `module:Class` to import, if the mesh trains a task that no installed package
+            registers.
+
+    Returns:
+        The model with the checkpoint's weights. A language model is a Transformers model whose
+        `name_or_path` is the checkpoint directory, which also contains the tokenizer.
+
+    Raises:
+        UserError, TrainingError: If the directory is not a checkpoint, or the task is missing or
+            has another version.
     """
     with reading(Path(directory)) as place:
         config = read_configuration(place)
@@ -149,20 +158,22 @@ def class_of(config: Mapping[str, Any]) -> Any:
 
 
 def _of_transformers(directory: Path, config: Mapping[str, Any]) -> torch.nn.Module:
-    """Return a model that programs trained, if it is one of transformers."""
+    """Return a model trained by user programs, if it is a Transformers model."""
     if (kind := class_of(config)) is None:
         named = "".join(f" of the module {name}" for name in config.get("architectures") or ())
         raise UserError(
-            f"{directory} is{named} of some program: load its {MODEL_WEIGHTS} there, "
-            "with load_state_dict(safetensors.torch.load_file(FILE), strict=False)"
+            f"{directory} is a checkpoint{named} trained by a user program; build the model in "
+            f"that program and load {MODEL_WEIGHTS} with "
+            "load_state_dict(safetensors.torch.load_file(FILE), strict=False)"
         )
     module: torch.nn.Module = kind.from_pretrained(directory, local_files_only=True).eval()
     return module
 
 
 def own_base(directory: Path, named: Path | None) -> Path | None:
-    """Return the given base, or else the one in the settings of the node that a directory is, or
-    whose checkpoint it is; None if there is none."""
+    """Return the given base model, or else the one in the settings of the directory's node, or
+    None.
+    """
     if named is not None:
         return named
     place = directory.resolve()

@@ -1,4 +1,4 @@
-"""Open a checkpoint to write text with torch, or with llama.cpp where it can run the model."""
+"""Load a checkpoint for generation with llama.cpp where it supports the model, or with torch."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -34,8 +34,9 @@ class TextOpener:
         engine: EngineSettings | None = None,
         engine_required: bool = False,
     ) -> None:
-        """base: directory of the base model for adapters; engine: for llama.cpp, None to write with
-        torch; engine_required: refuse models that it cannot run."""
+        """base: directory of the base model for adapters; engine: for llama.cpp, None to generate
+        with torch; engine_required: refuse models that it cannot run.
+        """
         self.base = base
         self._device = device
         self._engine = engine
@@ -81,7 +82,10 @@ class TextOpener:
         except UserError as error:
             if self._engine_required:
                 raise
-            log.info("serve.torch", why=f"llama.cpp does not write this model's text: {error}")
+            log.info(
+                "serve.torch",
+                why=f"generating with torch, because llama.cpp cannot run this model: {error}",
+            )
             self._engine = None
             return Opened(text, None, chat)
         return Opened(text, engine, chat)

@@ -1,7 +1,7 @@
 """`shoal serve`: certified checkpoints behind an OpenAI-compatible API, in a process of its own.
 
 serving/api.py answers the requests; this module has the sockets, the clock, the thread and the
-search for newer checkpoints. A replaced model writes the texts that it began.
+search for newer checkpoints. A replaced model finishes the requests that it has started.
 """
 
 import asyncio
@@ -66,11 +66,12 @@ class Serving:
         others: Mapping[str, Served] = NOTHING,
         unchecked_s: Callable[[], float] | None = None,
     ) -> Iterator[Scheduler]:
-        """What takes the requests, with these Surroundings; all models end with it.
+        """Yield the request scheduler; all models are unloaded when the block ends.
 
-        Without a key it accepts only the host names of this machine."""
+        Without a key it accepts only the host names of this machine.
+        """
         thread, more = OneThread("generation"), OnRequest(self._follower, lambda: self.served)
-        given = ServerContext(
+        context = ServerContext(
             current=lambda: self.served,
             run=thread.run,
             clock=time.time,
@@ -83,7 +84,7 @@ class Serving:
             unchecked_s=unchecked_s,
         )
         try:
-            yield Scheduler(given)
+            yield Scheduler(context)
         finally:
             more.close()
             for each in (self.served, *others.values()):
@@ -99,7 +100,7 @@ class Serving:
 
 
 async def newer_ones(watcher: Watcher[T], every_s: float = LOOK_EVERY_S) -> AsyncIterator[T]:
-    """Each checkpoint to use from now on; one that cannot be opened is passed over."""
+    """Yield each new checkpoint to serve, skipping those that cannot be loaded."""
     while True:
         await asyncio.sleep(every_s)
         try:
@@ -118,7 +119,7 @@ def stop_on_signals() -> asyncio.Event:
 
 
 def url_of(listener: socket.socket) -> str:
-    """Where browsers find it."""
+    """The URL of a listening socket."""
     host, port = listener.getsockname()[:2]
     return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"
 
@@ -139,7 +140,9 @@ def bind(listen: str) -> socket.socket:
             listener.close()
             raise
     except OSError as error:
-        raise UserError(f"cannot listen on {listen}: {error.strerror}; set --listen") from None
+        raise UserError(
+            f"cannot listen on {listen}: {error.strerror}; choose another address with --listen"
+        ) from None
     return listener
 
 
@@ -156,8 +159,8 @@ async def serve(
 ) -> None:
     """Serve until `stop` is set.
 
-    grpc: host:port of the gRPC API, "" for none; raises UserError if it is not available.
-    others, unchecked_s: as in Surroundings.
+    grpc: host:port of the gRPC API, "" for none; raises UserError if it is not available. others,
+    unchecked_s: as in ServerContext.
     """
     with serving.scheduler(
         key=key, requests_max=requests_max, others=others, unchecked_s=unchecked_s
@@ -179,7 +182,7 @@ async def serve(
 async def answer(
     app: ASGIApp, listener: socket.socket, stop: asyncio.Event, beside: Coroutine[Any, Any, None]
 ) -> None:
-    """Run an application until `stop` is set, or what runs beside it fails."""
+    """Run an application until `stop` is set or one of its background tasks fails."""
     server = _Server(
         uvicorn.Config(
             app,
@@ -224,8 +227,8 @@ async def run(
     stop, listener = stop_on_signals(), bind(listen)
     origin = serving.served.origin.to_json()
     page = url_of(listener)
-    said = {"also": [*others]} if others else {}
-    log.info("serve.listening", page=page, url=f"{page}v1", grpc=grpc or "off", **said, **origin)
+    extra = {"also": [*others]} if others else {}
+    log.info("serve.listening", page=page, url=f"{page}v1", grpc=grpc or "off", **extra, **origin)
     await serve(
         serving,
         listener,

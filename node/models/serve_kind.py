@@ -1,4 +1,4 @@
-"""`shoal serve` for a classifier and its like; serving/predictions.py answers the requests."""
+"""`shoal serve` for classifiers and other built-in tasks; serving/predictions.py has the API."""
 
 from collections.abc import Sequence
 from contextlib import closing
@@ -25,12 +25,12 @@ def open_predictor(
     """Open a checkpoint; raises as `open_kind`."""
     kind, module = open_kind(proofs[-1].directory, base)
     module.to(device)
-    # Its files may be gone by the first request.
+    # Load the processor now, since its files may be deleted before the first request.
     _ = kind.processor
 
     @torch.no_grad()
-    def predict(given: Any) -> Any:
-        return kind.answer(module, given)
+    def predict(item: Any) -> Any:
+        return kind.answer(module, item)
 
     def tokens(text: str) -> int:
         return int(kind.tokenized([text])["input_ids"].numel())

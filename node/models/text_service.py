@@ -23,7 +23,7 @@ SERVER_OPTIONS = (
 )
 CALLS_MAX = 256
 CODES = {429: grpc.StatusCode.RESOURCE_EXHAUSTED}
-NO_KEY = 'send the key: metadata "authorization: Bearer KEY"'
+NO_KEY = 'the API key is missing or wrong; send it as the metadata "authorization: Bearer KEY"'
 
 
 class TextServicer(text_pb2_grpc.TextServicer):
@@ -37,13 +37,13 @@ class TextServicer(text_pb2_grpc.TextServicer):
         self, request: text_pb2.GenerateRequest, context: Any
     ) -> AsyncIterator[text_pb2.GenerateReply]:
         """Stream the continuation of a prompt."""
-        shown = dict(context.invocation_metadata()).get("authorization", "")
-        if not self._key.matches(str(shown)):
+        authorization = dict(context.invocation_metadata()).get("authorization", "")
+        if not self._key.matches(str(authorization)):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, NO_KEY)
         try:
-            asked = check_request(CompletionRequest, _fields(request))
+            parsed = check_request(CompletionRequest, _fields(request))
             with self._scheduler.place():
-                begun = await self._scheduler.begin(asked, self._scheduler.context.chance())
+                begun = await self._scheduler.begin(parsed, self._scheduler.context.chance())
                 origin = begun.served.origin.to_json()
                 async with aclosing(begun.choices[0]) as pieces:
                     async for piece in pieces:
@@ -80,7 +80,7 @@ async def start_text_server(scheduler: Scheduler, address: str) -> grpc.aio.Serv
         await server.start()
     except RuntimeError:
         raise UserError(
-            f"cannot listen on {address}: the port is in use or the address is not this "
-            "machine's; set --grpc"
+            f"cannot listen on {address}: the port is in use or the address does not belong to "
+            "this machine; choose another address with --grpc"
         ) from None
     return server

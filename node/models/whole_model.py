@@ -21,9 +21,9 @@ from shoal.training.model_config import KIND
 def write_whole(
     checkpoint: Path, directory: Path, *, base: Path | None, trust: bytes | None
 ) -> Proof:
-    """Prove a checkpoint, and write what `from_pretrained` opens; raises UserError."""
+    """Verify a checkpoint and write a directory for `from_pretrained`; raises UserError."""
     if directory.exists():
-        raise UserError(f"{directory} already exists; name a new directory")
+        raise UserError(f"{directory} already exists; choose a new output directory")
     (proof,) = prove([checkpoint], trust, report_progress)
     is_kind = KIND in read_configuration(checkpoint)
     module = open_kind(checkpoint, base)[1] if is_kind else open_model(checkpoint, base)[0].module

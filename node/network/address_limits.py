@@ -58,11 +58,20 @@ class Admission:
         if bucket is None:
             bucket = host.buckets[kind] = TokenBucket(limit.per_s, burst=limit.burst)
         if self._open[kind] >= limit.open_of_all_max:
-            raise PeerError("busy", f"{self._open[kind]} calls of this kind are open")
+            raise PeerError(
+                "busy", f"{self._open[kind]} calls of this type are already open; try again later"
+            )
         if host.open.get(kind, 0) >= limit.open_max:
-            raise PeerError("busy", f"{limit.open_max} calls from there are open")
+            raise PeerError(
+                "busy",
+                f"{limit.open_max} calls from this address are already open; try again later",
+            )
         if bucket.wait(now) > WAIT_MAX_S:
-            raise PeerError("busy", f"more than {limit.per_s:.0f} calls per second from there")
+            raise PeerError(
+                "busy",
+                f"this address exceeded the limit of {limit.per_s:.0f} calls per second; try "
+                "again later",
+            )
         wait_s = bucket.take(1, now)
         host.open[kind] = host.open.get(kind, 0) + 1
         self._open[kind] += 1

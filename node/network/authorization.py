@@ -1,6 +1,6 @@
 """Authorises every call on the members' port, and ends calls of members that are removed.
 
-The handshake refuses strangers, but connections, sessions and streams outlive a membership. So
+The handshake refuses non-members, but connections, sessions and streams outlive a membership. So
 every call is checked against the current members before a servicer sees it, and running calls are
 ended when their caller is removed. Results are cached by certificate, so messages of a stream cost
 nothing.
@@ -68,7 +68,7 @@ class Gate(grpc.aio.ServerInterceptor):
             behaviour = getattr(handler, kind)
             if behaviour is not None:
                 return handler._replace(**{kind: self._guarded(behaviour)})
-        raise AssertionError("a handler of an unknown kind")
+        raise AssertionError("unknown type of gRPC handler")
 
     def _guarded(self, behaviour: Callable[..., Any]) -> Callable[..., Any]:
         async def answer(request: Any, context: Any) -> Any:

@@ -68,7 +68,7 @@ class _Open:
 
 
 class Use(Enum):
-    """What a channel to a peer is for: calls to it, directly or through others, or to others."""
+    """The purpose of a channel: direct calls, relayed calls, or using the peer as a relay."""
 
     DIRECT = auto()
     CARRIED = auto()
@@ -93,7 +93,7 @@ class Channels:
         return self._channel(peer, address, Use.CARRIED if is_tunnel(address) else Use.DIRECT)
 
     def nat_relay_stub(self, peer: bytes, address: str) -> "CarryAsyncStub":
-        """A client for connections through `peer`."""
+        """A client for using `peer` as a NAT relay."""
         return nat_relay_stub(self._channel(peer, address, Use.CARRYING))
 
     def _channel(self, peer: bytes, address: str, use: Use) -> grpc.aio.Channel:

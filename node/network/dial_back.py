@@ -93,7 +93,11 @@ class LookServicer(look_pb2_grpc.LookServicer):
         sound(request)
         caller = self._gate.caller(context).node_id
         if caller == self._admitted.identity.node_id:
-            raise PeerError("own-key", f"{short(caller)} asked itself; only others can dial back")
+            raise PeerError(
+                "own-key",
+                f"node {short(caller)} asked itself for a dial-back; only other members can do "
+                "that",
+            )
         outcome, address = await self._lookout.look(caller, time.monotonic())
         return make_looked_back(
             LookedBack(

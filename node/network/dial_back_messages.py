@@ -62,9 +62,9 @@ def parse_looked_back(reply: look_pb2.LookReply) -> LookedBack:
         (reply.address, ADDRESS_BYTES_MAX),
     ):
         if len(text.encode()) > limit or not text.isprintable():
-            raise PeerError("malformed-message", "the outcome of a dial-back")
+            raise PeerError("malformed-message", "the dial-back reply has an invalid outcome")
     if max(reply.received_us, reply.answered_us) > SEQUENCE_MAX:
-        raise PeerError("malformed-message", "the time of a dial-back")
+        raise PeerError("malformed-message", "the dial-back reply has an invalid timestamp")
     return LookedBack(
         outcome=reply.outcome,
         address=reply.address,

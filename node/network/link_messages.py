@@ -121,7 +121,7 @@ def require(condition: bool, what: str) -> None:
 def parse_reference(reference: mesh_pb2.DeltaReference, *, id_required: bool) -> Reference:
     """Check a delta reference; raises PeerError."""
     require(len(reference.member) == 32, "a member id is not 32 bytes")
-    require(1 <= reference.sequence <= SEQUENCE_MAX, "a sequence is out of range")
+    require(1 <= reference.sequence <= SEQUENCE_MAX, "a sequence number is out of range")
     sizes = (32,) if id_required else (0, 32)
     require(len(reference.delta_id) in sizes, "a delta id is not 32 bytes")
     return reference.member, reference.sequence, reference.delta_id
@@ -129,7 +129,7 @@ def parse_reference(reference: mesh_pb2.DeltaReference, *, id_required: bool) ->
 
 def _parse_hello(hello: mesh_pb2.Hello) -> Hello:
     for field in (hello.mesh_id, hello.node_id, hello.nonce):
-        require(len(field) == 32, "a hello with a field that is not 32 bytes")
+        require(len(field) == 32, "the mesh id, node id or nonce in the handshake is not 32 bytes")
     for address in (hello.address, hello.join_address):
         require(len(address.encode()) <= ADDRESS_BYTES_MAX, "an address is too long")
     return Hello(
@@ -148,7 +148,7 @@ def _parse_summary(summary: mesh_pb2.Summary) -> SummaryMessage:
     members: dict[bytes, tuple[int, bytes]] = {}
     for entry in summary.members:
         require(len(entry.member) == 32, "a member id is not 32 bytes")
-        require(entry.contiguous <= SEQUENCE_MAX, "a sequence is out of range")
+        require(entry.contiguous <= SEQUENCE_MAX, "a sequence number is out of range")
         require(len(entry.bitmap) <= BITMAP_BYTES_MAX, "a bitmap is too long")
         members[entry.member] = (entry.contiguous, entry.bitmap)
     return SummaryMessage(summary.committed_height, members)
@@ -158,7 +158,7 @@ def _parse_consensus(messages: tuple[bytes, ...]) -> ConsensusMessages:
     require(len(messages) <= CONSENSUS_MESSAGES_MAX, "too many consensus messages in a frame")
     sizes = [len(message) for message in messages]
     require(max(sizes) <= CONSENSUS_BYTES_MAX, "a consensus message is too long")
-    require(sum(sizes) <= CONSENSUS_FRAME_BYTES_MAX, "too long a frame of consensus messages")
+    require(sum(sizes) <= CONSENSUS_FRAME_BYTES_MAX, "a frame of consensus messages is too long")
     return ConsensusMessages(messages)
 
 
@@ -166,13 +166,16 @@ def parse_frame(frame: Frame) -> LinkMessage:
     """Check one frame of a link; raises PeerError if it is invalid."""
     kind = frame.WhichOneof("kind")
     if frame.consensus:
-        require(kind is None, "a frame of two kinds")
+        require(kind is None, "a frame contains two types of message")
         return _parse_consensus(tuple(frame.consensus))
     if kind == "hello":
         return _parse_hello(frame.hello)
     if kind == "proof":
         require(len(frame.proof.signature) == 64, "a signature is not 64 bytes")
-        require(len(frame.proof.boot) == BOOT_STATEMENT_BYTES, "a boot of the wrong length")
+        require(
+            len(frame.proof.boot) == BOOT_STATEMENT_BYTES,
+            "the start record in the handshake has the wrong length",
+        )
         return Proof(frame.proof.signature, frame.proof.boot)
     if kind == "announce":
         require(len(frame.announce.deltas) <= ANNOUNCED_MAX, "too many deltas announced")
@@ -187,7 +190,7 @@ def parse_frame(frame: Frame) -> LinkMessage:
         return Pong(frame.pong.stamp)
     if kind == "liveness":
         return parse_liveness(frame.liveness)
-    raise PeerError("malformed-message", "a frame of an unknown kind")
+    raise PeerError("malformed-message", "a frame has an unknown type")
 
 
 def kind_of(frame: Frame) -> str:

@@ -63,8 +63,8 @@ SILENCE_MAX_S = 12.0
 ANSWERS_S = 2.5 * PING_INTERVAL_S
 BACKOFF_S = (0.1, 5.0)
 POLITE_DELAY_S = 1.0
-# Until a peer counts as one that does not answer at its address, and until the next look: the
-# first and the longest pause. Generous, since a direct line is better than one through others.
+# The timeout after which a peer counts as unreachable at its address, and the first and longest
+# pause before trying again. Generous, since a direct connection is better than a relayed one.
 LOOK_S = 10.0
 LOOK_PAUSE_S = (5.0, 60.0)
 # Per peer; two are normal if both sides have dialled.
@@ -109,14 +109,15 @@ class Links:
         join_address: str = "",
         meters: Meters,
         boot: int,
-        heard: SeenVotes | None = None,
+        seen_votes: SeenVotes | None = None,
         admitted: AdmittedPeers,
         on_up: Callable[[bytes], None],
         on_down: Callable[[bytes], None],
         on_message: Callable[[bytes, LinkMessage], None],
     ) -> None:
-        """boot: count of this key's starts; heard: keeps those of others; address, join_address:
-        where members and joining nodes dial this node; listen: where it accepts members.
+        """boot: count of this key's starts; seen_votes: stores the boots of other members; address,
+        join_address: where members and joining nodes dial this node; listen: where it accepts
+        members.
         """
         self._identity = identity
         self._mesh_id = mesh_id
@@ -127,7 +128,7 @@ class Links:
         self._on_up = on_up
         self._on_down = on_down
         self._on_message = on_message
-        self.boots = Boots(identity, mesh_id, boot, heard)
+        self.boots = Boots(identity, mesh_id, boot, seen_votes)
         self._links: dict[bytes, list[_Link]] = {}
         self._limits = PeerLimits()
         self._channels = Channels(admitted)
@@ -234,7 +235,7 @@ class Links:
                 backoff_s = min(backoff_s * 1.6, BACKOFF_S[1])
 
     async def _dial_any_route(self, address: str, peer: bytes) -> bool:
-        """Dial a peer where it answered last, at the address, and through another member.
+        """Dial a peer where it answered last, at the address, and through a relay.
 
         Returns whether there was a link.
         """
@@ -249,8 +250,8 @@ class Links:
         return False
 
     async def _dial_tunnel(self, tunnel: str, peer: bytes) -> bool:
-        """Hold a link through another member until the peer's address answers."""
-        holding = asyncio.create_task(self._dial_once(tunnel, peer), name=f"door {short(peer)}")
+        """Hold a relayed link until the peer answers at its own address."""
+        holding = asyncio.create_task(self._dial_once(tunnel, peer), name=f"tunnel {short(peer)}")
         looking = asyncio.create_task(self._look(peer, self.record(peer).address))
         try:
             await asyncio.wait((holding, looking), return_when=asyncio.FIRST_COMPLETED)
@@ -265,7 +266,7 @@ class Links:
         return [peer for peer in self._links if self.record(peer).tunnel == ""]
 
     async def _look(self, peer: bytes, *addresses: str) -> None:
-        """Return once a peer answers at one of these addresses; until then its door is used."""
+        """Return once a peer answers at one of these addresses; until then its tunnel is used."""
         record, pause_s = self.record(peer), LOOK_PAUSE_S[0]
         while True:
             for address in dict.fromkeys(addresses):
@@ -296,7 +297,7 @@ class Links:
         except grpc.aio.AioRpcError as error:
             for key, value in error.trailing_metadata() or ():
                 if key == PROOF_METADATA and isinstance(value, bytes):
-                    self.boots.shown(value)
+                    self.boots.note_rival(value)
             self._note_failure(peer, address, f"{error.code().name}: {error.details()}")
         except PeerError as error:
             self._meters.rejected[error.reason] += 1
@@ -310,12 +311,12 @@ class Links:
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise
-            self._note_failure(peer, address, "the connection was closed here")
+            self._note_failure(peer, address, "this node closed the connection")
         return reached
 
     def _note_failure(self, peer: bytes, address: str, why: str) -> None:
         if is_tunnel(address):
-            return  # What happened at the peer's own address says more.
+            return  # The failure at the peer's own address is more informative.
         record = self.record(peer)
         if record.last_error != why:
             log.info("link.failed", peer=short(peer), why=why)
@@ -360,13 +361,24 @@ class Links:
             await stream.write(make_frame(mine))
             theirs = _expect(Hello, await stream.read())
             if theirs.protocol != PROTOCOL_VERSION:
-                raise PeerError("wrong-protocol", f"version {theirs.protocol}")
+                raise PeerError(
+                    "wrong-protocol",
+                    f"the peer uses protocol version {theirs.protocol}, but this node uses "
+                    f"{PROTOCOL_VERSION}; update the older one",
+                )
             if theirs.mesh_id != self._mesh_id:
                 raise PeerError("wrong-mesh", theirs.mesh_id.hex()[:16])
             if theirs.node_id == self._identity.node_id:
-                raise PeerError("own-key", "another process uses this node's key, or a loop")
+                raise PeerError(
+                    "own-key",
+                    "the peer has this node's own key: another process uses it, or the node "
+                    "dialled itself",
+                )
             if theirs.node_id != expected:
-                proved = f"TLS proved {short(expected)}, not {short(theirs.node_id)}"
+                proved = (
+                    f"the TLS certificate belongs to {short(expected)}, but the peer claims to "
+                    f"be {short(theirs.node_id)}"
+                )
                 raise PeerError("wrong-identity", proved)
             if not self.admitted.admits(theirs.node_id):
                 raise PeerError("not-a-member", short(theirs.node_id))
@@ -378,7 +390,7 @@ class Links:
             proof = _expect(Proof, await stream.read())
         claim = link_proof_bytes(self._mesh_id, theirs.node_id, self._identity.node_id, nonce)
         if not verify(theirs.node_id, claim, proof.signature):
-            raise PeerError("bad-signature", "the proof of a link")
+            raise PeerError("bad-signature", "the peer's handshake signature is invalid")
         answers = self._answers(theirs.node_id)
         if self.boots.check(theirs.node_id, proof.boot, answers=answers):
             for link in self._links.get(theirs.node_id, ()):
@@ -488,5 +500,7 @@ def _expect(kind: type[M], read: object) -> M:
         raise PeerError("handshake", "the other side closed the stream")
     message = parse_frame(sound(read))
     if not isinstance(message, kind):
-        raise PeerError("handshake", f"{type(message).__name__} where {kind.__name__} was due")
+        raise PeerError(
+            "handshake", f"expected {kind.__name__}, but received {type(message).__name__}"
+        )
     return message

@@ -38,19 +38,21 @@ def _suspicion(word: mesh_pb2.SuspicionWord) -> Suspicion:
         _require(len(member) == ID_BYTES, "a member id is not 32 bytes")
     _require(word.incarnation <= COUNTER_MAX, "an incarnation is out of range")
     signed = SIGNATURE_BYTES if word.incarnation else 0
-    _require(len(word.word) == signed, "a word of the wrong length")
+    _require(
+        len(word.word) == signed, "the subject's signature in a suspicion has the wrong length"
+    )
     _require(len(word.signature) == SIGNATURE_BYTES, "a signature is not 64 bytes")
     return Suspicion(word.accuser, word.subject, word.incarnation, word.word, word.signature)
 
 
 def parse_liveness(frame: mesh_pb2.Liveness) -> Message:
     """Check a message of failure detection; raises PeerError."""
-    _require(frame.kind in _KINDS, "an unknown kind of probe")
+    _require(frame.kind in _KINDS, "a probe has an unknown type")
     _require(frame.nonce <= COUNTER_MAX, "a nonce is out of range")
     _require(len(frame.member) in (0, ID_BYTES), "a member id is not 32 bytes")
     _require(len(frame.signature) in (0, SIGNATURE_BYTES), "a signature is not 64 bytes")
-    told = len(frame.alive) + len(frame.suspicions)
-    _require(told <= RUMOURS_MAX, "too many rumours in a message")
+    records = len(frame.alive) + len(frame.suspicions)
+    _require(records <= RUMOURS_MAX, "a message has too many liveness records")
     rumours: list[Rumour] = [_alive(word) for word in frame.alive]
     rumours += [_suspicion(word) for word in frame.suspicions]
     return Message(_KINDS[frame.kind], frame.nonce, frame.member, frame.signature, tuple(rumours))

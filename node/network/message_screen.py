@@ -98,12 +98,18 @@ class Screen(Generic[M]):
     def read(self, data: bytes) -> M:
         """Parse a message; raises PeerError."""
         if len(data) > self.bytes_max:
-            raise PeerError("oversized", f"{len(data)} bytes of {self._shape.name}")
+            raise PeerError(
+                "oversized",
+                f"a {self._shape.name} message of {len(data)} bytes exceeds the limit of "
+                f"{self.bytes_max}",
+            )
         _walk(data, 0, len(data), self._shape)
         try:
             return self._parse(data)
         except DecodeError:
-            raise PeerError("malformed-message", f"not a {self._shape.name}") from None
+            raise PeerError(
+                "malformed-message", f"the data is not a valid {self._shape.name} message"
+            ) from None
 
     def receive(self, data: bytes) -> M | PeerError:
         """Like `read`, but returns the error: gRPC would log or drop an exception of its
@@ -132,11 +138,11 @@ def _walk(data: bytes, at: int, end: int, shape: _Shape) -> None:
         rule = rules.get(tag)
         if rule is None:
             if tag & 7 not in (_VARINT, _FIXED64, _LENGTH) or not shape.unknown_max:
-                raise PeerError("unknown-field", f"field {tag >> 3} of {shape.name}")
+                raise PeerError("unknown-field", f"{shape.name} has no field {tag >> 3}")
             rule = _Rule(0, shape.unknown_max, tag & 7, None)
         count = seen[rule.slot] = seen.get(rule.slot, 0) + 1
         if count > rule.limit:
-            raise PeerError("too-many-fields", f"field {tag >> 3} of {shape.name}")
+            raise PeerError("too-many-fields", f"field {tag >> 3} of {shape.name} occurs too often")
         if rule.wire_type == _LENGTH:
             if at < end and data[at] < 0x80:
                 size, at = data[at], at + 1
@@ -168,4 +174,4 @@ def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
         shift += 7
         if shift == 7 * _VARINT_BYTES_MAX:
             break
-    raise PeerError("malformed-message", "an unterminated number")
+    raise PeerError("malformed-message", "a varint is not terminated")

@@ -1,8 +1,8 @@
-"""Carry connections between members that cannot reach each other.
+"""A NAT relay, which forwards connections between members that cannot reach each other.
 
-A member that others may not reach keeps a call open here, and whoever wants to connect to it asks
-here. Both ends then have a stream to this node, which passes the bytes on. They belong to a TLS
-connection between the two ends, so it can neither read nor change them.
+A member that may be unreachable keeps a call open at the relay, and a member that wants to connect
+to it asks the relay. Both ends then have a stream to the relay, which forwards the bytes. These
+belong to a TLS connection between the two ends, so the relay can neither read nor change them.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from shoal.node.network.message_screen import sound
 from shoal.node.network.nat_relay_messages import Piece, Summons, WaitRequest
 from shoal.proto import carry_pb2_grpc
 
-# Connections: of all members, and of each that asks for them.
+# Limits on connections: in total, and per calling member.
 CONNECTIONS_MAX = 256
 CONNECTIONS_OF_ONE_MAX = 32
 BYTES_PER_S = 64 * 1024 * 1024
@@ -31,12 +31,12 @@ PIECES_MAX = 16
 # Seconds until the called member must have answered.
 ANSWER_S = 5.0
 
-# Reads the next bytes of an end; b"" at its end.
+# Reads the next bytes from one end; returns b"" when it closes.
 Read = Callable[[], Awaitable[bytes]]
 
 
 class _Line:
-    """A connection: what each end has to receive."""
+    """One relayed connection, with a receive queue for each end."""
 
     def __init__(self, callee: bytes) -> None:
         self.callee = callee
@@ -45,7 +45,7 @@ class _Line:
 
 
 class NatRelay:
-    """The members that wait here, and the connections between members."""
+    """The members registered at this relay, and the connections between members."""
 
     def __init__(self, meters: Meters) -> None:
         self._meters = meters
@@ -64,7 +64,7 @@ class NatRelay:
         return member in self._waiting
 
     async def wait(self, member: bytes) -> AsyncGenerator[Summons, None]:
-        """Yield each connection that somebody wants to this member."""
+        """Yield each request for a connection to this member."""
         # A later call replaces an earlier one, whose end may not be noticed yet.
         queue = self._waiting[member] = asyncio.Queue[Summons](CONNECTIONS_OF_ONE_MAX)
         try:
@@ -77,9 +77,10 @@ class NatRelay:
     async def connect(
         self, caller: bytes, callee: bytes, read: Read
     ) -> AsyncGenerator[bytes, None]:
-        """Yield b"" once `callee` has answered, then its bytes, while it gets what is read.
+        """Yield b"" once `callee` has answered, then its bytes; forward to it what `read` returns.
 
-        Yields nothing if it does not wait here or does not answer; raises PeerError at a limit.
+        Yields nothing if the callee is not registered here or does not answer; raises PeerError at
+        a limit.
         """
         queue = self._waiting.get(callee)
         if queue is None or queue.full():
@@ -104,7 +105,9 @@ class NatRelay:
         """The other end of `connect`; raises PeerError if there is no such connection."""
         line = self._lines.get(ticket)
         if line is None or line.callee != callee or line.answered.is_set():
-            raise PeerError("no-connection", "it was given up, or is another member's")
+            raise PeerError(
+                "no-connection", "the relayed connection has timed out or belongs to another member"
+            )
         line.answered.set()
         async with aclosing(self._exchange(line, 1, read)) as arriving:
             yield b""
@@ -114,16 +117,18 @@ class NatRelay:
     @contextmanager
     def _counted(self, caller: bytes) -> Iterator[None]:
         if self._open.total() >= CONNECTIONS_MAX or self._open[caller] >= CONNECTIONS_OF_ONE_MAX:
-            raise PeerError("busy", "too many connections are carried")
+            raise PeerError(
+                "busy", "this node is already relaying the maximum number of connections"
+            )
         self._open[caller] += 1
         try:
             yield
         finally:
             self._open[caller] -= 1
-            self._open += Counter()  # Forget those without any.
+            self._open += Counter()  # Drop members without connections.
 
     async def _exchange(self, line: _Line, side: int, read: Read) -> AsyncGenerator[bytes, None]:
-        """Yield what arrives for one end, while its own bytes are passed on; until either ends."""
+        """Yield the bytes for one end and forward its own bytes, until either end closes."""
         mine, theirs = line.queues[side], line.queues[1 - side]
 
         async def pass_on() -> None:
@@ -162,7 +167,7 @@ class CarryServicer(carry_pb2_grpc.CarryServicer):
         self._gate = gate
 
     async def Wait(self, request: WaitRequest, context: Any) -> AsyncIterator[Summons]:
-        """Tell the caller of connections to it."""
+        """Notify the caller of incoming connections."""
         sound(request)
         member = self._gate.caller(context).node_id
         async with aclosing(self._nat_relay.wait(member)) as summons:
@@ -170,7 +175,7 @@ class CarryServicer(carry_pb2_grpc.CarryServicer):
                 yield each
 
     async def Connect(self, request_iterator: Any, context: Any) -> AsyncIterator[Piece]:
-        """Carry one end of a connection."""
+        """Relay one end of a connection."""
         caller = self._gate.caller(context).node_id
 
         async def read() -> bytes:
@@ -179,7 +184,9 @@ class CarryServicer(carry_pb2_grpc.CarryServicer):
 
         first = await context.read()
         if first is grpc.aio.EOF:
-            raise PeerError("malformed-message", "a connection without a first message")
+            raise PeerError(
+                "malformed-message", "the relayed connection closed before its first message"
+            )
         if sound(first).WhichOneof("to") == "ticket":
             replies = self._nat_relay.answer(caller, first.ticket, read)
         else:

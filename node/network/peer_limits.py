@@ -115,7 +115,11 @@ class PeerLimits:
         """Raise PeerError("cooling-off") during the peer's cool-off."""
         record = self._records.get(peer)
         if record is not None and now < record.cool_at:
-            raise PeerError("cooling-off", f"for {record.cool_at - now:.0f} s more")
+            raise PeerError(
+                "cooling-off",
+                "the peer sent too many invalid messages and is blocked for another "
+                f"{record.cool_at - now:.0f} s",
+            )
 
     def _record(self, peer: bytes) -> _Record:
         record = self._records.get(peer)

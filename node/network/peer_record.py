@@ -11,7 +11,7 @@ class PeerRecord:
     """State of one neighbour; it outlives the links."""
 
     address: str = ""
-    # Where this node dials it instead (tunnels.py): "" if its address answers, None if not known.
+    # Its tunnel address (tunnels.py); "" if its own address answers, None if not known.
     tunnel: str | None = None
     join_address: str = ""
     state: str = "unreachable"
@@ -20,7 +20,8 @@ class PeerRecord:
     received_bytes: int = 0
     last_error: str = ""
     committed_height: int = 0
-    # In event loop time; until then others keep what it would have to (replication/handover.py).
+    # In event loop time. Until then, others store its share of the archive
+    # (replication/handover.py).
     leaving_until: float = 0.0
 
     def leaves_soon(self, now: float) -> None:

@@ -58,7 +58,7 @@ log = structlog.get_logger()
 
 T = TypeVar("T")
 
-# Limits what strangers can keep open; members need one link and a few transfers each.
+# Limits what non-members can keep open; members need one link and a few transfers each.
 CONCURRENT_CALLS_MAX = 512
 CONNECTIONS_MAX = 1024
 # Seconds that a reader may take for one chunk before the transfer is cancelled.
@@ -110,7 +110,7 @@ async def _stream(path: Path) -> AsyncIterator[mesh_pb2.Chunk]:
     except FileNotFoundError:
         raise _NotHereError from None
     except asyncio.CancelledError:
-        # The caller is gone before the file is open, and nobody else would close it.
+        # The caller left before the file was open, and nothing else would close it.
         opening.add_done_callback(_close)
         raise
     with file:
@@ -148,7 +148,7 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
             await self._turn_away(context, error, grpc.StatusCode.FAILED_PRECONDITION)
         except TimeoutError:
             self._refuse("handshake-timeout")
-            await _abort(context, grpc.StatusCode.DEADLINE_EXCEEDED, "no handshake in time")
+            await _abort(context, grpc.StatusCode.DEADLINE_EXCEEDED, "the handshake timed out")
         except grpc.aio.UsageError:
             # The peer closed the stream while a frame was being written.
             return
@@ -176,7 +176,7 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
             await _abort(
                 context,
                 grpc.StatusCode.FAILED_PRECONDITION,
-                f"wrong mesh: this node is of mesh {self._backend.mesh_id.hex()[:16]}",
+                f"wrong mesh: this node belongs to mesh {self._backend.mesh_id.hex()[:16]}",
             )
         loop, this_call = asyncio.get_running_loop(), asyncio.current_task()
         assert this_call is not None, "a servicer runs in a task"
@@ -190,7 +190,9 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
                 finally:
                     stalled.cancel()
         except _NotHereError:
-            await _abort(context, grpc.StatusCode.NOT_FOUND, "this node does not hold it")
+            await _abort(
+                context, grpc.StatusCode.NOT_FOUND, "this node does not have the requested data"
+            )
         except _TooLargeError:
             # Current clients now ask for chunks; older ones show this text to the user.
             await _abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, TOKENIZER_TOO_LARGE)
@@ -258,7 +260,7 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
         return mesh_pb2.FarewellReply()
 
     async def Recall(self, request: mesh_pb2.RecallRequest, context: Any) -> mesh_pb2.RecallReply:
-        """Tell a starting node what is held here from its key."""
+        """Return the newest signatures of a starting node's key that this node holds."""
         try:
             sound(request)
             held = await self._backend.recall(self._gate.caller(context).node_id)
@@ -286,26 +288,32 @@ class JoinServicer(MeshServicer):
     async def Link(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
         """Refuse: links are for members, on their own port."""
         self._refuse("not-a-member")
-        await _abort(context, grpc.StatusCode.PERMISSION_DENIED, "this port is for joining nodes")
+        await _abort(
+            context, grpc.StatusCode.PERMISSION_DENIED, "this port is only for joining nodes"
+        )
 
     async def Farewell(
         self, request: mesh_pb2.FarewellRequest, context: Any
     ) -> mesh_pb2.FarewellReply:
         """Refuse: only members can leave."""
-        await _abort(context, grpc.StatusCode.PERMISSION_DENIED, "this port is for joining nodes")
+        await _abort(
+            context, grpc.StatusCode.PERMISSION_DENIED, "this port is only for joining nodes"
+        )
 
     async def Recall(self, request: mesh_pb2.RecallRequest, context: Any) -> mesh_pb2.RecallReply:
         """Refuse: only members have signed anything."""
-        await _abort(context, grpc.StatusCode.PERMISSION_DENIED, "this port is for joining nodes")
+        await _abort(
+            context, grpc.StatusCode.PERMISSION_DENIED, "this port is only for joining nodes"
+        )
 
     async def _answer(self, want: Want, context: Any) -> AsyncIterator[mesh_pb2.Chunk]:
-        # Checkpoints and the genesis are for all who come; deltas for members, and those of
-        # committed cuts for followers whom a member has invited.
+        # Checkpoints and the genesis are available to any caller. Deltas are for members, and those
+        # of committed cuts also for followers with an invitation.
         if isinstance(want, WantDelta):
             raise _NotHereError
         if isinstance(want, WantDeltaLog):
-            shown = dict(context.invocation_metadata()).get(INVITATION_METADATA, b"")
-            if not self._backend.may_follow(bytes(shown)):
+            invitation = dict(context.invocation_metadata()).get(INVITATION_METADATA, b"")
+            if not self._backend.may_follow(bytes(invitation)):
                 raise _NotHereError
         async for chunk in super()._answer(want, context):
             yield chunk
@@ -362,7 +370,7 @@ class Server:
         An address that this machine does not have yet is tried again until it does: the network
         may come later. Raises UserError if a port is taken.
         """
-        # Credentials serve for one attempt only.
+        # Credentials can be used for only one attempt.
         admitted = self._admitted
         await self._listen(
             self._members,
@@ -402,8 +410,8 @@ class Server:
                 return
             await self.stop()
             raise UserError(
-                f"cannot listen on {address}: the port is in use; stop the other process or set "
-                f"another {setting} under [node]"
+                f"cannot listen on {address}: the port is in use; stop the other process, or "
+                f"change {setting} in the [node] section of node.toml"
             ) from None
         await server.start()
         self._started.append(server)

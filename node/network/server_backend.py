@@ -62,11 +62,11 @@ class Backend(Protocol):
         """Return a delta, or None if it is not here."""
 
     async def recall(self, member: bytes) -> Recalled:
-        """Return what is held here that this member has signed."""
+        """Return the newest signatures of this member that this node holds."""
 
     @property
     def best_height(self) -> int:
-        """The checkpoint that the members found best, 0 for none or if nobody may know."""
+        """The height of the best checkpoint; 0 if there is none or the mesh keeps it private."""
 
     def contacts(self) -> list[Contact]:
         """Return the members that joining nodes can contact."""
@@ -87,7 +87,8 @@ class Backend(Protocol):
         """Return the status of this node, for this machine."""
 
     def status_for_others(self) -> inspect_pb2.StatusReply:
-        """Return the status of this node without what its mesh promises not to tell."""
+        """Return this node's status without the fields that the mesh's privacy settings
+        withhold."""
 
     def explain(self, number: int) -> inspect_pb2.ExplainReply:
         """Explain how the checkpoint of a round was created."""

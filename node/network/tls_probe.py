@@ -48,9 +48,9 @@ def unpinned_context() -> ssl.SSLContext:
     return context
 
 
-def read_presented(shown: bytes | None) -> Presented:
+def read_presented(der: bytes | None) -> Presented:
     """Parse the leaf from a handshake, as ssl returns it; raises PeerError("bad-certificate")."""
-    return read_leaf(ssl.DER_cert_to_PEM_cert(shown or b"").encode())
+    return read_leaf(ssl.DER_cert_to_PEM_cert(der or b"").encode())
 
 
 async def who_is_at(address: str, timeout_s: float) -> Presented:
@@ -72,8 +72,8 @@ async def who_is_at(address: str, timeout_s: float) -> Presented:
     except OSError:
         raise NothingSeen(Sight.UNREACHABLE) from None
     try:
-        shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        return read_presented(shown)
+        der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        return read_presented(der)
     except PeerError:
         raise NothingSeen(Sight.SOMEBODY_ELSE) from None
     finally:
@@ -103,7 +103,7 @@ def who_answers(address: str, timeout_s: float) -> bytes:
             socket.create_connection(split_address(address), timeout=timeout_s) as connection,
             unpinned_context().wrap_socket(connection) as secured,
         ):
-            shown = secured.getpeercert(binary_form=True)
+            der = secured.getpeercert(binary_form=True)
     except OSError as error:
         # SSLError is an OSError too: something answers, but not a node.
         kind = "not a join port" if isinstance(error, ssl.SSLError) else str(error)
@@ -111,6 +111,6 @@ def who_answers(address: str, timeout_s: float) -> bytes:
             f"no node answers at {address} ({kind}); check the address and that the node is running"
         ) from None
     try:
-        return read_presented(shown).node_id
+        return read_presented(der).node_id
     except PeerError as error:
-        raise UnreachableError(f"what answers at {address} is not a node: {error}") from None
+        raise UnreachableError(f"the server at {address} is not a Shoal node: {error}") from None

@@ -61,8 +61,9 @@ CHUNKS = Screen(
 
 @dataclass(frozen=True, slots=True)
 class Recalled:
-    """What a member holds that the key of another has signed: votes, and the statements of its
-    newest delta and boot, b"" for none."""
+    """The signatures of one key that another member holds: its votes, and the statements of its
+    newest delta and boot (b"" for none).
+    """
 
     votes: tuple[bytes, ...] = ()
     delta: bytes = b""
@@ -259,7 +260,7 @@ def parse_fetch(request: mesh_pb2.FetchRequest) -> Want:
         return WantContacts()
     if kind == "epochs":
         return WantEpochs()
-    raise PeerError("malformed-message", "a request for nothing")
+    raise PeerError("malformed-message", "the request does not name any data")
 
 
 def _height(height: int, *, least: int = 1) -> int:
@@ -269,7 +270,7 @@ def _height(height: int, *, least: int = 1) -> int:
 
 def _addresses(joined: bytes, total_bytes: int) -> tuple[bytes, ...]:
     count = chunk_count(total_bytes)
-    require(len(joined) == ADDRESS_BYTES * count, "a manifest of another length")
+    require(len(joined) == ADDRESS_BYTES * count, "the manifest has the wrong length")
     return tuple(joined[at : at + ADDRESS_BYTES] for at in range(0, len(joined), ADDRESS_BYTES))
 
 
@@ -284,7 +285,7 @@ def parse_description(chunk: mesh_pb2.Chunk) -> tuple[Description, int]:
     require(len(header.certificate) <= CERTIFICATE_BYTES_MAX, "a certificate is too long")
     require(len(header.addresses) <= MANIFEST_BYTES_MAX, "a manifest is too long")
     require(header.epochs_bytes <= EPOCHS_BYTES_MAX, "a chain of epochs is too long")
-    require(header.anchor_bytes > 0, "a checkpoint without an anchor")
+    require(header.anchor_bytes > 0, "the checkpoint has no weights")
     described = Description(
         _height(header.height),
         header.operation,
@@ -314,9 +315,11 @@ def make_description(described: Description) -> mesh_pb2.Chunk:
 
 def parse_holdings(chunk: mesh_pb2.Chunk, addresses: Sequence[bytes]) -> HeldChunks:
     """Check a reply about the chunks `addresses`; raises PeerError."""
-    require(chunk.HasField("holdings"), "an answer without holdings")
+    require(chunk.HasField("holdings"), "the reply has no list of stored chunks")
     bitmap = chunk.holdings.bitmap
-    require(len(bitmap) == -(-len(addresses) // 8), "a bitmap of another length")
+    require(
+        len(bitmap) == -(-len(addresses) // 8), "the bitmap of stored chunks has the wrong length"
+    )
     held = (address for i, address in enumerate(addresses) if bitmap[i // 8] >> i % 8 & 1)
     return HeldChunks(frozenset(held), chunk.holdings.delta_log)
 
@@ -334,7 +337,7 @@ def make_holdings(holdings: HeldChunks, addresses: Sequence[bytes]) -> mesh_pb2.
 
 def parse_contacts(chunk: mesh_pb2.Chunk) -> tuple[Contact, ...]:
     """Check a list of members; raises PeerError. Its content is not proved."""
-    require(chunk.HasField("contacts"), "an answer without contacts")
+    require(chunk.HasField("contacts"), "the reply has no list of members")
     found = chunk.contacts.contacts
     require(len(found) <= CONTACTS_MAX, "too many contacts")
     for each in found:

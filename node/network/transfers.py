@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 STALL_TIMEOUT_S = 10.0
 # A follower's invitation, sent with its requests for deltas.
 INVITATION_METADATA = "shoal-invitation-bin"
-# With the contacts of a member: the height that the members found best. Older ones say nothing.
+# Sent with a member's contacts: the height of the best checkpoint. Older versions omit it.
 BEST_METADATA = "shoal-best-height"
 
 
@@ -95,7 +95,7 @@ async def _next(
             chunk = await anext(stream, None)
             return None if chunk is None else sound(chunk)
     except TimeoutError:
-        raise FetchFailed(f"no data for {stall_s:.0f} s") from None
+        raise FetchFailed(f"no data arrived for {stall_s:.0f} s") from None
     except grpc.aio.AioRpcError as error:
         kind = _KINDS.get(error.code(), FetchFailed)
         raise kind(f"{error.code().name}: {error.details()}") from None
@@ -104,7 +104,7 @@ async def _next(
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise FetchFailed("the connection was closed here") from None
+        raise FetchFailed("this node closed the connection") from None
 
 
 async def _collect(
@@ -119,7 +119,9 @@ async def _collect(
     while (chunk := await _next(stream, stall_s)) is not None:
         total += len(chunk.data)
         if total > limit_bytes:
-            raise PeerError("oversized", f"more than the {limit_bytes} bytes expected")
+            raise PeerError(
+                "oversized", f"the reply is larger than the expected {limit_bytes} bytes"
+            )
         parts.append(chunk.data)
         if on_data is not None:
             on_data(total)
@@ -155,10 +157,12 @@ async def fetch_description(stub: "MeshAsyncStub", mesh_id: bytes, height: int) 
         stream = aiter(call)
         described, epochs_bytes = parse_description(await _first(stream))
         if height not in (0, described.height):
-            raise PeerError("malformed-message", "a description of another height")
+            raise PeerError(
+                "malformed-message", "the peer described a checkpoint other than the requested one"
+            )
         epochs = await _collect(stream, limit_bytes=epochs_bytes)
         if len(epochs) != epochs_bytes:
-            raise FetchFailed("the chain of epochs was cut short")
+            raise FetchFailed("the chain of epochs is incomplete")
         return replace(described, epochs=epochs)
     finally:
         call.cancel()
@@ -177,7 +181,7 @@ async def fetch_chunk(
     try:
         data = await _collect(aiter(call), limit_bytes=size, stall_s=None)
         if len(data) != size:
-            raise PeerError("chunk-size", f"only {len(data)} of {size} bytes")
+            raise PeerError("chunk-size", f"the chunk has only {len(data)} of {size} bytes")
         return data
     finally:
         call.cancel()
@@ -216,8 +220,8 @@ async def fetch_best(stub: "MeshAsyncStub", mesh_id: bytes) -> int:
         metadata = dict(await call.trailing_metadata() or ())
     finally:
         call.cancel()
-    said = str(metadata.get(BEST_METADATA, ""))
-    return int(said) if said.isascii() and said.isdigit() and len(said) < 20 else 0
+    best = str(metadata.get(BEST_METADATA, ""))
+    return int(best) if best.isascii() and best.isdigit() and len(best) < 20 else 0
 
 
 async def recall(stub: "MeshAsyncStub", timeout_s: float) -> Recalled | None:
@@ -228,7 +232,7 @@ async def recall(stub: "MeshAsyncStub", timeout_s: float) -> Recalled | None:
     try:
         return parse_recalled(await stub.Recall(RecallRequest(), timeout=timeout_s))
     except grpc.aio.AioRpcError as error:
-        # A member of an earlier release remembers nothing.
+        # A member of an earlier release does not store this.
         return Recalled() if error.code() is grpc.StatusCode.UNIMPLEMENTED else None
 
 
@@ -258,15 +262,17 @@ async def fetch_delta_log(
     invitation: what a join port asks for, since the caller is not a member. The data is unchecked.
     Raises NotHeld, FetchFailed, and PeerError("oversized").
     """
-    shown = ((INVITATION_METADATA, invitation),) if invitation else None
-    call = stub.Fetch(make_fetch(mesh_id, WantDeltaLog(height)), metadata=shown)
+    call_metadata = ((INVITATION_METADATA, invitation),) if invitation else None
+    call = stub.Fetch(make_fetch(mesh_id, WantDeltaLog(height)), metadata=call_metadata)
     total = 0
     try:
         stream = aiter(call)
         while (chunk := await _next(stream)) is not None:
             total += len(chunk.data)
             if total > limit_bytes:
-                raise PeerError("oversized", f"more than the {limit_bytes} bytes expected")
+                raise PeerError(
+                    "oversized", f"the reply is larger than the expected {limit_bytes} bytes"
+                )
             await asyncio.to_thread(write, chunk.data)
         return total
     finally:
@@ -297,8 +303,9 @@ async def fetch_genesis(
         return await _fetch_genesis(stub, with_pieces, check, with_anchor)
     except _NotUnderstood:
         raise FetchFailed(
-            "its Shoal is too old to hand out a tokenizer of this size; have it updated, or join "
-            "through another member: shoal join ADDRESS --trust-id ID --token LINE"
+            "this member's version of Shoal is too old to send a tokenizer of this size; ask "
+            "its operator to update, or join through another member: shoal join ADDRESS "
+            "--trust-id ID --token LINE"
         ) from None
 
 
@@ -321,5 +328,5 @@ async def _fetch_genesis(
 async def _first(stream: AsyncIterator[Chunk]) -> Chunk:
     first = await _next(stream)
     if first is None:
-        raise FetchFailed("the stream was empty")
+        raise FetchFailed("the peer sent an empty reply")
     return first

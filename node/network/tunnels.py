@@ -1,8 +1,8 @@
-"""Reach members that cannot be dialled, and be reached without accepting connections.
+"""Tunnels through NAT relays, to reach members that accept no connections and to be reachable.
 
-For each such member there is a local socket, its door. A connection to it goes through another
-member that both can reach (nat_relay.py), so everything that dials an address works over it as it
-is. To be reachable in the same way, this node keeps calls open to a few members that it can dial.
+Each unreachable member gets a local Unix socket. A connection to that socket goes through another
+member that both can reach (nat_relay.py), so code that dials an address works unchanged. To be
+reachable in the same way, this node keeps calls open to a few members that it can dial.
 """
 
 import asyncio
@@ -29,22 +29,22 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-# Members at which this node waits to be called, and those that are asked for another one.
+# The number of relays that this node registers with, and that it tries to reach another member.
 WAITS = 3
 ASKED_MAX = 8
 LOOK_S = 1.0
-# Until a member at which this node could not wait is tried again.
+# The pause before retrying a relay at which this node could not register.
 PAUSE_S = 15.0
 _LOCAL = "unix:"
 
 
 def is_tunnel(address: str) -> bool:
-    """Whether an address leads to a member through another."""
+    """Whether an address is the local end of a tunnel."""
     return address.startswith(_LOCAL)
 
 
 class Tunnels:
-    """The doors of one node to other members, and its own through others."""
+    """One node's outgoing tunnels, and its registrations at relays for incoming ones."""
 
     def __init__(
         self,
@@ -56,8 +56,9 @@ class Tunnels:
         preferred: Callable[[], Collection[bytes]],
         stub: Callable[[bytes], "Stub"],
     ) -> None:
-        """listen: where this node accepts members; dialled: those with a link that this node can
-        dial; preferred: members that all others know, asked first; stub: a client for one of them.
+        """listen: where this node accepts members; dialled: linked members that this node can dial
+        directly; preferred: members that all others know, which are tried first; stub: returns a
+        client for a relay.
         """
         self._me = me
         self._listen = listen
@@ -71,12 +72,13 @@ class Tunnels:
         self._closed = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._waits: dict[bytes, asyncio.Task[None]] = {}
-        # Which member carried the last connection to another, and the open ones to this node.
+        # The relay last used for each member, and the number of open incoming connections per
+        # relay.
         self.through: dict[bytes, bytes] = {}
         self.callers: Counter[bytes] = Counter()
 
     async def open(self, member: bytes) -> str:
-        """Return an address that leads to a member through another; "" if there is no room."""
+        """Return the address of a tunnel to a member; "" if its socket cannot be created."""
         async with self._opening:
             return "" if self._closed else await self._open(member)
 
@@ -88,14 +90,14 @@ class Tunnels:
             if member not in self._servers:
 
                 def entered(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                    if self._closed:  # Accepted just before.
+                    if self._closed:  # Accepted just before closing.
                         writer.close()
                         return
                     task = self._spawn(self._enter(member, reader, writer))
-                    # Not in the task: one that is cancelled before it begins would leave it open.
+                    # Not in the task, which would leave it open if cancelled before it starts.
                     task.add_done_callback(lambda _: writer.close())
 
-                # Kept before it serves: whoever opens a door may be cancelled meanwhile.
+                # Stored before it serves, since the caller may be cancelled meanwhile.
                 server = await asyncio.start_unix_server(entered, path, start_serving=False)
                 self._servers[member] = server
                 await server.start_serving()
@@ -105,7 +107,7 @@ class Tunnels:
         return f"{_LOCAL}{path}"
 
     async def run(self) -> None:
-        """Wait to be called, at members in the order in which others ask them, until cancelled."""
+        """Stay registered at the relays that other members try first, until cancelled."""
         try:
             while True:
                 wanted = self._in_order(self._me)[:WAITS]
@@ -120,13 +122,13 @@ class Tunnels:
                 task.cancel()
 
     async def close(self) -> None:
-        """Close all doors and connections."""
-        async with self._opening:  # A door that is being opened is closed as well.
+        """Close all tunnels and connections."""
+        async with self._opening:  # A tunnel that is being opened is closed as well.
             self._closed = True
         if self._place is not None:
             self._place.cleanup()
-        # asyncio loses a connection that it accepts while its server closes. Nobody finds the doors
-        # any more, and after three turns of the loop those who had found them are in.
+        # asyncio leaks a connection that it accepts while its server closes. The socket files are
+        # gone now, and after three turns of the loop all pending connections have been accepted.
         for _ in range(3):
             await asyncio.sleep(0)
         for server in self._servers.values():
@@ -136,7 +138,7 @@ class Tunnels:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _in_order(self, member: bytes) -> list[bytes]:
-        """The members that may carry connections to one, the same first for everybody."""
+        """The candidate relays for a member, in an order that is the same on every node."""
         preferred = self._preferred()
         return sorted(
             self._dialled(),
@@ -149,7 +151,7 @@ class Tunnels:
                 self._spawn(self._answer(relay_id, sound(summons)))
         except (grpc.aio.AioRpcError, PeerError) as error:
             log.debug("carry.not-waiting", nat_relay=short(relay_id), why=_why(error))
-        # Gone, or a version without this service.
+        # The relay is gone, or runs a version without this service.
         await asyncio.sleep(PAUSE_S if relay_id in self._dialled() else 0)
         self._waits.pop(relay_id, None)
 
@@ -173,7 +175,7 @@ class Tunnels:
     async def _enter(
         self, member: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Connect somebody at a door to its member."""
+        """Connect a client of a tunnel's socket to that tunnel's member."""
         if self._nat_relay.is_waiting(member):
             carried = self._nat_relay.connect(self._me, member, lambda: reader.read(DATA_BYTES_MAX))
             if await _join(carried, writer):
@@ -192,7 +194,7 @@ class Tunnels:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> bool:
-        """Hold one end of a connection through a member; returns whether the other end came."""
+        """Hold one end of a relayed connection; returns whether the other end answered."""
         call = self._stub(relay_id).Connect()
 
         async def pass_on() -> None:

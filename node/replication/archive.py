@@ -33,7 +33,7 @@ from shoal.node.storage.checkpoint_dirs import best_height, unread
 log = structlog.get_logger()
 
 # Old checkpoints that stay complete because somebody fetches them, newest first. The limit bounds
-# the disk space that strangers can occupy.
+# the disk space that non-members can occupy.
 LEASED_MAX = 4
 
 T = TypeVar("T")
@@ -295,7 +295,7 @@ def heights_in(directory: Path) -> list[int]:
 
 
 def damaged_in(archive: Path, anchor_bytes: int, certify: Certify) -> list[Path]:
-    """Return the files of old checkpoints that are not what was written."""
+    """Return the damaged files of old checkpoints."""
     heights = heights_in(archive)
     places = [ChunkDirectory(archive / str(each), each, anchor_bytes) for each in heights]
     return [path for place in places for path in place.damaged(certify)]

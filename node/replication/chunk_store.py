@@ -108,9 +108,10 @@ class ChunkDirectory:
         write_durably(self._chunks / address.hex(), data)
 
     def damaged(self, certify: Certify) -> list[Path]:
-        """Return the files that are not what was written, judged by the proof and their sizes.
+        """Return the damaged files, judged by the proof and their sizes.
 
-        A wrong description counts as its manifest, without which there is none.
+        For a damaged description the manifest is returned, since deleting it removes the
+        description.
         """
         manifest = self.path / "manifest.bin"
         described = self.description()
@@ -157,7 +158,9 @@ def assemble(source: ChunkDirectory) -> tuple[Description, bytes]:
     """
     described = source.description()
     if described is None:
-        raise PeerError("checkpoint-incomplete", "it has been deleted")
+        raise PeerError(
+            "checkpoint-incomplete", "the checkpoint was deleted while it was being read"
+        )
     chunks = [source.read(address) for address in described.addresses]
     if None in chunks:
         raise PeerError("checkpoint-incomplete", f"chunk {chunks.index(None)} is missing")

@@ -1,6 +1,7 @@
-"""Finds damaged checkpoints on this disk. A start sets them aside, and `shoal doctor` reports them.
+"""Finds damaged checkpoints on this disk. A starting node sets them aside, and `shoal doctor`
+reports them.
 
-Only the newest one is read whole. Of the others the proof is checked, and the size of all else.
+Only the newest one is read in full. For the others, the proof and the file sizes are checked.
 """
 
 import json
@@ -20,21 +21,21 @@ from shoal.node.storage.genesis import Genesis
 
 @dataclass
 class DamageReport:
-    """newest: the state of the newest checkpoint that is whole; damaged: why the others are not."""
+    """newest: the state of the newest intact checkpoint; damaged: what is wrong with the others."""
 
     newest: tuple[Anchor, SettledState] | None = None
     damaged: dict[int, str] = field(default_factory=dict)
 
 
 def find_newest(directory: Path, genesis: Genesis, tokenizer: Mapping[str, bytes]) -> DamageReport:
-    """Look through the whole checkpoints of a node's directory, and change nothing."""
+    """Check the complete checkpoints in a node's directory, without changing anything."""
     found, certificates = DamageReport(), CertificateCache(genesis)
     for height in reversed(heights_in(directory / "checkpoints")):
         path = directory / "checkpoints" / str(height)
         place = ChunkDirectory(path, height, 4 * genesis.schema.layout.total)
         try:
             if damaged := place.damaged(certificates.check):
-                raise DamagedError(f"{damaged[0].relative_to(path)} is not what was written")
+                raise DamagedError(f"{damaged[0].relative_to(path)} is missing or damaged")
             _require_model(path, genesis, tokenizer)
             if found.newest is None:
                 found.newest = _read_state(place, certificates, genesis)
@@ -63,7 +64,7 @@ def _require_model(path: Path, genesis: Genesis, tokenizer: Mapping[str, bytes])
     """Raise DamagedError unless other programs can open the checkpoint as a model."""
     for name, data in {"genesis.json": genesis.document, **tokenizer}.items():
         if (path / name).read_bytes() != data:
-            raise DamagedError(f"{name} is not that of the mesh")
+            raise DamagedError(f"{name} differs from the mesh's copy")
     for text in path.glob("*.json"):
         if text.name not in tokenizer:
             json.loads(text.read_bytes())
@@ -71,4 +72,4 @@ def _require_model(path: Path, genesis: Genesis, tokenizer: Mapping[str, bytes])
     with weights.open("rb") as file:
         header = int.from_bytes(file.read(8), "little")
     if weights.stat().st_size != 8 + header + 4 * genesis.schema.layout.total:
-        raise DamagedError(f"{weights.name} has not the size of the model")
+        raise DamagedError(f"{weights.name} has the wrong size for this model")

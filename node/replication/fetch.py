@@ -139,7 +139,7 @@ class ChunkFetch:
     def _failure(self, lost: bytes) -> transfers.FetchFailed:
         gone = "; ".join(f"{name}: {why}" for name, why in sorted(self._plan.gone().items()))
         return transfers.FetchFailed(
-            f"nobody has chunk {self._manifest.index(lost)} ({lost.hex()[:16]}) of "
+            f"no member has chunk {self._manifest.index(lost)} ({lost.hex()[:16]}) of "
             f"{_name(self._height)}: {len(self._holders)} asked"
             + (f", {len(self._plan.gone())} given up ({gone})" if gone else "")
         )
@@ -184,7 +184,7 @@ class ChunkFetch:
                 chunk=self._manifest.index(address),
                 why=str(error),
             )
-            self._call_off(self._plan.lied(name, str(error)))
+            self._call_off(self._plan.sent_invalid(name, str(error)))
         else:
             self._meters.pieces["fetched"] += 1
             self._call_off(self._plan.arrived(name, address, loop.time()))
@@ -201,7 +201,7 @@ class ChunkFetch:
 
         def check_and_keep() -> None:
             if chunk_address(data) != address:
-                raise PeerError("chunk-hash", "the data does not match its address")
+                raise PeerError("chunk-hash", "the chunk does not match its hash")
             self._keep(address, data)
 
         await asyncio.to_thread(check_and_keep)
@@ -336,5 +336,7 @@ async def _describe(
     answers = await asyncio.gather(*(ask(name) for name in holders))
     found = {name: each for name, each in zip(holders, answers, strict=True) if each is not None}
     if required and not found and len(failures) == len(holders):
-        raise transfers.FetchFailed("; ".join(failures) or "no holder is known")
+        raise transfers.FetchFailed(
+            "; ".join(failures) or "no member is known to have the checkpoint"
+        )
     return found

@@ -192,7 +192,7 @@ class FetchPlan:
             holder.has.remove(address)
             self._copies[address] -= 1
 
-    def lied(self, name: str, why: str) -> list[Ask]:
+    def sent_invalid(self, name: str, why: str) -> list[Ask]:
         """The holder sent invalid data and is not asked again; returns its requests to cancel."""
         holder = self._holders[name]
         owed = [Ask(name, address) for address in holder.flights]

@@ -1,4 +1,4 @@
-"""Leave in order: wait until other members have enough copies of what this node keeps.
+"""Graceful leaving: wait until other members have enough copies of what this node keeps.
 
 Copies are fetched by the members responsible for them (retention.py), never pushed. So a leaving
 node asks the others to stop counting on it, keeps serving, and polls them until each piece has r
@@ -41,7 +41,7 @@ ASK_TIMEOUT_S = 5.0
 
 
 def leaving(links: Links) -> frozenset[bytes]:
-    """The members that have announced it within the last LEAVING_S seconds."""
+    """The members that have announced their departure within the last LEAVING_S seconds."""
     now = asyncio.get_running_loop().time()
     return frozenset(peer for peer, known in links.peers.items() if now < known.leaving_until)
 
@@ -68,14 +68,14 @@ class Outstanding:
     silent: frozenset[bytes]
 
 
-def outstanding(estate: Estate, said: Mapping[bytes, Collection[Piece]]) -> Outstanding:
-    """Return what is left to hand over; said: the pieces that each member reported.
+def outstanding(estate: Estate, reported: Mapping[bytes, Collection[Piece]]) -> Outstanding:
+    """Return what is left to hand over; reported: the pieces that each member reported.
 
     If there are fewer than r other members, all of them need a copy.
     """
-    silent = frozenset(estate.others.keys() - said.keys())
+    silent = frozenset(estate.others.keys() - reported.keys())
     wanted = min(estate.copies, len(estate.others))
-    kept = Counter(piece for pieces in said.values() for piece in set(pieces))
+    kept = Counter(piece for pieces in reported.values() for piece in set(pieces))
     return Outstanding(sum(kept[piece] < wanted for piece in estate.pieces), silent)
 
 
@@ -109,21 +109,21 @@ async def hand_over(
             channel = open_channel(address, member, leaf)
             stubs[member] = strict_stub(await stack.enter_async_context(channel))
         give_up_at, say_at = loop.time() + limit_s, loop.time()
-        told: list[bool] = []
+        notified: list[bool] = []
         while True:
             if loop.time() >= say_at:
-                told = await asyncio.gather(*(_send_farewell(stub) for stub in stubs.values()))
+                notified = await asyncio.gather(*(_send_farewell(stub) for stub in stubs.values()))
                 say_at = loop.time() + REMINDER_S
             answers = await asyncio.gather(
                 *(_holdings(stub, mesh_id, estate.manifests) for stub in stubs.values())
             )
             # Members that still count on this node may delete their copies.
-            said = {
+            reported = {
                 member: held
-                for member, held, knows in zip(stubs, answers, told, strict=True)
+                for member, held, knows in zip(stubs, answers, notified, strict=True)
                 if held is not None and knows
             }
-            left = outstanding(estate, said)
+            left = outstanding(estate, reported)
             report(left)
             if not left.pieces or loop.time() >= give_up_at:
                 return left

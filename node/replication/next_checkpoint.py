@@ -1,7 +1,7 @@
 """Write a checkpoint that was fetched whole, or that follows from the one before and its deltas.
 
 For machines with little memory: the integers lie in a mapped file, which the system writes back
-when it needs the room. Everything here blocks, so call it from a thread.
+when it needs the memory. Everything here blocks, so call it from a thread.
 """
 
 import tempfile
@@ -61,7 +61,7 @@ class CheckpointWriter:
         return list(read_delta_log(record, delta_log, frame_bytes_max=self.frame_bytes_max))
 
     def kept_cut(self, height: int) -> Deltas | None:
-        """The same of a checkpoint here; None if they are not."""
+        """Return the deltas of a checkpoint on this disk; None if they were not kept."""
         place = self.store.path(height)
         if not (place / "deltas.bin").is_file():
             return None
@@ -71,8 +71,8 @@ class CheckpointWriter:
     def write_next(self, described: Description, deltas: Deltas, earlier: Earlier) -> None:
         """Write the checkpoint after the newest one here, from the deltas of its cut.
 
-        Raises GossipError, FrameError, ConsensusError or PeerError if they do not give what was
-        certified.
+        Raises GossipError, FrameError, ConsensusError or PeerError if they do not reproduce the
+        certified checkpoint.
         """
         found, schema = self.certifier.check(described), self._genesis.schema
         before = ChunkDirectory(
@@ -84,18 +84,23 @@ class CheckpointWriter:
         anchor = mapped_anchor(before, schema, self.store.directory)
         outcome = self._genesis.rule.apply_cut(index, anchor, deltas, found.terms, earlier)
         if outcome.root != found.record.anchor_root:
-            raise PeerError("checkpoint-root", "the deltas do not give the certified model")
+            raise PeerError(
+                "checkpoint-root", "applying the deltas does not reproduce the certified model"
+            )
         if outcome.settled.digest != found.settled_digest:
-            raise PeerError("checkpoint-settled", "it does not follow from the cut")
+            raise PeerError(
+                "checkpoint-settled",
+                "the certified settled state does not follow from the checkpoint's deltas",
+            )
         epochs = self.certifier.epochs(described)
         blobs = [delta.to_bytes() for delta in deltas]
         write_checkpoint(self.store, found, outcome, self._genesis, self._tokenizer, epochs, blobs)
 
 
 def mapped_anchor(source: ChunkDirectory, schema: ModelSchema, place: Path) -> Anchor:
-    """Return a copy of an anchor, in a mapped file without a name.
+    """Return a copy of an anchor, in an unnamed memory-mapped file.
 
-    place: a directory on a disk with room for it. Raises PeerError if a chunk is missing.
+    place: a directory on a disk with enough free space. Raises PeerError if a chunk is missing.
     """
     with tempfile.TemporaryFile(dir=place) as file:
         for number, address in enumerate(_described(source).addresses):
@@ -110,5 +115,7 @@ def mapped_anchor(source: ChunkDirectory, schema: ModelSchema, place: Path) -> A
 def _described(source: ChunkDirectory) -> Description:
     described = source.description()
     if described is None:
-        raise PeerError("checkpoint-incomplete", "it has been deleted")
+        raise PeerError(
+            "checkpoint-incomplete", "the checkpoint was deleted while it was being read"
+        )
     return described

@@ -142,9 +142,9 @@ class Repair:
         plan = await self._mark(now)
         await self._holdings.let_go(plan.drop, now.newest)
         if plan.want or plan.hand_over:
-            said = await self._ask_around(plan, now)
-            await self._pull(plan.want, said)
-            await self._hand_over(plan, said)
+            reported = await self._ask_around(plan, now)
+            await self._pull(plan.want, reported)
+            await self._hand_over(plan, reported)
             plan = await self._mark(now)
         return not (plan.want or plan.hand_over or plan.drop)
 
@@ -186,10 +186,10 @@ class Repair:
         self, plan: RetentionPlan, now: Situation
     ) -> dict[int, dict[bytes, HeldChunks]]:
         """Ask all other members which pieces they hold of the heights that need changes."""
-        said: dict[int, dict[bytes, HeldChunks]] = {
+        reported: dict[int, dict[bytes, HeldChunks]] = {
             piece.height: {} for piece in (*plan.want, *plan.hand_over)
         }
-        manifests = await asyncio.to_thread(self._manifests, sorted(said))
+        manifests = await asyncio.to_thread(self._manifests, sorted(reported))
         gate = asyncio.Semaphore(ASKED_AT_ONCE)
 
         async def ask(member: bytes) -> None:
@@ -200,7 +200,7 @@ class Repair:
                 for height, addresses in manifests.items():
                     try:
                         async with asyncio.timeout(ASK_TIMEOUT_S):
-                            said[height][member] = await transfers.fetch_holdings(
+                            reported[height][member] = await transfers.fetch_holdings(
                                 stub, self._mesh_id, height, addresses
                             )
                     except transfers.NotHeld:
@@ -212,32 +212,32 @@ class Repair:
                         return
 
         await asyncio.gather(*(ask(member) for member in now.members - {self._me}))
-        return said
+        return reported
 
     def _manifests(self, heights: Iterable[int]) -> dict[int, tuple[bytes, ...]]:
         found = {height: self._holdings.archived(height).description() for height in heights}
         return {height: each.addresses for height, each in found.items() if each is not None}
 
     async def _pull(
-        self, want: Collection[Piece], said: Mapping[int, Mapping[bytes, HeldChunks]]
+        self, want: Collection[Piece], reported: Mapping[int, Mapping[bytes, HeldChunks]]
     ) -> None:
         by_height: dict[int, set[bytes]] = defaultdict(set)
         for piece in want:
             by_height[piece.height].add(piece.address)
         for height, addresses in sorted(by_height.items()):
-            had = {each for held in said[height].values() for each in held.addresses}
-            await self._pull_chunks(height, addresses & had, said[height])
+            had = {each for held in reported[height].values() for each in held.addresses}
+            await self._pull_chunks(height, addresses & had, reported[height])
             if DELTA_LOG in addresses:
-                await self._pull_delta_log(height, said[height])
+                await self._pull_delta_log(height, reported[height])
 
     async def _pull_chunks(
-        self, height: int, wanted: set[bytes], said: Mapping[bytes, HeldChunks]
+        self, height: int, wanted: set[bytes], reported: Mapping[bytes, HeldChunks]
     ) -> None:
         directory = self._holdings.archived(height)
         described = directory.description()
         if not wanted or described is None:
             return
-        stubs = {short(member): self._stub(member) for member in said}
+        stubs = {short(member): self._stub(member) for member in reported}
         sizes = {each: size for each, size in sizes_of(described).items() if each in wanted}
         before = self._meters.pieces["fetched"]
         try:
@@ -259,11 +259,11 @@ class Repair:
         self._meters.pieces["repaired"] += pulled
         log.info("repair.pulled", height=height, chunks=pulled, wanted=len(wanted))
 
-    async def _pull_delta_log(self, height: int, said: Mapping[bytes, HeldChunks]) -> None:
+    async def _pull_delta_log(self, height: int, reported: Mapping[bytes, HeldChunks]) -> None:
         directory = self._holdings.archived(height)
         described = directory.description()
         partial = directory.delta_log.with_suffix(".new")
-        for member, held in sorted(said.items()):
+        for member, held in sorted(reported.items()):
             stub = self._stub(member)
             if not held.delta_log or stub is None or described is None:
                 continue
@@ -293,7 +293,7 @@ class Repair:
         await asyncio.sleep(self._bucket.take(size, loop.time()))
 
     async def _hand_over(
-        self, plan: RetentionPlan, said: Mapping[int, Mapping[bytes, HeldChunks]]
+        self, plan: RetentionPlan, reported: Mapping[int, Mapping[bytes, HeldChunks]]
     ) -> None:
         """Delete the pieces that enough responsible members confirm to hold."""
         # Read again, since members may have announced their leaving since the plan was made.
@@ -302,7 +302,7 @@ class Repair:
         for piece, above in plan.hand_over.items():
             confirmed = [
                 member
-                for member, held in said[piece.height].items()
+                for member, held in reported[piece.height].items()
                 if member in now.members and _has(held, piece.address)
             ]
             if handed_over(above, confirmed, now.copies):

@@ -161,8 +161,10 @@ def _run(words: list[str], place: Path) -> None:
 
 
 def _leave(codes: list[object]) -> None:
-    """End without taking the libraries apart, which copies all their pages. codes: what the command
-    ended with; nothing after an exception, which is left to the interpreter."""
+    """Exit without unloading the libraries, which would copy all their pages.
+
+    codes: the command's exit code; empty after an exception, which is left to the interpreter.
+    """
     if codes and isinstance(code := codes[0] or 0, int):
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError):

@@ -154,12 +154,12 @@ def test_a_member_that_misbehaves_again_and_again_is_shut_out(tmp_path: Path) ->
     async def story() -> None:
         async with besieged(found_mesh(tmp_path)) as (nodes, evil, me):
             victim = nodes[0]
-            liar = evil.identity.node_id
+            attacker = evil.identity.node_id
             for _ in range(STRIKES_MAX):
                 evil.links.send(me, nonsense)
-            await until(lambda: liar not in victim.node.links.connected, nodes)
+            await until(lambda: attacker not in victim.node.links.connected, nodes)
             await until(lambda: victim.node.status().rejected["cooling-off"] > 1, nodes)
-            assert liar not in victim.node.links.connected
+            assert attacker not in victim.node.links.connected
             await until(lambda: len(victim.node.links.connected) == 2, nodes)
             await until_rebuilt(nodes, victim.height + 1)
 

@@ -48,7 +48,7 @@ def _other_than_named(evil: Hostile, victim: bytes) -> None:
 
 def _noise(evil: Hostile, victim: bytes) -> None:
     # No message begins so; other bytes may happen to begin one that is refused for something else.
-    evil.say(victim, b"\xff" + os.urandom(199))
+    evil.send_consensus(victim, b"\xff" + os.urandom(199))
 
 
 ATTEMPTS: dict[str, tuple[Callable[[Hostile, bytes], None], set[str]]] = {
@@ -144,10 +144,12 @@ def test_two_deltas_for_one_number_put_their_sender_out(tmp_path: Path) -> None:
             held = victim.model.index.get(first.header.key)
             assert held is not None
             assert held.id == first.header.id, "the first one stays"
-            liar = evil.identity.node_id
-            await until(lambda: all(_is_out(node, liar) for node in nodes), nodes)
+            attacker = evil.identity.node_id
+            await until(lambda: all(_is_out(node, attacker) for node in nodes), nodes)
             # Two seconds on a machine that has nothing else to do.
-            await until(lambda: all(_is_cut_off(node, liar) for node in nodes), nodes, seconds=15)
+            await until(
+                lambda: all(_is_cut_off(node, attacker) for node in nodes), nodes, seconds=15
+            )
             assert {node.node.status().consensus.validators for node in nodes} == {3}
 
     asyncio.run(story())

@@ -96,7 +96,7 @@ def test_what_was_said_once_has_no_effect_when_it_is_said_again(tmp_path: Path) 
                     for delta in deltas:
                         evil.offer(victim, delta)
             for victim in victims:
-                evil.say(victim, b"\xff" * 40)
+                evil.send_consensus(victim, b"\xff" * 40)
             await until(lambda: _heard_to_the_end(nodes, refused), nodes)
 
             assert [await standing(node) for node in nodes] == before

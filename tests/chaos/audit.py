@@ -3,7 +3,7 @@
 Reads what the nodes of these directories captured ([consensus] capture = true) and nothing that
 their replicas concluded. Every vote counts wherever it stands: sent on its own, inside a
 certificate, inside a VIEW-CHANGE, inside the NEW-VIEW that repeats it. A signature that does not
-verify is nobody's vote, so that a liar cannot accuse others; it is only counted.
+verify is nobody's vote, so that an attacker cannot accuse others; it is only counted.
 
 Exits with 1 when a validator signed two digests for one (kind, epoch, view, sequence), or two
 VIEW-CHANGEs or NEW-VIEWs for one view; when two digests were decided for one sequence; or when

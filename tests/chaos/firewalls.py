@@ -127,7 +127,7 @@ class Mesh:
 
 
 def measure(nodes: int, reachable: int) -> dict[str, float]:
-    """Found a mesh of which only the first members accept connections."""
+    """Create a mesh of which only the first members accept connections."""
     with TemporaryDirectory() as place, made_spaces(f"wall{os.getpid()}", nodes) as spaces:
         for index in range(reachable, nodes):
             subprocess.run([*spaces.inside(index), *NO_ENTRY], check=True)

@@ -120,6 +120,6 @@ class Injector:
         await self._apply()
 
     async def _apply(self) -> None:
-        # Two faults may begin at once, and the older picture must not win.
+        # Two faults may begin at once, and the older state must not win.
         async with self._applying:
             await self._network.apply(conditions_of(self._active), unplugged_by(self._active))

@@ -14,7 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-# Seconds between the beginnings of two faults; the larger one is the promise of the run.
+# Seconds between the beginnings of two faults; the larger one is the interval that the run
+# guarantees.
 GAP_S = (4.0, 9.0)
 # How long a killed node stays away and any other fault lasts.
 AWAY_S = (0.5, 4.0)
@@ -52,7 +53,7 @@ WEIGHTS = {
     "torn-settings": 1,
     "late-network": 1,
 }
-# These take nobody away, and no processor time that a new node needs to start.
+# These take nobody away, and no CPU time that a new node needs to start.
 MILD = ("loss", "delay", "rate")
 LASTING = {
     "kill": AWAY_S,

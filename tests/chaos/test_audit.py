@@ -151,7 +151,7 @@ def test_two_nodes_that_decided_apart(crime: Crime) -> None:
     crime.captures[1].decided(crime.certificate(VoteKind.COMMIT, B, (1, 2, 3)))
     findings = crime.findings()
     assert findings.diverging == [5]
-    assert len(findings.double_votes) == 2, "two quorums of four share two liars"
+    assert len(findings.double_votes) == 2, "two quorums of four share two attackers"
 
 
 def test_a_decision_without_a_quorum(crime: Crime) -> None:

@@ -118,7 +118,7 @@ def test_so_does_one_that_knew_the_link_before_it_restarted() -> None:
 
 
 def test_a_bad_link_does_not_make_the_good_one_before_it_worthless() -> None:
-    """A liar sends a true link with a false one behind it, so that the message is refused."""
+    """An attacker sends a true link with a false one behind it, so that the message is refused."""
     mesh = late_by(2)
     good, other = links(mesh, 0)
     mesh.give(3, Epochs((good, replace(other, body_digest=bytes(32)))))

@@ -35,42 +35,42 @@ from tests.consensus.mesh import MESH_ID, Mesh, digest_of
 from tests.consensus.test_view_change import empty_change, prepared, sealed_change
 
 MESH = Mesh(4)
-LIAR = 2
+ATTACKER = 2
 ONE, OTHER = bytes(32), b"\x01" * 32
 VERIFIER = Verifier(MESH.validators, MESH.keyring.verify)
 
 
 def vote(digest: bytes = ONE, **changes: object) -> Vote:
-    """The liar's PREPARE, or another vote."""
+    """The attacker's PREPARE, or another vote."""
     fields: dict[str, object] = {"kind": VoteKind.PREPARE, "view": 1, "sequence": 3}
-    fields |= {"signer": LIAR, **changes}
+    fields |= {"signer": ATTACKER, **changes}
     return MESH.vote(digest=digest, **fields)  # type: ignore[arg-type]
 
 
-def evict(one: bytes, other: bytes, proof: Proof = Proof.VOTES, member: int = LIAR) -> Evict:
+def evict(one: bytes, other: bytes, proof: Proof = Proof.VOTES, member: int = ATTACKER) -> Evict:
     first, second = sorted((one, other))
     return Evict(MESH.keys[member], proof, first, second)
 
 
-def votes(one: Vote, other: Vote, member: int = LIAR) -> Evict:
+def votes(one: Vote, other: Vote, member: int = ATTACKER) -> Evict:
     return evict(one.to_bytes(), other.to_bytes(), Proof.VOTES, member)
 
 
-def changes(one: ViewChange, other: ViewChange, member: int = LIAR) -> Evict:
+def changes(one: ViewChange, other: ViewChange, member: int = ATTACKER) -> Evict:
     return evict(one.to_bytes(), other.to_bytes(), Proof.VIEW_CHANGES, member)
 
 
 def two_stories() -> tuple[ViewChange, ViewChange]:
-    """The liar sends one peer a VIEW-CHANGE with a prepared slot, and another one without."""
-    full = sealed_change(MESH, replace(prepared(MESH, [0, 1, 2]), signer=LIAR))
-    return empty_change(MESH, LIAR, 1), full
+    """The attacker sends one peer a VIEW-CHANGE with a prepared slot, and another one without."""
+    full = sealed_change(MESH, replace(prepared(MESH, [0, 1, 2]), signer=ATTACKER))
+    return empty_change(MESH, ATTACKER, 1), full
 
 
 @pytest.mark.parametrize("kind", list(VoteKind), ids=lambda kind: kind.name)
 def test_two_votes_of_any_kind_for_one_place_convict_their_signer(kind: VoteKind) -> None:
-    evidence = evidence_of_votes(vote(ONE, kind=kind), vote(OTHER, kind=kind), MESH.keys[LIAR])
+    evidence = evidence_of_votes(vote(ONE, kind=kind), vote(OTHER, kind=kind), MESH.keys[ATTACKER])
     assert evidence == evidence_of_votes(
-        vote(OTHER, kind=kind), vote(ONE, kind=kind), MESH.keys[LIAR]
+        vote(OTHER, kind=kind), vote(ONE, kind=kind), MESH.keys[ATTACKER]
     ), "whoever saw it in which order: one operation"
     assert validate(evidence, VERIFIER) is None
 
@@ -92,12 +92,12 @@ def note(author: int, place: bytes, content: bytes) -> bytes:
 
 def test_statements_of_other_parts_are_read_by_whoever_knows_them() -> None:
     reading = Verifier(MESH.validators, MESH.keyring.verify, read_statement=read_note)
-    lie = evict(note(LIAR, b"1", b"yes"), note(LIAR, b"1", b"no"), Proof.STATEMENTS)
+    lie = evict(note(ATTACKER, b"1", b"yes"), note(ATTACKER, b"1", b"no"), Proof.STATEMENTS)
     assert validate(lie, reading) is None
     assert validate(lie, VERIFIER) == "evidence-invalid", "nobody here can read it"
-    apart = evict(note(LIAR, b"1", b"yes"), note(LIAR, b"2", b"no"), Proof.STATEMENTS)
+    apart = evict(note(ATTACKER, b"1", b"yes"), note(ATTACKER, b"2", b"no"), Proof.STATEMENTS)
     assert validate(apart, reading) == "evidence-of-two-things"
-    two = evict(note(LIAR, b"1", b"yes"), note(1, b"1", b"no"), Proof.STATEMENTS)
+    two = evict(note(ATTACKER, b"1", b"yes"), note(1, b"1", b"no"), Proof.STATEMENTS)
     assert validate(two, reading) == "evidence-of-two-things"
     framed = replace(lie, member=MESH.keys[1])
     assert validate(framed, reading) == "evidence-of-somebody-else"
@@ -109,11 +109,11 @@ def later(epoch: int) -> Validators:
 
 def of_epoch(digest: bytes, epoch: int) -> Vote:
     return MESH.vote(
-        VoteKind.COMMIT, LIAR, view=0, sequence=3, digest=digest, validators=later(epoch)
+        VoteKind.COMMIT, ATTACKER, view=0, sequence=3, digest=digest, validators=later(epoch)
     )
 
 
-FOREIGN = replace(vote(), signature=MESH.signers[LIAR](vote().signed_bytes(bytes(32))))
+FOREIGN = replace(vote(), signature=MESH.signers[ATTACKER](vote().signed_bytes(bytes(32))))
 LYING = votes(vote(ONE), vote(OTHER))
 USELESS: list[tuple[str, Callable[[], Evict], str]] = [
     ("order", lambda: replace(LYING, first=LYING.second, second=LYING.first), "not-canonical"),
@@ -124,7 +124,11 @@ USELESS: list[tuple[str, Callable[[], Evict], str]] = [
     ("two slots", lambda: votes(vote(ONE), vote(OTHER, sequence=4)), "of-two-things"),
     ("two kinds", lambda: votes(vote(ONE), vote(OTHER, kind=VoteKind.COMMIT)), "of-two-things"),
     ("signature", lambda: votes(vote(ONE), replace(vote(OTHER), signature=bytes(64))), "invalid"),
-    ("swapped", lambda: votes(vote(ONE), replace(vote(OTHER, signer=1), signer=LIAR)), "invalid"),
+    (
+        "swapped",
+        lambda: votes(vote(ONE), replace(vote(OTHER, signer=1), signer=ATTACKER)),
+        "invalid",
+    ),
     ("another mesh", lambda: votes(vote(OTHER), FOREIGN), "invalid"),
     ("an epoch to come", lambda: votes(of_epoch(ONE, 9), of_epoch(OTHER, 9)), "invalid"),
     ("two epochs", lambda: votes(of_epoch(ONE, 0), of_epoch(OTHER, 1)), "invalid"),
@@ -135,7 +139,7 @@ USELESS: list[tuple[str, Callable[[], Evict], str]] = [
     ("not votes", lambda: replace(changes(*two_stories()), proof=Proof.VOTES), "invalid"),
     (
         "other views",
-        lambda: changes(empty_change(MESH, LIAR, 1), empty_change(MESH, LIAR, 2)),
+        lambda: changes(empty_change(MESH, ATTACKER, 1), empty_change(MESH, ATTACKER, 2)),
         "of-two-things",
     ),
     (
@@ -247,30 +251,30 @@ def test_no_two_statements_of_an_honest_node_convict_it(
 @pytest.mark.parametrize(
     "kind", [VoteKind.PRE_PREPARE, VoteKind.PREPARE, VoteKind.COMMIT, VoteKind.STABLE]
 )
-def test_a_liar_is_found_out_and_put_out_by_the_log_for_good(kind: VoteKind) -> None:
+def test_an_attacker_is_found_out_and_put_out_by_the_log_for_good(kind: VoteKind) -> None:
     mesh = Mesh(4)
-    liar = 0 if kind is VoteKind.PRE_PREPARE else LIAR
+    attacker = 0 if kind is VoteKind.PRE_PREPARE else ATTACKER
     for name in ("a", "b"):
         body = mesh.join(name)
         sequence = 4 if kind is VoteKind.STABLE else 1
-        lie = mesh.vote(kind, liar, view=0, sequence=sequence, digest=digest_of(body))
+        lie = mesh.vote(kind, attacker, view=0, sequence=sequence, digest=digest_of(body))
         message = PrePrepare(lie, body) if kind is VoteKind.PRE_PREPARE else lie
-        mesh.give(1, message, source=liar)
-    mesh.crash(liar)
+        mesh.give(1, message, source=attacker)
+    mesh.crash(attacker)
     mesh.deliver()
     for _ in range(3):
-        for index in {1, 2, 3, 0} - {liar}:
+        for index in {1, 2, 3, 0} - {attacker}:
             if "progress" in mesh.core(index).outbox.timers and mesh.core(index).epoch == 0:
                 mesh.fire(index, "progress")
                 mesh.deliver()
         mesh.gossip(2)
-    others = sorted({0, 1, 2, 3} - {liar})
+    others = sorted({0, 1, 2, 3} - {attacker})
     for index in others:
         assert mesh.voters(index) == others
-        assert mesh.core(index).ledger.departed[mesh.keys[liar]] == Eviction.EVIDENCE
-    back = mesh.rejoin(liar, time_ms=2**63)
+        assert mesh.core(index).ledger.departed[mesh.keys[attacker]] == Eviction.EVIDENCE
+    back = mesh.rejoin(attacker, time_ms=2**63)
     assert mesh.replicas[others[0]].check(back) == "evicted"
-    evicted = Change(ChangeKind.PROMOTE, mesh.keys[liar])
+    evicted = Change(ChangeKind.PROMOTE, mesh.keys[attacker])
     assert mesh.replicas[others[0]].check(mesh.approve(evicted, others[0])) == "not-a-member"
 
 
@@ -279,10 +283,10 @@ def test_the_same_lie_is_reported_once_and_evicts_once() -> None:
 
     def lie_of(view: int) -> bytes:
         one, other = (
-            mesh.vote(VoteKind.PREPARE, LIAR, view=view, sequence=3, digest=digest)
+            mesh.vote(VoteKind.PREPARE, ATTACKER, view=view, sequence=3, digest=digest)
             for digest in (ONE, OTHER)
         )
-        return operation_bytes(evidence_of_votes(one, other, mesh.keys[LIAR]))
+        return operation_bytes(evidence_of_votes(one, other, mesh.keys[ATTACKER]))
 
     lie, another = lie_of(1), lie_of(7)
     mesh.order([lie])
@@ -303,7 +307,7 @@ def test_the_only_validator_is_not_evicted_whatever_it_did() -> None:
 def test_a_replica_is_told_how_to_read_what_it_does_not_know() -> None:
     mesh = Mesh(4)
     lie = operation_bytes(
-        evict(note(LIAR, b"1", b"yes"), note(LIAR, b"1", b"no"), Proof.STATEMENTS)
+        evict(note(ATTACKER, b"1", b"yes"), note(ATTACKER, b"1", b"no"), Proof.STATEMENTS)
     )
     replica = Replica(
         Config(me=mesh.keys[0], read_statement=read_note),

@@ -238,7 +238,7 @@ def test_nobody_gives_what_it_does_not_have() -> None:
     assert joins(ledger, "bob", by_ann(InvitedRole.MEMBER), time_ms=2, validates=False) == ""
 
 
-def test_an_uninvited_join_is_neither_queued_nor_executed_when_a_liar_orders_it() -> None:
+def test_an_uninvited_join_is_neither_queued_nor_executed_when_an_attacker_orders_it() -> None:
     mesh = Mesh(4)
     data = mesh.join(invitation=None)
     assert mesh.replicas[0].check(data) == "not-invited"

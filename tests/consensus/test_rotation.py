@@ -250,22 +250,22 @@ def test_one_who_is_leader_and_primary_and_equivocates_splits_nobody(view: int) 
         pending_everywhere(mesh, mesh.join("first"))
         depose(mesh, crash=False)
         assert mesh.executed() == [1] * 4
-    liar = mesh.validators.leader(view)
+    attacker = mesh.validators.leader(view)
     sequence = mesh.executed()[0] + 1
-    assert mesh.validators.primary(view, sequence) == liar
-    honest = [index for index in range(4) if index != liar]
+    assert mesh.validators.primary(view, sequence) == attacker
+    honest = [index for index in range(4) if index != attacker]
     for target, name in zip(honest, ("a", "a", "b"), strict=True):
         body = mesh.join(name)
         vote = mesh.vote(
-            VoteKind.PRE_PREPARE, liar, view=view, sequence=sequence, digest=digest_of(body)
+            VoteKind.PRE_PREPARE, attacker, view=view, sequence=sequence, digest=digest_of(body)
         )
-        mesh.give(target, PrePrepare(vote, body), source=liar)
+        mesh.give(target, PrePrepare(vote, body), source=attacker)
 
-    def not_of_the_liar(letter: Letter) -> bool:
-        return letter.source == liar
+    def not_of_the_attacker(letter: Letter) -> bool:
+        return letter.source == attacker
 
-    mesh.deliver(not_of_the_liar)
-    mesh.down.add(liar)
+    mesh.deliver(not_of_the_attacker)
+    mesh.down.add(attacker)
     for _ in range(4):
         for index in honest:
             for timer in ("progress", "new-view"):

@@ -176,7 +176,7 @@ def test_trap_f_plus_one_view_changes_are_joined_at_once_at_the_smallest_view() 
     mesh = Mesh(7)
     for signer, view in ((1, 9), (2, 5)):
         mesh.give(4, empty_change(mesh, signer, view))
-    assert mesh.core(4).view == 0, "f of them may all be liars"
+    assert mesh.core(4).view == 0, "f of them may all be attackers"
     mesh.give(4, empty_change(mesh, 3, 7))
     assert mesh.core(4).view == 5
     said = mesh.core(4).own_view_changes

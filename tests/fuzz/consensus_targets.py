@@ -46,7 +46,7 @@ from tests.node.certified import MESH as CERTIFIED
 from tests.node.certified import as_list
 
 DIGEST = b"\x05" * 32
-LIAR = 3
+ATTACKER = 3
 PARAMETERS_MIN = 40
 
 
@@ -61,10 +61,10 @@ def _believe(public: bytes, message: bytes, signature: bytes) -> bool:
     return True
 
 
-def _believe_the_liar(public: bytes, message: bytes, signature: bytes) -> bool:
+def _believe_the_attacker(public: bytes, message: bytes, signature: bytes) -> bool:
     """One validator of four, f, is in the attacker's hands: it may sign whatever it likes."""
     mesh = _mesh()
-    return public == mesh.keys[LIAR] or mesh.keyring.verify(public, message, signature)
+    return public == mesh.keys[ATTACKER] or mesh.keyring.verify(public, message, signature)
 
 
 def message(data: bytes) -> None:
@@ -203,7 +203,7 @@ def operation_seeds() -> list[bytes]:
     """Joins, leaves, approvals, evidence, checkpoints."""
     mesh = _mesh()
     one, other = (
-        mesh.vote(VoteKind.PREPARE, LIAR, view=0, sequence=5, digest=digest)
+        mesh.vote(VoteKind.PREPARE, ATTACKER, view=0, sequence=5, digest=digest)
         for digest in (DIGEST, bytes(32))
     )
     return [
@@ -213,7 +213,7 @@ def operation_seeds() -> list[bytes]:
         mesh.approve(Change(ChangeKind.DEMOTE, mesh.keys[0]), 1),
         mesh.approve(Change(ChangeKind.PARAMETERS, parameters=b"parameters"), 1),
         mesh.approve(objection(mesh.keys[0], 64), 1),
-        operation_bytes(evidence_of_votes(one, other, mesh.keys[LIAR])),
+        operation_bytes(evidence_of_votes(one, other, mesh.keys[ATTACKER])),
         mesh.checkpoint(mesh.record()),
         CERTIFIED.operation,
     ]
@@ -231,20 +231,20 @@ def replica(data: bytes) -> None:
         mesh.genesis,
         {},
         sign=sign,
-        verify=_believe_the_liar,
+        verify=_believe_the_attacker,
     )
     attestor = Attestor(
         AttestorConfig(validators=mesh.validators, me=mesh.keys[1]),
         {},
         sign=sign,
-        verify=_believe_the_liar,
+        verify=_believe_the_attacker,
     )
     honest.step(0, Started(0))
     now_ms = 0
     for each in _messages(data):
         now_ms += 500
         machine: Replica | Attestor = attestor if is_attestation(each) else honest
-        machine.step(now_ms, Received(mesh.keys[LIAR], each))
+        machine.step(now_ms, Received(mesh.keys[ATTACKER], each))
     honest.step(now_ms + 5_000, TimerFired("status"))
     honest.step(now_ms + 5_000, TimerFired("view"))
     honest.inspect()

@@ -88,8 +88,8 @@ def test_who_goes_against_the_others_or_nowhere_is_left_a_tenth(lie: SparseDelta
 
 
 def test_trust_is_lost_at_once_and_comes_back_by_quarters() -> None:
-    liar = contribution(9, 1, reversed_delta(hashed_delta("common 1")))
-    trust = next_trust({}, [*crowd(), liar], SCHEMA)
+    attacker = contribution(9, 1, reversed_delta(hashed_delta("common 1")))
+    trust = next_trust({}, [*crowd(), attacker], SCHEMA)
     told = []
     for sequence in range(2, 7):
         repenting = contribution(9, sequence, hashed_delta(f"common {sequence}"))

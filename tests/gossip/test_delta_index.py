@@ -153,7 +153,7 @@ def test_a_cut_is_everything_pending_in_order() -> None:
     assert list(index.cut()) == sorted(head.reference for head in heads)
 
 
-def test_a_crowded_cut_gives_everybody_the_same_room() -> None:
+def test_a_crowded_cut_gives_everybody_the_same_share() -> None:
     index = new_index(count=6)
     for who in range(1, 6):
         for sequence in range(1, PENDING_MAX + 1):

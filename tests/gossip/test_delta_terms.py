@@ -169,11 +169,13 @@ def test_a_message_within_the_radius_is_left_alone_and_a_longer_one_is_shortened
     assert clip_scales(parameters, zero, 8).tolist() == [1.0] * 4
 
 
-def test_before_there_is_a_median_a_liar_counts_for_no_more_than_an_honest_round_can_be() -> None:
+def test_before_there_is_a_median_an_attacker_counts_for_no_more_than_an_honest_round_can_be() -> (
+    None
+):
     first = first_terms(members(4), SCHEMA, kept_per_chunk=256, alpha=1.0, largest_value=1e-3)
-    honest, liar = (hashed_delta("first", size=size) for size in (4e-4, 1.0))
+    honest, attacker = (hashed_delta("first", size=size) for size in (4e-4, 1.0))
     assert clip_scales(first, honest, 8).tolist() == [1.0] * len(SCHEMA.tensors)
-    for norm, scale in zip(message_norms(liar), clip_scales(first, liar, 8), strict=True):
+    for norm, scale in zip(message_norms(attacker), clip_scales(first, attacker, 8), strict=True):
         assert scale < 1e-2 and norm * scale <= 1e-3 * math.sqrt(SCHEMA.layout.total)
 
 

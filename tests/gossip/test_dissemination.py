@@ -155,7 +155,7 @@ def test_an_own_failure_alone_kills_nobody() -> None:
     assert bench.detector.state(A) is State.DEAD
 
 
-def test_one_liar_cannot_speak_with_two_voices() -> None:
+def test_one_attacker_cannot_speak_with_two_voices() -> None:
     bench = Bench()
     forged = accusation(C, A, 0)._replace(signature=bytes(64))
     bench.receive(B, accusation(B, A, 0), forged, accusation(B, A, 0))
@@ -200,7 +200,7 @@ def test_who_asks_for_a_probe_or_is_asked_learns_of_the_own_suspicion() -> None:
     assert all(accusation(ME, A, 0) in each.rumours for each in about)
 
 
-def test_being_accused_is_answered_but_not_as_often_as_a_liar_likes() -> None:
+def test_being_accused_is_answered_but_not_as_often_as_an_attacker_likes() -> None:
     bench = Bench()
     bench.wait(1, answering=EVERYBODY)
     said: set[int] = set()

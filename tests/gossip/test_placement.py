@@ -23,7 +23,7 @@ def key(number: int) -> bytes:
 
 
 @pytest.mark.parametrize(("f", "r"), [(0, 3), (1, 3), (2, 3), (3, 4), (10, 11)])
-def test_more_copies_than_liars_and_never_below_three(f: int, r: int) -> None:
+def test_more_copies_than_attackers_and_never_below_three(f: int, r: int) -> None:
     assert copies(f) == r
 
 

@@ -64,10 +64,15 @@ def test_a_small_model_is_measured_whole() -> None:
 def test_members_are_judged_as_by_the_whole_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sampling, "PARAMETERS", LAYOUT.total // 4)
     deltas = [delta_of(who, common=2.0) for who in range(1, 8)]
-    liar = deltas[0]
+    attacker = deltas[0]
     deltas.append(
         SparseDelta(
-            liar.layout, 64, liar.indices, 3 - liar.codes, liar.centroids, liar.counts[:, ::-1]
+            attacker.layout,
+            64,
+            attacker.indices,
+            3 - attacker.codes,
+            attacker.centroids,
+            attacker.counts[:, ::-1],
         )
     )
     sample = Sample(SCHEMA, IDS)

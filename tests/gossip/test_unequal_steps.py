@@ -88,10 +88,10 @@ def test_a_delta_moves_the_anchor_as_one_of_the_usual_steps_would(
 
 
 def test_who_claims_few_steps_is_no_louder_than_the_clip() -> None:
-    honest, liar = hashed_delta("who", size=2.0**-10), hashed_delta("who", size=2.0**-8)
+    honest, attacker = hashed_delta("who", size=2.0**-10), hashed_delta("who", size=2.0**-8)
     parameters = replace(NORMALISED, clip=tuple(message_norms(honest).tolist()))
     moved = parameters.increments(honest, sender=member(1), steps=USUAL, schema=SCHEMA)
-    claimed = parameters.increments(liar, sender=member(1), steps=1, schema=SCHEMA)
+    claimed = parameters.increments(attacker, sender=member(1), steps=1, schema=SCHEMA)
     assert np.abs(claimed.astype(np.int64) - moved).max() <= 1
 
 

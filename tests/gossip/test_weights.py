@@ -56,7 +56,7 @@ def test_a_shard_of_absurd_size_buys_no_more_than_three_shares() -> None:
     assert found[1:] == pytest.approx([0.7 / 9] * 9, rel=1e-15)
 
 
-def test_two_liars_are_both_capped() -> None:
+def test_two_attackers_are_both_capped() -> None:
     found = weights([(2**63, 1000), (2**60, 1000)] + [(1000, 1000)] * 10)
     assert found[:2] == [0.25, 0.25]
     assert found[2:] == pytest.approx([0.05] * 10, rel=1e-15)
@@ -130,21 +130,21 @@ def test_all_members_together_count_for_as_much_as_if_steps_did_not_matter() -> 
 
 
 @pytest.mark.parametrize(("claim", "usual"), [(1, 5), (MOST_STEPS, 10)])
-def test_one_liar_of_four_moves_them_by_less_than_half(claim: int, usual: int) -> None:
+def test_one_attacker_of_four_moves_them_by_less_than_half(claim: int, usual: int) -> None:
     honest = [(member(n), 8) for n in (1, 2, 3)]
     assert usual_steps([*honest, (member(4), claim)]) == usual
 
 
 @given(
     honest=st.lists(st.just(1000), min_size=3, max_size=20),
-    liars=st.lists(st.sampled_from([1, MOST_STEPS]), max_size=20),
+    attackers=st.lists(st.sampled_from([1, MOST_STEPS]), max_size=20),
     seed=st.integers(0, 99),
 )
 @settings(deadline=None)
-def test_a_third_of_liars_moves_them_no_further_than_to_half_or_four_thirds(
-    honest: list[int], liars: list[int], seed: int
+def test_a_third_of_attackers_moves_them_no_further_than_to_half_or_four_thirds(
+    honest: list[int], attackers: list[int], seed: int
 ) -> None:
-    claims = honest + liars[: (len(honest) - 1) // 2]
+    claims = honest + attackers[: (len(honest) - 1) // 2]
     deltas = [(member(n), steps) for n, steps in enumerate(claims, start=1)]
     usual = usual_steps(random.Random(seed).sample(deltas, len(deltas)))
     assert usual == usual_steps(deltas)

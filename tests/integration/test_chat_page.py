@@ -103,6 +103,6 @@ def test_models_answer_beside_each_other(tmp_path: Path, browser: Browser) -> No
         page.get_by_role("checkbox", name="older").uncheck()
         question.fill("And now?")
         page.keyboard.press("Enter")
-        expect(page.get_by_role("alert")).to_have_text("Choose who answers.")
+        expect(page.get_by_role("alert")).to_have_text("Select at least one model.")
         expect(question).to_have_value("And now?")
         watched.done(address)

@@ -84,7 +84,9 @@ def test_a_loop_with_batch_norm_and_lightning(tmp_path):
     assert right("convnet", tmp_path) > 0.8
     last = rounds(tmp_path, 1)[-1]
     assert last.metrics["accuracy"] > 0.5 and 0 < last.loss < 1
-    with pytest.raises(UserError, match=r"module Sequential of some program: load its model\.safe"):
+    with pytest.raises(
+        UserError, match=r"module Sequential trained by a user program; .* load model\.safe"
+    ):
         shoal.load(tmp_path / "together" / "node0")
 
 

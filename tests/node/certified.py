@@ -300,7 +300,7 @@ def as_list(items: Sequence[bytes]) -> bytes:
     return len(items).to_bytes(4, "big") + b"".join(blob(item) for item in items)
 
 
-# Four found it, a fifth is let in, one of the founders leaves.
+# Four members create it, a fifth is admitted, and one of the initial members leaves.
 MESHES = {0: CertifiedMesh("ABCD"), 2: CertifiedMesh("ABCD", "ABCDE", "BCDE")}
 MESH = MESHES[2]
 

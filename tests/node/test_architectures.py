@@ -93,7 +93,7 @@ def write_base(directory, kind, name, tokenizer, **changes):
 
 
 def found(directory, base, text):
-    """Found a mesh of one node from a model's directory; returns the node's."""
+    """Create a mesh of one node from a model's directory; returns the node's."""
     config = json.loads((base / "config.json").read_text())
     create_mesh(
         directory,

@@ -1,4 +1,4 @@
-"""A tokenizer that no message has room for: how it gets to those who join, old Shoals included."""
+"""A tokenizer too large for one message reaches joining nodes, or older versions are told why."""
 
 import asyncio
 import json
@@ -180,5 +180,5 @@ def test_an_older_member_that_cannot_hand_it_out_is_named_as_such() -> None:
         raise AssertionError(f"nothing comes, and not {json.dumps(parts.anchor_bytes)}")
 
     member: Any = OlderMember()
-    with pytest.raises(transfers.FetchFailed, match="too old to hand out a tokenizer of this size"):
+    with pytest.raises(transfers.FetchFailed, match="too old to send a tokenizer of this size"):
         asyncio.run(transfers.fetch_genesis(member, check))

@@ -1,4 +1,4 @@
-"""Nodes with masked sums: a newcomer, an audit, and a member whose shares are wrong."""
+"""Nodes with secure aggregation: a newcomer, an audit, and a member whose shares are wrong."""
 
 import asyncio
 from dataclasses import replace
@@ -57,10 +57,10 @@ def test_wrong_shares_close_a_sum_and_not_the_mesh(tmp_path, monkeypatch) -> Non
         ) as nodes:
             sums = sums_at(nodes[0])
             await until(lambda: len(sums) >= 1, nodes)
-            liar = nodes[3].node.publisher.sender.member
-            honest = liar.keys
+            attacker = nodes[3].node.publisher.sender.member
+            honest = attacker.keys
             monkeypatch.setattr(
-                liar, "keys", lambda *given: replace(honest(*given), seed_print=bytes(32))
+                attacker, "keys", lambda *given: replace(honest(*given), seed_print=bytes(32))
             )
             # Rounds that began before are still right.
             await asyncio.sleep(2)

@@ -284,7 +284,7 @@ def test_what_others_say_is_learned_from_before_the_own_round_ends(tmp_path: Pat
     asyncio.run(story())
 
 
-def test_where_a_mesh_has_no_trust_the_same_liar_counts_by_its_weight(tmp_path: Path) -> None:
+def test_where_a_mesh_has_no_trust_the_same_attacker_counts_by_its_weight(tmp_path: Path) -> None:
     async def story() -> None:
         directories = found_mesh(tmp_path, trust=False)
         async with running(directories, rounds=0) as nodes:
@@ -308,12 +308,12 @@ def test_who_goes_the_other_way_counts_for_a_tenth_from_the_next_checkpoint_on(
         async with running(directories, rounds=0) as nodes:
             for node, course in zip(nodes, (3e-3, 3e-3, 3e-3, -9e-3), strict=True):
                 node.training.course = course
-            *honest, liar = nodes
-            expected = {node.id: 1000 for node in honest} | {liar.id: 100}
+            *honest, attacker = nodes
+            expected = {node.id: 1000 for node in honest} | {attacker.id: 100}
             await until(lambda: all(n.model.terms.trusted == expected for n in nodes), nodes)
             weights = dict(honest[0].model.terms.weights)
             # Not exactly a tenth: who was slower in the cut counts for more.
-            assert weights[liar.id] < weights[honest[0].id] / 4
+            assert weights[attacker.id] < weights[honest[0].id] / 4
             height = await until_rebuilt(nodes, honest[0].height + 1)
         for directory in directories:
             assert audit_checkpoint(directory / "checkpoints" / str(height)).reproduced

@@ -38,7 +38,7 @@ def take_time(nodes: list[RunningNode]) -> None:
 
 
 class Eavesdropper:
-    """Notes what a carrier passes on, and alters one byte of a connection."""
+    """Records what a relay forwards, and alters one byte of a connection."""
 
     def __init__(self, nat_relay: NatRelay) -> None:
         self._connect = nat_relay.connect
@@ -156,7 +156,7 @@ def test_a_member_has_a_limited_number_of_connections(monkeypatch: pytest.Monkey
     asyncio.run(story())
 
 
-def test_closed_doors_stay_closed() -> None:
+def test_closed_tunnels_stay_closed() -> None:
     async def story() -> None:
         tunnels = Tunnels(
             me=b"a" * 32,
@@ -170,7 +170,7 @@ def test_closed_doors_stay_closed() -> None:
         reader, writer = await asyncio.open_unix_connection(address.removeprefix("unix:"))
         await tunnels.close()
         with suppress(ConnectionResetError):
-            assert await reader.read() == b"", "also where the door had not looked yet"
+            assert await reader.read() == b"", "even if the tunnel had not accepted it yet"
         assert await tunnels.open(b"c" * 32) == ""
         writer.close()
 

@@ -1,4 +1,4 @@
-"""A running mesh keeps its past together, and lets in one who is lied to at the door."""
+"""A running mesh keeps its old checkpoints, and admits a node that is served corrupt chunks."""
 
 import asyncio
 from pathlib import Path
@@ -60,23 +60,23 @@ def test_a_joiner_that_is_lied_to_by_its_contact_gets_the_model_from_the_others(
                 await node.start()
             # On the disk, that is: the anchor in memory comes first.
             await until(lambda: all(node.node.holdings.whole_heights() for node in nodes), nodes)
-            liar = nodes[0]
-            honest_chunk = liar.node.holdings.chunk
+            attacker = nodes[0]
+            honest_chunk = attacker.node.holdings.chunk
 
             async def lie(height: int, address: bytes) -> bytes | None:
                 data = await honest_chunk(height, address)
                 return data and bytes([data[0] ^ 1]) + data[1:]
 
-            liar.node.holdings.chunk = lie  # type: ignore[method-assign]
+            attacker.node.holdings.chunk = lie  # type: ignore[method-assign]
             fifth = tmp_path / "fifth"
             await join_mesh(
-                liar.settings.node.join_listen,
+                attacker.settings.node.join_listen,
                 fifth,
                 listen=f"127.0.0.1:{free_ports(1)[0]}",
                 advertise="",
-                data=liar.settings.train.data,
-                invitation=invitation_by(liar),
-                contact=liar.id,
+                data=attacker.settings.train.data,
+                invitation=invitation_by(attacker),
+                contact=attacker.id,
             )
             joiner = RunningNode(fifth, load_settings(fifth, QUICK))
             await joiner.start(train=False)

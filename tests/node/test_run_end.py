@@ -11,7 +11,7 @@ from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directori
 from testing.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.settings.test_mesh_parameters_story import joined
 
-# Of the 130,000 tokens that two founders have.
+# Of the 130,000 tokens that two initial members have.
 EPOCHS = 0.02
 
 

@@ -134,14 +134,14 @@ def test_four_nodes_learn_to_read_digits(tmp_path: Path, monkeypatch: pytest.Mon
         "version": "1",
     }
     with pytest.raises(
-        UserError, match=r'of the task "shoal_digits:Digits", which produces no text'
+        UserError, match=r'of the task "shoal_digits:Digits", which does not generate text'
     ):
         continue_text(checkpoint, "a", base=None, tokens=1, temperature=0.0, seed=0)
     with pytest.raises(ValueError, match="only with your consent"):
         shoal.load(checkpoint)
 
 
-def test_founders_of_an_installed_task_need_no_further_word(
+def test_initial_members_of_an_installed_task_need_no_more_options(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     offer(tmp_path / "site", "digits", DIGITS_TASK)

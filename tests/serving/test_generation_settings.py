@@ -91,9 +91,9 @@ def test_what_a_request_does_not_say_is_as_the_model_has_it() -> None:
         ({"top_p": True}, "top_p must be a number from 0 to 1, not True"),
         ({"repetition_penalty": 0}, "repetition_penalty must be a number from 0.01 to 100"),
         ({"max_new_tokens": 0}, "max_new_tokens must be a whole number from 1 to"),
-        ({"eos_token_id": [1, "2"]}, "eos_token_id must be a token's number, or a list of them"),
+        ({"eos_token_id": [1, "2"]}, "eos_token_id must be a token id or a list of token ids"),
         ({"bad_words_ids": [[256]]}, "bad_words_ids must be lists of tokens from 0 to 255"),
-        ([], "not a JSON object"),
+        ([], "the file is not a JSON object"),
     ],
 )
 def test_what_cannot_be_is_refused_by_the_name_of_file_and_key(
@@ -109,7 +109,11 @@ def test_what_cannot_be_is_refused_by_the_name_of_file_and_key(
 def test_no_file_is_no_fault_and_one_without_end_is_not_read(tmp_path: Path) -> None:
     assert read_generation_settings(tmp_path, {}, vocabulary_size=256).drawing == {}
     path = tmp_path / GENERATION_CONFIG
-    for content, line in ((b"{", "not JSON"), (b"[" * 9999, "not JSON"), (b" " * 2**21, "larger")):
+    for content, line in (
+        (b"{", "not valid JSON"),
+        (b"[" * 9999, "not valid JSON"),
+        (b" " * 2**21, "larger"),
+    ):
         path.write_bytes(content)
-        with pytest.raises(ValueError, match=f"{GENERATION_CONFIG}: {line}"):
+        with pytest.raises(ValueError, match=f"{GENERATION_CONFIG}: the file is {line}"):
             read_generation_settings(tmp_path, {}, vocabulary_size=256)

@@ -27,7 +27,7 @@ def test_a_field_that_asks_for_nothing_is_taken() -> None:
 )
 def test_one_that_asks_for_something_is_named(field: dict[str, Any]) -> None:
     (name,) = field
-    with pytest.raises(RequestError, match=f"{name} is not supported here") as caught:
+    with pytest.raises(RequestError, match=f"{name} is not supported by this server") as caught:
         check_request(CompletionRequest, TEXT | field)
     assert caught.value.parameter == name
 

@@ -151,9 +151,9 @@ def test_models_with_a_memory_of_their_own_write_what_transformers_writes(kind: 
 def test_what_cannot_be_continued_is_refused(model: TextModel) -> None:
     with pytest.raises(RequestError, match="prompt is empty"):
         start(model, "")
-    with pytest.raises(RequestError, match=r"1020 tokens of prompt and 5 new .* the 1024"):
+    with pytest.raises(RequestError, match=r"1020 prompt tokens plus 5 new .* window of 1024"):
         start(model, "x" * 1020, tokens_max=5)
     with pytest.raises(RequestError, match="has 1024 tokens"):
         start(model, "x" * 1024)
-    with pytest.raises(RequestError, match="tokens that the model does not know"):
+    with pytest.raises(RequestError, match="outside the model's vocabulary"):
         start(make_model(vocab_size=100), "x")

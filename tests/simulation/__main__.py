@@ -19,7 +19,7 @@ from tests.simulation.world import simulate
 
 
 def print_table(tallies: list[Tally], seconds: float) -> None:
-    """One row per mode; rates are per second of processor time, on one core."""
+    """One row per mode; rates are per second of CPU time, on one core."""
     print(
         "mode  schedules failures       events    views  crashes virtual h "
         "CPU seconds schedules/s   events/s"

@@ -1,10 +1,10 @@
 """What a Byzantine validator does with the messages that its honest code wants to send.
 
-A liar sits between a node and the network. It has the signing keys of all liars of the schedule,
-but of no honest node, and all liars share the messages that they received. There are two hooks:
-one maps (target, bytes) to the messages really sent and their delays, the other decides whether an
-incoming message reaches the honest code. A new behaviour is one class (see repertoire.py,
-forgery.py).
+An attacker sits between a node and the network. It has the signing keys of all attackers of the
+schedule, but of no honest node, and all attackers share the messages that they received. There are
+two hooks: one maps (target, bytes) to the messages really sent and their delays, the other decides
+whether an incoming message reaches the honest code. A new behaviour is one class (see
+repertoire.py, forgery.py).
 """
 
 import hashlib
@@ -42,7 +42,7 @@ HEARD = 256
 
 
 class Coalition:
-    """The common state of all liars of one schedule: keys, randomness and received messages."""
+    """The common state of all attackers of one schedule: keys, randomness and received messages."""
 
     def __init__(
         self, cluster: Cluster, book: EpochBook, rng: random.Random, *, timeout_ms: int
@@ -56,12 +56,15 @@ class Coalition:
         self.rng = rng
         self.decoys = cluster.decoys
         # By key, since an index means another validator in each epoch.
-        self.signers = {cluster.keys[liar]: cluster.identities[liar].sign for liar in cluster.liars}
+        self.signers = {
+            cluster.keys[attacker]: cluster.identities[attacker].sign
+            for attacker in cluster.attackers
+        }
         self.heard: deque[bytes] = deque(maxlen=HEARD)
         self.view_changes: dict[tuple[int, int], dict[int, ViewChange]] = {}
 
     def hear(self, data: bytes) -> None:
-        """Store a message that one of the liars received or wanted to send."""
+        """Store a message that one of the attackers received or wanted to send."""
         self.heard.append(data)
         if data[0] == VIEW_CHANGE:
             try:
@@ -80,7 +83,7 @@ class Coalition:
         return len(self.book.latest.keys)
 
     def signer(self, epoch: int, index: int) -> Sign | None:
-        """Sign as this validator of this epoch, if it is one of the liars."""
+        """Sign as this validator of this epoch, if it is one of the attackers."""
         key = self.book.key(min(epoch, self.book.last), index)
         return self.signers.get(key) if key is not None else None
 
@@ -96,12 +99,12 @@ class Coalition:
         return page.keys.index(key) if page is not None and key in page.keys else None
 
     def signed(self, vote: Vote) -> Vote:
-        """The vote with a valid signature, if its signer is one of the liars."""
+        """The vote with a valid signature, if its signer is one of the attackers."""
         sign = self.signer(vote.epoch, vote.signer)
         return replace(vote, signature=sign(vote.signed_bytes(self.mesh_id))) if sign else vote
 
     def seal_change(self, change: ViewChange) -> ViewChange:
-        """Sign a VIEW-CHANGE again, if its signer is one of the liars."""
+        """Sign a VIEW-CHANGE again, if its signer is one of the attackers."""
         sign = self.signer(change.epoch, change.signer)
         if sign is None:
             return change
@@ -121,8 +124,8 @@ class Coalition:
         return replace(status, signature=sign(sealed)) if sign else status
 
 
-class Liar:
-    """The base class of all liars, which passes all messages on unchanged."""
+class Attacker:
+    """The base class of all attackers, which passes all messages on unchanged."""
 
     def __init__(self, me: int, coalition: Coalition) -> None:
         self.me = me
@@ -144,7 +147,7 @@ class Liar:
         return True
 
 
-class Silent(Liar):
+class Silent(Attacker):
     """Stops sending after a certain message."""
 
     def __init__(self, me: int, coalition: Coalition) -> None:
@@ -159,7 +162,7 @@ class Silent(Liar):
         return []
 
 
-class Equivocator(Liar):
+class Equivocator(Attacker):
     """As primary, proposes different operations to different peers, and votes for both."""
 
     def outgoing(self, target: int, data: bytes) -> list[Sent]:
@@ -178,7 +181,7 @@ class Equivocator(Liar):
         return [(0, data)]
 
 
-class Mutator(Liar):
+class Mutator(Attacker):
     """ByzzFuzz: changes one field slightly and signs again if necessary.
 
     It also repeats old messages, so peers see stale and reordered messages as well as wrong ones.

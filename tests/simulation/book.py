@@ -39,7 +39,7 @@ class Page:
 
 
 class EpochBook:
-    """All epochs that any node has entered so far. Nodes and liars are known by their keys."""
+    """All epochs that any node has entered so far. Nodes and attackers are known by their keys."""
 
     def __init__(
         self, mesh_id: bytes, keys: tuple[bytes, ...], interval: int, verify: Verify

@@ -73,9 +73,9 @@ class Changes:
         # The last epoch in which anybody approved the change that a wish is for.
         self._approved_in: dict[Wish, int] = {}
         self._furthest = cluster.genesis
-        faulty = {*cluster.liars, *cluster.rotten}
+        faulty = {*cluster.attackers, *cluster.rotten}
         self._faulty = {cluster.keys[index] for index in faulty}
-        self._liars = {cluster.keys[index] for index in cluster.liars}
+        self._attackers = {cluster.keys[index] for index in cluster.attackers}
         self._honest = [i for i in range(len(cluster.keys)) if i not in faulty]
 
     def plan(self, count: int, until_ms: int) -> None:
@@ -110,7 +110,7 @@ class Changes:
         loose = set(ledger.turns) | {self.cluster.keys[node] for node in about}
         coming = {
             (keys - loose - set(evicted)) | set(chosen)
-            for evicted in _subsets(self._liars & keys)
+            for evicted in _subsets(self._attackers & keys)
             for chosen in _subsets(loose)
         }
         return ({frozenset(page.keys) for page in known} | coming) - {frozenset()}

@@ -40,8 +40,9 @@ class Cluster:
     genesis: Ledger
     identities: tuple[Identity, ...]
     verify: Verify
-    # The faulty nodes: liars, in the order of the plan's behaviours, and those with a rotten disk.
-    liars: tuple[int, ...]
+    # The faulty nodes: attackers, in the order of the plan's behaviours, and those with a rotten
+    # disk.
+    attackers: tuple[int, ...]
     rotten: frozenset[int]
     operations: tuple[Join, ...]
     burst: tuple[Join, ...]
@@ -49,7 +50,7 @@ class Cluster:
     hosts: tuple[Inviter, ...]
     # Joins that the log may accept, and others that it must refuse.
     strays: tuple[Join, ...]
-    # Well-formed operations that nobody submitted, for liars to propose.
+    # Well-formed operations that nobody submitted, for attackers to propose.
     decoys: tuple[bytes, ...]
 
     @property
@@ -86,7 +87,7 @@ def build_cluster(plan: Plan, rng: random.Random) -> Cluster:
         genesis=genesis,
         identities=tuple(_identity(plan, validators, public, sign) for public, sign in pairs),
         verify=keyring.verify,
-        liars=tuple(faulty[: len(plan.byzantine)]),
+        attackers=tuple(faulty[: len(plan.byzantine)]),
         rotten=frozenset(faulty[len(plan.byzantine) :]),
         operations=tuple(make_guest(keyring, mesh_id, i) for i in range(plan.operations)),
         burst=tuple(make_guest(keyring, mesh_id, 100 + i) for i in range(plan.burst)),

@@ -30,7 +30,7 @@ from shoal.consensus.pbft.effects import (
     Submit,
 )
 from shoal.consensus.pbft.messages import CommitProof, encode
-from tests.simulation.adversary import Liar
+from tests.simulation.adversary import Attacker
 from tests.simulation.clock import Clock
 from tests.simulation.clockwork import Clockwork
 from tests.simulation.cluster import Cluster
@@ -61,7 +61,7 @@ class Driver:
         work: Clockwork,
         network: Network,
         checker: Checker,
-        liars: dict[int, Liar],
+        attackers: dict[int, Attacker],
     ) -> None:
         self.plan = plan
         self.cluster = cluster
@@ -69,7 +69,7 @@ class Driver:
         self.work = work
         self.network = network
         self.checker = checker
-        self.liars = liars
+        self.attackers = attackers
         self.chaos = True
         # Whether nodes propose checkpoints and check those of others.
         self.trains = True
@@ -82,14 +82,14 @@ class Driver:
         # A validator with a twin has two processes, and each peer talks to one of them.
         self._twins: dict[int, int] = {}
         self._halves: dict[int, tuple[int, ...]] = {}
-        for index, behaviour in zip(cluster.liars, plan.byzantine, strict=True):
+        for index, behaviour in zip(cluster.attackers, plan.byzantine, strict=True):
             if behaviour == "twins":
                 self._twins[index] = len(self.nodes)
                 self.nodes.append(self._make_node(index, len(self.nodes)))
         self.divide_twins()
 
     def _make_node(self, index: int, process: int) -> SimulatedNode:
-        honest = index not in self.liars
+        honest = index not in self.attackers
         disk = Disk(
             self.rng,
             error_rate=self.plan.disk_error_rate,
@@ -119,7 +119,7 @@ class Driver:
         if node.buried:
             return
         self._timers = {key: at for key, at in self._timers.items() if key[0] != node.process}
-        honest = node.index not in self.liars
+        honest = node.index not in self.attackers
         if honest:
             self.checker.on_started(node.index, node.applied)
         try:
@@ -213,7 +213,7 @@ class Driver:
         if peer.alive:
             me = node.identity.public
             held = peer.heard.of(me)
-            if peer.index in self.liars:
+            if peer.index in self.attackers:
                 # It keeps quiet about them, and holds against the node what others have signed.
                 held = tuple(vote for key in self._keys if key != me for vote in peer.heard.of(key))
             self._carry(peer, node, self._learn, node, incarnation, peer, held)
@@ -296,7 +296,7 @@ class Driver:
                 self._timers.pop((node.process, machine, name), None)
             case Evidence():
                 self.counts["evidence"] += 1
-                if node.index not in self.liars:
+                if node.index not in self.attackers:
                     self.checker.on_evidence(effect)
             case Decided() | Restored():
                 self._decided(node, effect)
@@ -314,12 +314,12 @@ class Driver:
                 self._later(node, self.rng.randint(1, 800), answer)
 
     def _note(self, node: SimulatedNode, data: bytes) -> None:
-        if node.index not in self.liars and data[0] in SIGNED_ONCE:
+        if node.index not in self.attackers and data[0] in SIGNED_ONCE:
             self.checker.on_send(node.index, data, node.disk.rows)
 
     def _decided(self, node: SimulatedNode, effect: Decided | Restored) -> None:
         self.moved = True
-        if node.index not in self.liars:
+        if node.index not in self.attackers:
             if isinstance(effect, Restored):
                 self.counts["restored"] += 1
                 self.checker.on_restored(node.index, effect)
@@ -350,7 +350,7 @@ class Driver:
         for number in range(self.checker.book.last + 1, validators.epoch + 1):
             self.checker.on_link(number, chain.link(number).to_bytes())
         link = chain.link(validators.epoch).to_bytes() if validators.epoch else None
-        honest = node.index not in self.liars
+        honest = node.index not in self.attackers
         # While it only observes, its votes stay on the disk, for comparison.
         votes = honest and node.recall is None
         self.checker.on_epoch(node.index, started, link, node.disk.rows, honest=votes)
@@ -400,19 +400,19 @@ class Driver:
 
     def _broadcast(self, node: SimulatedNode, data: bytes) -> None:
         source = node.index
-        send = self._transmit if source in self.liars else self._route
+        send = self._transmit if source in self.attackers else self._route
         for target in node.others:
             send(node, target, data)
 
     def _transmit(self, node: SimulatedNode, target: int, data: bytes) -> None:
-        liar = self.liars.get(node.index)
-        if liar is None:
+        attacker = self.attackers.get(node.index)
+        if attacker is None:
             self._route(node, target, data)
             return
         halves = self._halves.get(node.index)
         if halves is not None and halves[target] != node.process:
             return
-        for delay, copy in liar.outgoing(target, data):
+        for delay, copy in attacker.outgoing(target, data):
             self._route(node, target, copy, delay)
 
     def _route(self, node: SimulatedNode, target: int, data: bytes, delay: int = 0) -> None:
@@ -426,12 +426,12 @@ class Driver:
         replica = node.replica
         if replica is None:
             return
-        liar = self.liars.get(node.index)
-        if liar is not None and not liar.incoming(data):
+        attacker = self.attackers.get(node.index)
+        if attacker is not None and not attacker.incoming(data):
             return
         self.work.note(source, node.process, data)
         machine, effects = node.receive(self.work.now_ms, self._keys[source], data)
-        if liar is None and data[0] in WATCHED:
+        if attacker is None and data[0] in WATCHED:
             self.checker.after_message(node.index, data, replica)
         if effects:
             # A step without effects only changes what is stored from others. If that exceeds a

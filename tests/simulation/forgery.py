@@ -1,4 +1,4 @@
-"""Liars that know the protocol: NEW-VIEWs with exactly one thing wrong, and forged proofs.
+"""Attackers that know the protocol: NEW-VIEWs with exactly one thing wrong, and forged proofs.
 
 Random mutation does not show whether each of these is checked: a NEW-VIEW without some of its
 VIEW-CHANGEs would be refused even if nobody counted the quorum, because its proposals O no longer
@@ -27,7 +27,7 @@ from shoal.consensus.pbft.messages import (
     ViewChange,
     encode,
 )
-from tests.simulation.adversary import Coalition, Liar, Sent, other_ledger
+from tests.simulation.adversary import Attacker, Coalition, Sent, other_ledger
 from tests.simulation.decoded import decode
 
 SIGNATURE_BYTES = 64
@@ -45,7 +45,7 @@ def follows(changes: list[ViewChange]) -> tuple[int, list[bytes]]:
     return start, [best.get(s, (0, NULL_DIGEST))[1] for s in range(start + 1, end + 1)]
 
 
-class NewViewForger(Liar):
+class NewViewForger(Attacker):
     """Starts views that do not follow from a quorum's VIEW-CHANGEs, and sends false ones."""
 
     def outgoing(self, target: int, data: bytes) -> list[Sent]:
@@ -142,7 +142,7 @@ class NewViewForger(Liar):
         return self.coalition.seal_change(lie)
 
     def _certificate(self, kind: VoteKind, epoch: int, view: int, sequence: int) -> Certificate:
-        """A quorum's worth of signatures, of which only the liars' own are real."""
+        """A quorum's worth of signatures, of which only the attackers' own are real."""
         page = self.coalition.book.page(epoch) or self.coalition.book.latest
         n = len(page.keys)
         digest = operation_digest(self.rng.choice(self.coalition.decoys))
@@ -157,7 +157,7 @@ class NewViewForger(Liar):
         return Certificate(kind, epoch, view, sequence, digest, tuple(signers), tuple(signatures))
 
 
-class Forger(Liar):
+class Forger(Attacker):
     """Forges other validators' votes and certificates, and certified ledgers.
 
     It turns received PREPAREs into COMMITs of the same signers, adds votes in others' names to its

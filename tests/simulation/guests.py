@@ -1,8 +1,8 @@
 """Invitations in a simulated mesh, and Joins without a valid one.
 
-Hosts are founders that run no node and never leave, so their invitations are always valid: they
-invite the clients that must get in. Strays try everything else, and the log decides: some may get
-in, if their inviter is a member at that moment.
+Hosts are initial members that run no node and never leave, so their invitations are always valid:
+they invite the clients that must get in. Strays try everything else, and the log decides: some may
+get in, if their inviter is a member at that moment.
 """
 
 import random

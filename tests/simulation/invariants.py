@@ -31,7 +31,7 @@ OF_THE_LOG = (VoteKind.PREPARE, VoteKind.COMMIT, VoteKind.STABLE)
 class Checker:
     """Stores every vote and decision, and compares them.
 
-    `keys` are the nodes' in the order of their numbers, `byzantine` the numbers of the liars,
+    `keys` are the nodes' in the order of their numbers, `byzantine` the numbers of the attackers,
     `initial_members` the members of the genesis.
     """
 
@@ -257,7 +257,7 @@ class Checker:
         self._lied(evidence.signer, f"false accusation: {evidence.kind}")
 
     def _lied(self, key: bytes, otherwise: str) -> None:
-        self.require(key in {self.keys[liar] for liar in self.byzantine}, otherwise)
+        self.require(key in {self.keys[attacker] for attacker in self.byzantine}, otherwise)
 
     def on_started(self, node: int, applied: int) -> None:
         self._position[node] = applied

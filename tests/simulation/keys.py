@@ -1,7 +1,7 @@
 """Signatures for simulated nodes: usually a table of signed messages, sometimes real Ed25519.
 
 The fake is unforgeable inside the simulation: a signature is valid when the key's own signer made
-it for this very message, and adversaries are only ever given the signers of liars.
+it for this very message, and adversaries are only ever given the signers of attackers.
 """
 
 import hashlib

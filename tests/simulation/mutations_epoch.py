@@ -18,7 +18,7 @@ from shoal.consensus.pbft import (
 )
 from tests.simulation.mutation import Mutant, Patch
 
-# Epochs that end often, without liars.
+# Epochs that end often, without attackers.
 CHANGING = (
     ("validators", 4),
     ("spares", 2),
@@ -27,7 +27,7 @@ CHANGING = (
     ("byzantine", ()),
     ("rotten", 0),
 )
-# The same with a liar that forges epochs.
+# The same with an attacker that forges epochs.
 REWRITTEN = (*CHANGING, ("validators", 5), ("byzantine", ("rewrite",)))
 LATE = (("reordering", 0.3), ("delay_ms", (1, 300)), ("partition_every_ms", 3_000))
 

@@ -10,7 +10,7 @@ from shoal.consensus.ledger.records import Join
 from shoal.consensus.pbft import validity
 from tests.simulation.mutation import Mutant, Patch
 
-# Founders leave and rejoin early enough for their old invitations to be tried again.
+# Initial members leave and rejoin early enough for their old invitations to be tried again.
 RETURNING = (("changes", 6), ("chaos_ms", 15_000), ("byzantine", ()), ("rotten", 0))
 
 

@@ -17,8 +17,8 @@ NEW_DISK = (
     ("byzantine", ()),
     ("rotten", 0),
 )
-# Of seven validators two may be faulty: one that forgets, and a liar.
-AMONG_LIARS = (*NEW_DISK, ("validators", 7), ("byzantine", ("stale",)))
+# Of seven validators two may be faulty: one that forgets, and an attacker.
+AMONG_ATTACKERS = (*NEW_DISK, ("validators", 7), ("byzantine", ("stale",)))
 OLDER_COPY = tuple((name, "copy" if name == "lost_disk" else value) for name, value in NEW_DISK)
 
 
@@ -88,13 +88,16 @@ MUTANTS: tuple[Mutant, ...] = (
         name="nobody asked for one's own votes", apply=nobody_is_asked, mode="heal", aim=NEW_DISK
     ),
     Mutant(
-        name="one answer enough to vote", apply=one_answer_is_enough, mode="heal", aim=AMONG_LIARS
+        name="one answer enough to vote",
+        apply=one_answer_is_enough,
+        mode="heal",
+        aim=AMONG_ATTACKERS,
     ),
     Mutant(
         name="stopped by what others signed",
         apply=others_votes_stop_one,
         mode="heal",
-        aim=AMONG_LIARS,
+        aim=AMONG_ATTACKERS,
     ),
     Mutant(name="votes of others not kept", apply=nothing_is_kept, mode="heal", aim=NEW_DISK),
     Mutant(

@@ -41,7 +41,7 @@ def right_root(mesh_id: bytes, parent: bytes, height: int, attempt: int) -> byte
 class SimulatedNode:
     """Only the disk and `applied` survive a crash.
 
-    `index` is the number of the node; `process` is a separate number, since a liar may run two
+    `index` is the number of the node; `process` is a separate number, since an attacker may run two
     processes with one key.
     """
 

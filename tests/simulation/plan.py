@@ -46,8 +46,8 @@ class Plan:
     seed: int
     validators: int
     byzantine: tuple[Behaviour, ...]
-    # Whether the liars keep running after the chaos in core mode.
-    liars_stay: bool
+    # Whether the attackers keep running after the chaos in core mode.
+    attackers_stay: bool
     # The number of disks in which a bit flips; their nodes must notice it and never vote again.
     rotten: int
     real_signatures: bool
@@ -127,7 +127,7 @@ def draw_plan(mode: Mode, seed: int) -> Plan:
         seed=seed,
         validators=validators,
         byzantine=tuple(rng.choice(BEHAVIOURS) for _ in range(faulty - rotten)),
-        liars_stay=rng.random() < 0.5,
+        attackers_stay=rng.random() < 0.5,
         rotten=rotten,
         real_signatures=rng.random() < 0.05,
         chaos_ms=_draw_chaos_ms(rng) if not slow else 0,

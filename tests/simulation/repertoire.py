@@ -5,7 +5,7 @@ None of these signs a provable lie: they are late, selective, or repeat old mess
 
 from shoal.consensus.ledger.records import operation_digest
 from shoal.consensus.ledger.votes import VoteKind
-from tests.simulation.adversary import Coalition, Equivocator, Liar, Mutator, Sent, Silent
+from tests.simulation.adversary import Attacker, Coalition, Equivocator, Mutator, Sent, Silent
 from tests.simulation.forgery import Forger, NewViewForger
 from tests.simulation.plan import Behaviour
 from tests.simulation.rewriting import Rewriter
@@ -24,7 +24,7 @@ WITHHELD: tuple[frozenset[int], ...] = (
 )
 
 
-class Twin(Liar):
+class Twin(Attacker):
     """Two processes of the honest code with one key; the driver routes (see Driver)."""
 
     def outgoing(self, target: int, data: bytes) -> list[Sent]:
@@ -32,7 +32,7 @@ class Twin(Liar):
         return [(0, data)]
 
 
-class SlowPrimary(Liar):
+class SlowPrimary(Attacker):
     """Proposes, and starts views, just before the others' timers expire."""
 
     def outgoing(self, target: int, data: bytes) -> list[Sent]:
@@ -42,7 +42,7 @@ class SlowPrimary(Liar):
         return [(0, data)]
 
 
-class Selective(Liar):
+class Selective(Attacker):
     """Sends only to some peers, and changes the selection from time to time."""
 
     def __init__(self, me: int, coalition: Coalition) -> None:
@@ -60,7 +60,7 @@ class Selective(Liar):
         return []
 
 
-class Withholder(Liar):
+class Withholder(Attacker):
     """Never sends its votes of certain kinds."""
 
     def __init__(self, me: int, coalition: Coalition) -> None:
@@ -74,7 +74,7 @@ class Withholder(Liar):
         return [(0, data)]
 
 
-class Stale(Liar):
+class Stale(Attacker):
     """Replays messages from any sender: whole VIEW-CHANGE quorums, NEW-VIEWs, old votes."""
 
     def __init__(self, me: int, coalition: Coalition) -> None:
@@ -99,7 +99,7 @@ class Stale(Liar):
         return [(0, data), *((0, old) for old in again)]
 
 
-class Censor(Liar):
+class Censor(Attacker):
     """Behaves correctly, but ignores half of all operations."""
 
     def incoming(self, data: bytes) -> bool:
@@ -109,7 +109,7 @@ class Censor(Liar):
         return super().incoming(data)
 
 
-REPERTOIRE: dict[Behaviour, type[Liar]] = {
+REPERTOIRE: dict[Behaviour, type[Attacker]] = {
     "equivocate": Equivocator,
     "silent": Silent,
     "mutate": Mutator,

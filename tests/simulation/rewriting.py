@@ -1,7 +1,7 @@
-"""A liar that attacks the voting set: false epochs, false evidence, false READY quorums.
+"""An attacker that attacks the voting set: false epochs, false evidence, false READY quorums.
 
-Its chain of epochs leads to a set of liars only. Its evidence against honest validators is made of
-statements that they did not make. Its READY quorums consist of its own signatures.
+Its chain of epochs leads to a set of attackers only. Its evidence against honest validators is made
+of statements that they did not make. Its READY quorums consist of its own signatures.
 """
 
 import hashlib
@@ -13,7 +13,7 @@ from shoal.consensus.ledger.evidence import Evict, Proof
 from shoal.consensus.ledger.records import operation_bytes
 from shoal.consensus.ledger.votes import Vote, VoteKind
 from shoal.consensus.pbft.messages import Epochs, Request, encode
-from tests.simulation.adversary import Liar, Sent
+from tests.simulation.adversary import Attacker, Sent
 from tests.simulation.book import Page
 from tests.simulation.decoded import decode
 from tests.simulation.wire import STATUS
@@ -21,7 +21,7 @@ from tests.simulation.wire import STATUS
 SIGNATURE_BYTES = 64
 
 
-class Rewriter(Liar):
+class Rewriter(Attacker):
     """Adds a forgery about epochs to every tenth message and every other STATUS."""
 
     def outgoing(self, target: int, data: bytes) -> list[Sent]:
@@ -56,7 +56,7 @@ class Rewriter(Liar):
         return Epochs(tuple(links), message.ready)
 
     def _link(self) -> EpochLink:
-        """A next epoch of liars only, certified as far as our signatures go.
+        """A next epoch of attackers only, certified as far as our signatures go.
 
         Half of the time by the set that it names itself, instead of the previous one.
         """
@@ -83,7 +83,7 @@ class Rewriter(Liar):
     def _quorum(
         self, kind: VoteKind, epoch: int, sequence: int, digest: bytes, page: Page
     ) -> Certificate:
-        """A quorum's worth of signatures, of which only the liars' own are real."""
+        """A quorum's worth of signatures, of which only the attackers' own are real."""
         ours = [index for index, key in enumerate(page.keys) if key in self.coalition.signers]
         others = [index for index in range(len(page.keys)) if index not in ours]
         signers = sorted([*ours, *others][: page.quorum])
@@ -96,7 +96,7 @@ class Rewriter(Liar):
         return Certificate(kind, epoch, 0, sequence, digest, tuple(signers), tuple(signatures))
 
     def _accusation(self) -> bytes:
-        """False evidence against an honest validator: two forged votes, or two of a liar."""
+        """False evidence against an honest validator: two forged votes, or two of an attacker."""
         book = self.coalition.book
         epoch = book.last
         honest = [i for i, key in enumerate(book.latest.keys) if key not in self.coalition.signers]

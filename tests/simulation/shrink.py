@@ -30,7 +30,7 @@ OFF: tuple[str, ...] = (
     "spares",
     "rotten",
     "real_signatures",
-    "liars_stay",
+    "attackers_stay",
 )
 HALVED: tuple[str, ...] = ("operations", "chaos_ms", "power_cuts", "burst", "crash_rate", "loss")
 

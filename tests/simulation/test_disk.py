@@ -71,14 +71,14 @@ def test_an_empty_disk_has_no_bit_to_flip() -> None:
 def test_the_planted_loss_takes_the_last_writes_and_nothing_older() -> None:
     kept = set()
     for seed in range(60):
-        liar = Disk(random.Random(seed), planted=("lost-writes",))
+        attacker = Disk(random.Random(seed), planted=("lost-writes",))
         for number in range(5):
-            liar.commit([(str(number), b"x")])
-            assert str(number) in liar.rows, "it says that the row is there"
-        liar.crash()
-        rows = sorted(liar.load())
+            attacker.commit([(str(number), b"x")])
+            assert str(number) in attacker.rows, "it says that the row is there"
+        attacker.crash()
+        rows = sorted(attacker.load())
         assert rows == [str(number) for number in range(len(rows))], "a prefix of what was written"
-        assert (len(rows) < 5) == (liar.lost > 0)
+        assert (len(rows) < 5) == (attacker.lost > 0)
         kept.add(len(rows))
     assert len(kept) > 2
 
@@ -86,8 +86,8 @@ def test_the_planted_loss_takes_the_last_writes_and_nothing_older() -> None:
 def test_the_planted_tear_leaves_a_part_of_a_transaction() -> None:
     left = set()
     for seed in range(60):
-        liar = Disk(random.Random(seed), planted=("torn-writes",))
-        liar.interrupted([("a", b"1"), ("b", b"2"), ("c", b"3")])
-        liar.crash()
-        left.add("".join(sorted(liar.load())))
+        attacker = Disk(random.Random(seed), planted=("torn-writes",))
+        attacker.interrupted([("a", b"1"), ("b", b"2"), ("c", b"3")])
+        attacker.crash()
+        left.add("".join(sorted(attacker.load())))
     assert left == {"", "a", "ab", "abc"}

@@ -87,7 +87,7 @@ def test_each_trouble_happens_when_it_is_switched_on(
 
 
 @pytest.mark.parametrize("behaviour", BEHAVIOURS)
-def test_each_liar_does_what_it_is_there_for(behaviour: Behaviour) -> None:
+def test_each_attacker_does_what_it_is_there_for(behaviour: Behaviour) -> None:
     seen: Counter[str] = Counter()
     for seed in range(12):
         plan = replace(
@@ -104,7 +104,7 @@ def test_each_liar_does_what_it_is_there_for(behaviour: Behaviour) -> None:
     assert not others & set(seen), "nobody else lied"
 
 
-def test_the_harmless_liars_are_not_accused_and_the_equivocator_is() -> None:
+def test_the_harmless_attackers_are_not_accused_and_the_equivocator_is() -> None:
     evidence: Counter[str] = Counter()
     for behaviour in ("selective", "withhold", "slow-primary", "equivocate"):
         for seed in range(4):

@@ -17,7 +17,7 @@ from itertools import pairwise
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.records import Join, operation_bytes
 from shoal.consensus.replica import Inspection
-from tests.simulation.adversary import Coalition, Liar
+from tests.simulation.adversary import Attacker, Coalition
 from tests.simulation.book import EpochBook
 from tests.simulation.changes import Changes
 from tests.simulation.clockwork import Clockwork
@@ -68,13 +68,13 @@ class World:
             self.cluster.mesh_id, validators.keys, validators.interval, self.cluster.verify
         )
         coalition = Coalition(self.cluster, self.book, self.rng, timeout_ms=TIMEOUT_MS)
-        liars: dict[int, Liar] = {
+        attackers: dict[int, Attacker] = {
             index: REPERTOIRE[behaviour](index, coalition)
-            for index, behaviour in zip(self.cluster.liars, plan.byzantine, strict=True)
+            for index, behaviour in zip(self.cluster.attackers, plan.byzantine, strict=True)
         }
         self.network = Network(plan, self.rng)
         initial_members = self.cluster.genesis.members
-        self.checker = Checker(self.book, self.cluster.keys, frozenset(liars), initial_members)
+        self.checker = Checker(self.book, self.cluster.keys, frozenset(attackers), initial_members)
         self.driver = Driver(
             plan,
             self.cluster,
@@ -82,7 +82,7 @@ class World:
             work=self.work,
             network=self.network,
             checker=self.checker,
-            liars=liars,
+            attackers=attackers,
         )
         self.nodes = self.driver.nodes
         self.changes = Changes(self.cluster, self.book, self.driver, rng=self.rng, work=self.work)
@@ -192,12 +192,12 @@ class World:
         self.network.heal()
         for index in sorted(self.cluster.rotten):
             self._rot(index)
-        liars = set(self.cluster.liars)
-        honest = sorted(set(range(self.plan.nodes)) - liars - self.cluster.rotten)
+        attackers = set(self.cluster.attackers)
+        honest = sorted(set(range(self.plan.nodes)) - attackers - self.cluster.rotten)
         whole = self.plan.mode != "core"
         survivors = honest if whole else sorted(self.changes.survivors(honest))
         self.core = set(survivors)
-        stays = liars if self.plan.mode != "core" or self.plan.liars_stay else set()
+        stays = attackers if self.plan.mode != "core" or self.plan.attackers_stay else set()
         for node in self.nodes:
             node.disk.quiet()
             doomed = node.index not in self.core and node.index not in stays
@@ -316,8 +316,8 @@ class World:
             more = len(after.keys) - len(before.keys)
             counts["sets grown"] += more > 0
             counts["sets shrunk"] += more < 0
-        for liar in self.driver.liars.values():
-            counts.update(liar.counts)
+        for attacker in self.driver.attackers.values():
+            counts.update(attacker.counts)
         return +counts
 
     def _furthest_view(self) -> tuple[int, int]:

@@ -4,12 +4,12 @@ import { byId, html, keyed, say } from "./dom.js";
 
 const talk = byId("talk");
 const question = byId("question");
-// Each has its own conversation, since answers differ.
+// Each model has its own conversation, since their answers differ.
 let models = [];
-// Ends the answers that are being written.
+// Aborts the responses that are being generated.
 let writing = null;
 let key = "";
-// What the page around does with a checkpoint that has answered, and with a refusal.
+// Callbacks of the enclosing page: for the checkpoint that answered, and for an error.
 let around = {};
 
 export async function call(path, body, signal) {
@@ -81,7 +81,7 @@ function bubble(place, who, name, text) {
   return made;
 }
 
-// The oldest question and answer go when the model can no longer look at all of them.
+// Drops the oldest question and answer while the conversation exceeds the context window.
 async function request(model, messages, signal) {
   for (;;) {
     try {
@@ -142,12 +142,12 @@ async function ask(text) {
   say(byId("send"), "Stop");
   const { signal } = writing;
   const chosen = models.filter((model) => model.box.checked);
-  if (!chosen.length) complain({ message: "Choose who answers." });
+  if (!chosen.length) complain({ message: "Select at least one model." });
   const answered = await Promise.all(
     chosen.map((model) => answer(model, text, row.appendChild(html("div")), signal)),
   );
   if (!answered.includes(true)) {
-    // Nobody answered, so it can be asked again, unless the conversation is a new one.
+    // No model answered, so restore the question, unless a new conversation has begun.
     if (asked.isConnected) question.value ||= text;
     asked.remove();
     row.remove();
@@ -180,7 +180,7 @@ byId("new").addEventListener("click", () => {
   question.focus();
 });
 
-// Checkpoints come and go.
+// Refresh the list, since checkpoints are added and deleted.
 byId("more").addEventListener("focus", () => listed().then(offer, complain));
 
 byId("more").addEventListener("change", ({ target }) => {

@@ -1,4 +1,4 @@
-// The only ways in which this page changes itself. What peers sent goes into textContent and
+// All DOM updates go through these helpers. Content from peers goes only into textContent and
 // attributes that cannot run anything; the server's Content-Security-Policy forbids the rest.
 
 const SVG = "http://www.w3.org/2000/svg";
@@ -22,7 +22,7 @@ export function set(node, attributes) {
   return node;
 }
 
-// Untouched where it says so already: a screen reader would read it again.
+// Sets a node's text only if it has changed, or a screen reader would read it again.
 export function say(node, text) {
   if (node.textContent !== String(text)) node.textContent = text;
   return node;
@@ -53,7 +53,7 @@ export function rows(section, items, key, cells) {
       const cell = given?.text === undefined ? { text: given } : given;
       const made = row.children[index] ?? row.appendChild(html(index ? "td" : "th"));
       if (!index) made.scope = "row";
-      // On a phone each cell says what it is.
+      // On a phone each cell shows its column heading.
       set(made, { "data-head": heads[index].textContent });
       if (made.className !== (cell.kind ?? "")) made.className = cell.kind ?? "";
       if (cell.share === undefined) {
@@ -75,7 +75,7 @@ export function size(bytes) {
   return `${bytes.toFixed(1)} TB`;
 }
 
-// How long something took or is ago, in one unit.
+// Formats a duration or an age in a single unit.
 export function duration(seconds) {
   if (seconds < 100) return `${Math.round(seconds)} s`;
   return seconds < 6000 ? `${Math.round(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;

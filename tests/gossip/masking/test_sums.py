@@ -1,4 +1,5 @@
-"""The protocol of masked sums, without a network: sums, drop-outs, and what each member learns."""
+"""The protocol of secure aggregation, without a network: sums, drop-outs, and what each member
+learns."""
 
 import hashlib
 import random

@@ -25,7 +25,7 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.identity.identity import Identity
 from tests.node.fake_node import example_reply, fake_node
 
-FULL = "the disk is full; free some space, then start it again"
+FULL = "the disk is full; free some space and try again"
 COMMANDS = [command.callback for command in main.app.registered_commands]
 
 
@@ -161,7 +161,7 @@ def test_a_server_that_is_not_a_node_is_named_as_such(shoal: Shoal) -> None:
     ("arguments", "expected"),
     [
         (["status", "nowhere"], "there is no directory nowhere"),
-        (["status", "nowhere:x"], "not host:port"),
+        (["status", "nowhere:x"], "use host:port"),
         (["runs"], "`shoal runs` needs one of list, show, compare"),
         (["statu"], "Did you mean 'status'?"),
         (["status", "--jsn"], "No such option"),
@@ -172,7 +172,7 @@ def test_a_server_that_is_not_a_node_is_named_as_such(shoal: Shoal) -> None:
         (["generate", "/nonexistent", "--prompt", "x"], "contains no checkpoint"),
         (["serve", "/nonexistent"], "contains no checkpoint"),
         (["serve", "--listen", "0.0.0.0:7800"], "--api-key-file FILE"),
-        (["serve", "--listen", "7800"], '--listen: "7800" is not host:port'),
+        (["serve", "--listen", "7800"], '--listen: "7800" is not a valid address'),
         (["serve", "--api-key-file", "/dev/null"], "at least 16 characters"),
         (["serve", "--api-key-file", "/nonexistent"], "No such file"),
         (["init", "somewhere", "--nodes", "99"], "31"),
@@ -245,12 +245,12 @@ def test_version(shoal: Shoal) -> None:
         (
             FileNotFoundError(2, "No usable temporary directory found in ['/tmp']"),
             NO_SPACE,
-            "nothing can be written to /tmp: the disk is full or read-only; free some space",
+            "cannot write to /tmp, because the disk is full or read-only; free some space",
         ),
         (
             OSError(30, "Read-only file system"),
             NO_SPACE,
-            "the disk is read-only; mount it for writing, then start it again",
+            "the disk is read-only; remount it writable and try again",
         ),
     ],
 )

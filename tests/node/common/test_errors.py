@@ -14,7 +14,7 @@ def test_any_text_becomes_one_line_that_commands_no_terminal(text: str) -> None:
 
 
 def test_a_message_of_ours_is_left_as_it_is() -> None:
-    text = 'node.toml:9: node.advertise: "fish" is not host:port, like 127.0.0.1:7400'
+    text = 'node.toml:9: node.advertise: "fish" is not a valid address; use host:port'
     assert str(UserError(text)) == text and UserError(text).exit_code == BAD_INPUT
 
 

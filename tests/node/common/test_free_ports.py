@@ -30,5 +30,5 @@ def test_a_port_is_left_out_if_another_listener_of_its_node_is_taken():
 
 
 def test_so_many_that_they_would_run_into_their_other_listeners_are_refused():
-    with pytest.raises(UserError, match="no 101 consecutive ports"):
+    with pytest.raises(UserError, match="cannot find 101 consecutive free ports"):
         free_ports(101)

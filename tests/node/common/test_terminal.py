@@ -95,7 +95,7 @@ def test_a_watch_fills_the_screen_and_gives_it_back() -> None:
     assert text.index(BACK) < text.index("error: ")
 
 
-def test_what_a_small_screen_has_no_room_for_is_said() -> None:
+def test_lines_that_do_not_fit_a_small_screen_are_counted() -> None:
     with fake_node(example_reply()) as address:
         _, small = on_a_terminal("status", address, "--watch", LINES="20")
         _, large = on_a_terminal("status", address, "--watch", LINES="60")

@@ -37,10 +37,10 @@ def test_a_copy_is_refused_while_the_original_answers(key: Identity, member: Boo
     member.check(key.node_id, original.own, answers=False)
     refused = _refusal(member, key, copy, answers=True)
     assert refused.reason == "key-in-use"
-    copy.shown(refused.proof)
+    copy.note_rival(refused.proof)
     assert copy.rival is not None and (copy.rival.count, copy.successor) == (7, None)
     # The first has nothing to learn from its own words, and may start again.
-    original.shown(refused.proof)
+    original.note_rival(refused.proof)
     assert (original.rival, original.successor) == (None, None)
     member.check(key.node_id, original.own, answers=True)
     member.check(key.node_id, _process(key, 8).own, answers=False)
@@ -50,7 +50,7 @@ def test_a_backup_with_the_same_start_number_is_refused(key: Identity, member: B
     member.check(key.node_id, _process(key, 7).own, answers=False)
     refused = _refusal(member, key, backup := _process(key, 7))
     assert refused.reason == "two-processes"
-    backup.shown(refused.proof)
+    backup.note_rival(refused.proof)
     assert backup.rival is not None and backup.rival.count == 7
 
 
@@ -75,7 +75,7 @@ def test_a_process_that_was_replaced_is_shown_its_successor(key: Identity, membe
     member.check(key.node_id, new.own, answers=False)
     refused = _refusal(member, key, old)
     assert refused.reason == "stale-boot"
-    old.shown(refused.proof)
+    old.note_rival(refused.proof)
     assert old.successor is not None and old.successor.count == 4
 
 
@@ -85,7 +85,7 @@ def test_nobody_can_stop_a_process_with_anything_else(key: Identity, member: Boo
     forged = bytearray(_process(key, 6).own)
     forged[-1] ^= 1
     for shown in (member.own, bytes(forged), b"", b"\x02" * 5000):
-        now.shown(shown)
+        now.note_rival(shown)
     assert (now.rival, now.successor) == (None, None)
-    now.shown(past.own)
+    now.note_rival(past.own)
     assert now.successor is None

@@ -66,14 +66,14 @@ def test_an_anchor_follows_from_the_id_and_may_speak_for_one_name() -> None:
 @pytest.mark.parametrize(
     ("leaf", "why"),
     [
-        (forge(ONE, names=[host_name(OTHER.node_id)]), "another name"),
+        (forge(ONE, names=[host_name(OTHER.node_id)]), "name does not match its issuer"),
         (forge(ONE, names=[]), "SubjectAlternativeName"),
-        (forge(ONE, names=[host_name(ONE.node_id), "x.mesh"]), "another name"),
+        (forge(ONE, names=[host_name(ONE.node_id), "x.mesh"]), "name does not match its issuer"),
         (
             forge(ONE, issuer=OTHER.node_id, names=[host_name(OTHER.node_id)]),
-            "the signature of a leaf",
+            "has an invalid signature",
         ),
-        (forge(ONE, self_signed=True), "the signature of a leaf"),
+        (forge(ONE, self_signed=True), "has an invalid signature"),
     ],
 )
 def test_a_second_look_finds_what_is_wrong_with_a_leaf(leaf: Leaf, why: str) -> None:

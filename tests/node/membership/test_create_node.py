@@ -201,7 +201,7 @@ def test_a_node_does_not_join_twice(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"address": "nowhere"}, "not host:port"),
+        ({"address": "nowhere"}, "use host:port"),
         ({"listen": "127.0.0.1:65500"}, "no port 100 above 65500"),
         ({"flags": {"node.inspect": "0.0.0.0:7600"}}, "not encrypted"),
         ({"trust_id": "ab"}, "64 hexadecimal digits"),
@@ -212,7 +212,7 @@ def test_a_node_does_not_join_twice(tmp_path: Path) -> None:
         ({"token": as_line(invitation_of_nobody(hint="a,b:1")), "address": None}, "no address"),
         ({"token": "shoal2.abc"}, "begins with shoal1"),
         ({"token": as_line(invitation_of_nobody(expires_ms=1))}, "expired at 1970-01-01"),
-        ({"advertise": "me"}, "not host:port"),
+        ({"advertise": "me"}, "use host:port"),
         ({"flags": {"train.bach": 4}}, "did you mean train.batch?"),
         ({"mesh_id": "abc"}, "wrong mesh: the invitation is for 0000"),
     ],

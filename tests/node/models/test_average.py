@@ -93,7 +93,7 @@ def test_a_mean_needs_two(heights: tuple[int, ...], tmp_path: Path) -> None:
     (tmp_path / "node").mkdir()
     for height in heights:
         mesh_at(height).write(tmp_path / "node")
-    with pytest.raises(UserError, match="a mean needs two"):
+    with pytest.raises(UserError, match="averaging needs at least two"):
         average(tmp_path / "node", tmp_path / "averaged", last=2)
 
 

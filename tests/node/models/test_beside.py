@@ -72,7 +72,7 @@ def test_a_client_chooses_by_name_and_hears_who_spoke(
                 )
                 assert (await here.openai.models.retrieve(name)).id == name
             assert len(set(texts.values())) == len(texts), "each is another model"
-            with pytest.raises(openai.NotFoundError, match='only "shoal" and "older" and'):
+            with pytest.raises(openai.NotFoundError, match='has "shoal" and "older" and'):
                 await here.openai.completions.create(model="mean", **asked)
 
     asyncio.run(story())
@@ -98,10 +98,10 @@ def test_what_cannot_be_served_is_named(
     older, base = models["older"], models["org/base"]
     assert places([f"a={older}", f"x:1/y={base}"]) == {"a": older, "x:1/y": base}
     for wrong, said in (
-        (["runs"], "write NAME=DIR"),
-        (["=runs"], "write NAME=DIR"),
-        (["shoal=runs"], "shoal is the name of another model"),
-        ([f"a={base}", f"a={older}"], "a is the name of another model"),
+        (["runs"], "not of the form NAME=DIR"),
+        (["=runs"], "not of the form NAME=DIR"),
+        (["shoal=runs"], "the name shoal is already in use"),
+        ([f"a={base}", f"a={older}"], "the name a is already in use"),
         ([f"a={older.parent / '3'}"], "3 contains no checkpoint"),
         ([f"m{number}=x" for number in range(8)], "at most 7 models"),
     ):

@@ -79,7 +79,7 @@ def test_it_forgets_the_oldest_when_the_model_can_look_at_no_more() -> None:
     for text in ("one", "two", "three"):
         asyncio.run(said(talk, text))
     assert engine.prompts[2].startswith("user: two\n")
-    with pytest.raises(RequestError, match="shorten it"):
+    with pytest.raises(RequestError, match="shorten the prompt"):
         asyncio.run(said(talk, "four" * 20))
 
 

@@ -135,7 +135,7 @@ def test_a_model_whose_sizes_must_stay_gets_fewer_bits(tmp_path, text, capsys) -
     assert facts["recipe"] == ["weights in q4_1"]
     words = ("compress", tmp_path / "gpt2", tmp_path / "tiny", "--data", text, "--to", "100x")
     assert main([*map(str, words)]) == BAD_INPUT
-    assert "in q4_0 it has 0.395 MB, and only models of type llama" in capsys.readouterr().err
+    assert "still takes 0.395 MB in q4_0, and only models of type llama" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -143,11 +143,11 @@ def test_a_model_whose_sizes_must_stay_gets_fewer_bits(tmp_path, text, capsys) -
     [
         (["--to", "tiny"], "write 6x for a sixth"),
         (["--to", "5x", "--prune", "0.5"], "omit --prune"),
-        (["--low-rank", "0.5", "--quantize", "q8_0"], "have no low-rank factors"),
-        (["--quantize", "q3"], "there is no precision q3; use f32, bf16, q8_0"),
+        (["--low-rank", "0.5", "--quantize", "q8_0"], "low-rank factors cannot be stored in"),
+        (["--quantize", "q3"], "unknown precision q3; use one of f32, bf16, q8_0"),
         (["--to", "1000x", "--quantize", "bf16"], "too few for this architecture"),
-        (["--quantize", "bf16", "--steps", "5"], "nothing to distil"),
-        (["--trust", "ab" * 32], "no certificate"),
+        (["--quantize", "bf16", "--steps", "5"], "needs no distillation"),
+        (["--trust", "ab" * 32], "not a certified checkpoint"),
     ],
 )
 def test_what_cannot_be_is_one_line(
@@ -194,7 +194,7 @@ def test_a_node_learns_from_its_own_text_unless_its_records_are_promised_privacy
     (tmp_path / "node.toml").write_text(f'[train]\ndata = "{text}"\n')
     assert own_text(tmp_path, parent) == text
     proof: Any = SimpleNamespace(privacy=(1.0, 1e-5))
-    with pytest.raises(UserError, match="promises privacy for each record"):
+    with pytest.raises(UserError, match="uses privacy protection"):
         own_text(tmp_path, replace(parent, proof=proof))
 
 

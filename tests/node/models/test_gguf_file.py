@@ -125,7 +125,7 @@ def test_adapters_alone_beside_their_base_are_the_merged_model(tmp_path: Path) -
     prompt = list(PROMPT.encode())
     written = continued(whole, prompt, alone)["tokens"]
     assert written == continued(merged, prompt)["tokens"] != continued(whole, prompt)["tokens"]
-    with pytest.raises(gguf_file.UserError, match="trains a whole model"):
+    with pytest.raises(gguf_file.UserError, match="trains a full model"):
         gguf_file.export(
             checkpoint.parents[2] / "node/checkpoints/5",
             tmp_path / "none",
@@ -150,7 +150,7 @@ def test_a_file_names_its_checkpoint_and_is_proved_by_it(
     assert main(["verify", str(file), "--checkpoint", str(node)]) == 0
     assert f"proved: {file} is checkpoint 5 of mesh {facts['mesh_id']}" in capsys.readouterr().out
     assert main(["verify", str(file), "--checkpoint", str(node / "checkpoints" / "6")]) == 4
-    assert "does not follow" in capsys.readouterr().err
+    assert "does not match an export" in capsys.readouterr().err
     data = bytearray(file.read_bytes())
     data[-1] ^= 1
     file.write_bytes(data)
@@ -191,7 +191,7 @@ def test_a_file_is_proved_by_the_recipe_it_was_made_by(
     for file in (old, new):
         assert gguf_file.matches(file, checkpoint, base=None, trust=None).precision == "q4_0"
     monkeypatch.setattr(gguf_file, "FINER", gguf_file.FINER[:1])
-    with pytest.raises(gguf_file.UserError, match="recipe 2, which a newer version"):
+    with pytest.raises(gguf_file.UserError, match=r"newer version of Shoal \(export recipe 2\)"):
         gguf_file.matches(new, checkpoint, base=None, trust=None)
 
 
@@ -252,6 +252,9 @@ def test_what_llama_cpp_cannot_run_is_refused_by_name(tmp_path: Path) -> None:
         "bos_token_id": 0, "eos_token_id": 0,
     }  # fmt: skip
     checkpoint = certify(tmp_path / "node", 5, model=config)
-    with pytest.raises(gguf_file.UserError, match="type gpt_neox cannot be exported yet; gpt2"):
+    with pytest.raises(
+        gguf_file.UserError,
+        match="type gpt_neox cannot be exported to GGUF; the supported types are gpt2",
+    ):
         gguf_file.export(checkpoint, tmp_path / "model.gguf", "f32", base=None)
     assert not (tmp_path / "model.gguf").exists()

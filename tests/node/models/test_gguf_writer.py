@@ -20,7 +20,7 @@ WINDOWED = {"max_position_embeddings": 64, "sliding_window": 16}
     ],
 )
 def test_a_sliding_window_is_refused(config) -> None:
-    with pytest.raises(UserError, match=r"its attention sees only the last (16|4096) tokens"):
+    with pytest.raises(UserError, match=r"sliding-window attention over (16|4096) tokens"):
         architecture_of(by_usual_names(with_defaults({"use_sliding_window": True, **config})))
 
 

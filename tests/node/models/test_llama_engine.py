@@ -39,7 +39,7 @@ def process_of(here: Any) -> Any:
     return engine._process._process
 
 
-def test_it_writes_what_torch_writes_for_more_clients_than_have_room(directory: Path) -> None:
+def test_output_matches_torch_with_more_clients_than_fit_the_cache(directory: Path) -> None:
     # One context, so that four texts of half of it cannot be written at a time.
     engine = replace(ENGINE, cache_bytes=1)
     prompts = [f"def {number}" for number in range(40)]

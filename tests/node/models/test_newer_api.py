@@ -54,7 +54,7 @@ def test_openais_client_gets_json_calls_and_responses(tmp_path: Path) -> None:
             answer = await chats.create(**{**CHAT, **DRAWN, "response_format": schema(CITY)})
             assert [*json.loads(answer.choices[0].message.content)] == ["city"]
             for wrong in ({"$ref": "#/none"}, {"properties": 3}, {"type": "no such type"}):
-                with pytest.raises(openai.BadRequestError, match="the schema is invalid"):
+                with pytest.raises(openai.BadRequestError, match="the JSON schema is invalid"):
                     await chats.create(**CHAT, response_format=schema(wrong))
 
             asked: Any = {**CHAT, **DRAWN, "tools": [TOOL], "response_format": schema(CALL)}
@@ -101,9 +101,9 @@ def test_what_torch_or_a_template_cannot_do_is_refused(tmp_path: Path) -> None:
     async def story() -> None:
         async with loopback(tmp_path) as here:
             for more, why in (
-                ({"response_format": schema(CITY)}, "JSON answers need llama.cpp"),
-                ({"response_format": {"type": "json_object"}}, "JSON answers need llama.cpp"),
-                ({"tools": [TOOL]}, "chat template has no tools"),
+                ({"response_format": schema(CITY)}, "JSON output needs llama.cpp"),
+                ({"response_format": {"type": "json_object"}}, "JSON output needs llama.cpp"),
+                ({"tools": [TOOL]}, "chat template does not support tools"),
                 ({"tools": [{"type": "function"}]}, "tools must have"),
             ):
                 status, content = await here.ask("/v1/chat/completions", {**CHAT, **more})

@@ -13,7 +13,7 @@ from tests.node.serving_fixtures import certify
 
 
 @played_plainly
-async def test_the_one_that_was_asked_longest_ago_makes_room(tmp_path):
+async def test_the_least_recently_used_model_is_unloaded(tmp_path):
     for height in range(11, 16):
         certify(tmp_path, height)
     opener = Mock(base=tmp_path / "base", side_effect=lambda _: Opened(None, Mock(), None))
@@ -28,5 +28,5 @@ async def test_the_one_that_was_asked_longest_ago_makes_room(tmp_path):
     assert [each.origin.height for each in opened] == [11, 12, 0, 11, 13]
     assert [each.engine.retire.called for each in opened] == [False, True, False, False, False]
     (tmp_path / "checkpoints/14/certificate.bin").write_bytes(b"forged")
-    with pytest.raises(RequestError, match="checkpoint-14: "):
+    with pytest.raises(RequestError, match="checkpoint-14 cannot be loaded: "):
         await more.open("checkpoint-14")

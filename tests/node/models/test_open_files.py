@@ -71,7 +71,7 @@ def test_its_text_is_that_of_torch(tmp_path) -> None:
     pytest.importorskip("xllamacpp", reason="the extra `serve` is not installed")
     checkpoint = certify(tmp_path, 5, model=SMALL)
     found = opened(checkpoint)
-    with pytest.raises(RequestError, match="does not compute logprobs"):
+    with pytest.raises(RequestError, match="cannot compute logprobs"):
         found.model.score([1, 2], 1)
     expected = continue_text(checkpoint, "def ", base=None, tokens=12, temperature=0, seed=0)
     assert printable("def " + written(found, "def ")) == expected

@@ -199,14 +199,14 @@ def test_a_chat_is_written_as_the_tokenizer_says_or_else_plainly(
 COMPLETE, CHAT = "/v1/completions", "/v1/chat/completions"
 OK = {"model": "shoal", "prompt": "x"}
 BAD: list[tuple[str, Any, int, str]] = [
-    (COMPLETE, b"{", 400, "not JSON"),
-    (COMPLETE, b"[" * 100_000, 400, "not JSON"),
+    (COMPLETE, b"{", 400, "not valid JSON"),
+    (COMPLETE, b"[" * 100_000, 400, "not valid JSON"),
     (COMPLETE, [], 400, "not a JSON object"),
-    (COMPLETE, {**OK, "model": "gpt-4"}, 404, 'here, only "shoal"'),
+    (COMPLETE, {**OK, "model": "gpt-4"}, 404, 'this server has "shoal"'),
     (COMPLETE, {"model": "shoal"}, 400, "prompt"),
     (COMPLETE, {**OK, "prompt": ""}, 400, "prompt is empty"),
     (COMPLETE, {**OK, "prompt": "\ud800"}, 400, "surrogate"),
-    (COMPLETE, {**OK, "prompt": "x" * 1024}, 400, "shorten it"),
+    (COMPLETE, {**OK, "prompt": "x" * 1024}, 400, "shorten the prompt"),
     (COMPLETE, {**OK, "max_tokens": -1}, 400, "max_tokens should be greater"),
     (COMPLETE, {**OK, "max_tokens": "9"}, 400, "max_tokens"),
     (COMPLETE, {**OK, "temperature": -1}, 400, "temperature"),
@@ -216,17 +216,17 @@ BAD: list[tuple[str, Any, int, str]] = [
     (COMPLETE, {**OK, "stop": ["", "x"]}, 400, "stop.0"),
     (COMPLETE, {**OK, "stop": list("abcde")}, 400, "stop"),
     (COMPLETE, {**OK, "n": 129}, 400, "n should be less"),
-    (COMPLETE, {**OK, "n": 65, "prompt": ["a", "b"]}, 400, "more than 128 texts"),
-    (COMPLETE, {**OK, "prompt": [1, 256]}, 400, "tokens that the model does not know"),
+    (COMPLETE, {**OK, "n": 65, "prompt": ["a", "b"]}, 400, "limit of 128 completions"),
+    (COMPLETE, {**OK, "prompt": [1, 256]}, 400, "outside the model's vocabulary"),
     (COMPLETE, {**OK, "logprobs": 21}, 400, "logprobs should be less"),
-    (COMPLETE, {**OK, "suffix": "x"}, 400, "suffix is not supported here"),
+    (COMPLETE, {**OK, "suffix": "x"}, 400, "suffix is not supported by this server"),
     (COMPLETE, b"x" * ((1 << 20) + 1), 413, "bytes"),
     (CHAT, {"model": "shoal", "messages": []}, 400, "messages"),
     (CHAT, {"model": "shoal", "messages": [{"role": "fish", "content": "x"}]}, 400, "role"),
     (CHAT, {"model": "shoal", "messages": [{"role": "user", "content": [{}]}]}, 400, "content"),
     (CHAT, {**OK, "messages": [{"role": "user", "content": "x"}]}, 400, "prompt is not supported"),
-    ("/v1/embeddings", OK, 404, "there are /v1/models"),
-    ("/v1/models/gpt-4", None, 404, 'here, only "shoal"'),
+    ("/v1/embeddings", OK, 404, "the endpoints are /v1/models"),
+    ("/v1/models/gpt-4", None, 404, 'this server has "shoal"'),
     (COMPLETE, None, 405, "GET /v1/completions"),
 ]
 
@@ -362,7 +362,7 @@ def test_a_token_does_not_wait_for_the_next() -> None:
         with accepted:
             # By this asyncio decides whether to switch Nagle's algorithm off.
             assert accepted.proto == socket.IPPROTO_TCP
-        with pytest.raises(UserError, match=r"Address already in use; set --listen"):
+        with pytest.raises(UserError, match=r"Address already in use; choose another address"):
             bind("{}:{}".format(*listener.getsockname()))
 
 

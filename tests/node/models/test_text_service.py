@@ -103,7 +103,7 @@ def test_what_is_wrong_with_a_request_is_said(directory: Path) -> None:
         async with text_stub(directory) as (stub, _):
             wrong = {
                 "prompt is empty": GenerateRequest(),
-                "shorten it": GenerateRequest(prompt="x" * 5000),
+                "shorten the prompt": GenerateRequest(prompt="x" * 5000),
                 "temperature": GenerateRequest(prompt="x", temperature=9),
                 "top_p": GenerateRequest(prompt="x", top_p=float("nan")),
                 "stop": GenerateRequest(prompt="x", stop=["a", "b", "c", "d", "e"]),
@@ -151,7 +151,7 @@ def test_a_port_that_is_taken_is_one_line(directory: Path) -> None:
     async def story() -> None:
         async with text_stub(directory) as (_, here):
             taken = f"127.0.0.1:{here.port}"
-            with pytest.raises(UserError, match="set --grpc"):
+            with pytest.raises(UserError, match="another address with --grpc"):
                 async with loopback(directory, grpc=taken):
                     pass
 

@@ -40,11 +40,11 @@ def test_open_calls_are_bounded_by_address_and_in_all() -> None:
     with ExitStack() as held:
         for _ in range(limit.open_max):
             held.enter_context(admission.call("handshake", HERE, 0.0))
-        with pytest.raises(PeerError, match="from there are open"):
+        with pytest.raises(PeerError, match="from this address are already open"):
             held.enter_context(admission.call("handshake", HERE, 0.0))
         for number in range(limit.open_of_all_max - limit.open_max):
             held.enter_context(admission.call("handshake", f"ipv4:198.51.100.{number}:1", 0.0))
-        with pytest.raises(PeerError, match="of this kind"):
+        with pytest.raises(PeerError, match="of this type"):
             held.enter_context(admission.call("handshake", ELSEWHERE, 0.0))
     assert calls(admission, "handshake", ELSEWHERE, 1, 0.0) == [0.0]
 

@@ -1,4 +1,4 @@
-"""Doors: whoever is at one when it closes does not stay connected."""
+"""Tunnels: clients are disconnected when a tunnel closes."""
 
 import asyncio
 import gc
@@ -40,7 +40,7 @@ def test_closing_ends_a_connection_however_far_it_has_come(turns: int) -> None:
 
 
 @pytest.mark.parametrize("turns", range(4))
-def test_a_door_is_closed_though_whoever_opened_it_did_not_wait(turns: int) -> None:
+def test_a_tunnel_is_closed_even_if_opening_it_was_cancelled(turns: int) -> None:
     async def story() -> None:
         tunnels = tunnels_of_a_node()
         opening = asyncio.create_task(tunnels.open(b"member"))

@@ -108,15 +108,15 @@ def test_one_dies_in_the_middle_and_the_other_finishes(
     assert other.served.total() >= CHUNKS - 3
 
 
-def test_a_liar_is_named_and_asked_nothing_more(
+def test_an_attacker_is_named_and_asked_nothing_more(
     checkpoint: MadeUpCheckpoint, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    liar, honest = CorruptingHolder(checkpoint), Holder(checkpoint)
-    meters = asyncio.run(fetched(checkpoint, tmp_path, liar, honest))
+    attacker, honest = CorruptingHolder(checkpoint), Holder(checkpoint)
+    meters = asyncio.run(fetched(checkpoint, tmp_path, attacker, honest))
     assert 1 <= meters.rejected["chunk-hash"] <= QUICK.parallel
-    assert liar.served.total() <= QUICK.parallel, "what was in flight when it was found out"
+    assert attacker.served.total() <= QUICK.parallel, "what was in flight when it was found out"
     assert set(honest.served) == set(checkpoint.addresses)
-    assert "liar0" in capsys.readouterr().out
+    assert "corruptingholder0" in capsys.readouterr().out
 
 
 def test_one_that_stalls_does_not_hold_up_the_rest(

@@ -93,17 +93,20 @@ def test_after_a_failure_fewer_requests_at_a_time_until_it_delivers() -> None:
     assert len(plan.asks(2)) == 1
 
 
-def test_a_liar_is_asked_nothing_more_and_what_it_owed_goes_to_others() -> None:
+def test_an_attacker_is_asked_nothing_more_and_what_it_owed_goes_to_others() -> None:
     plan = plan_of(A, B)
-    plan.holder("liar", [A, B])
+    plan.holder("attacker", [A, B])
     assert len(plan.asks(0)) == 2
-    assert set(plan.lied("liar", "wrong bytes")) == {Ask("liar", A), Ask("liar", B)}
+    assert set(plan.sent_invalid("attacker", "wrong bytes")) == {
+        Ask("attacker", A),
+        Ask("attacker", B),
+    }
     plan.holder("honest", [A, B])
-    plan.holder("liar", [A, B])
+    plan.holder("attacker", [A, B])
     assert {ask.holder for ask in plan.asks(0)} == {"honest"}
     plan.lacks("honest", A)
-    assert plan.nobody_has() == A, "what a liar says that it has gives no hope"
-    assert plan.gone() == {"liar": "wrong bytes"}
+    assert plan.nobody_has() == A, "what an attacker says that it has gives no hope"
+    assert plan.gone() == {"attacker": "wrong bytes"}
 
 
 def test_one_that_lacks_a_chunk_is_not_asked_for_it_again_but_for_others() -> None:
@@ -159,7 +162,7 @@ def test_whatever_goes_wrong_it_ends_and_only_with_everything_or_a_name(
                 case "lacks":
                     plan.lacks(ask.holder, ask.address)
                 case _:
-                    flying -= set(plan.lied(ask.holder, "a lie"))
+                    flying -= set(plan.sent_invalid(ask.holder, "a lie"))
             continue
         wake_at = plan.wake_at(now)
         assert wake_at is not None, "there is always something that time changes"

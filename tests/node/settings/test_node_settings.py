@@ -142,8 +142,8 @@ def test_a_variable_that_is_no_setting_of_ours_is_left_alone(
         ("[train]\nmax_rounds = -1\n", ":2: train.max_rounds"),
         ('[train]\nbatch = "many"\n', "valid integer"),
         ('[train]\ndevice = "gpu"\n', "auto, cpu, cuda or cuda:N"),
-        ('[node]\nlisten = "7400"\n', "not host:port"),
-        ('[node]\npeers = ["a:1", "b"]\n', '"a:1" is not ID@host:port'),
+        ('[node]\nlisten = "7400"\n', "use host:port"),
+        ('[node]\npeers = ["a:1", "b"]\n', '"a:1" is not of the form ID@host:port'),
         ('[log]\nlevel = "loud"\n', "'debug', 'info', 'warning' or 'error'"),
         ("[gossip]\nfetch_timeout_s = nan\n", "gossip.fetch_timeout_s"),
         ("[gossip]\nfetch_timeout_s = inf\n", "gossip.fetch_timeout_s"),
@@ -186,7 +186,7 @@ def test_the_other_listeners_follow_the_first() -> None:
     assert (off.inspect_listen, off.metrics_listen) == ("", "")
     wide = load_settings(None, {"node.metrics": "0.0.0.0:9000"}).node
     assert wide.metrics_listen == "0.0.0.0:9000", "Prometheus is often on another machine"
-    assert "no port" in complaint(None, node__listen="127.0.0.1:65500")
+    assert "is above 65535" in complaint(None, node__listen="127.0.0.1:65500")
 
 
 def test_peers_have_an_id_and_an_address() -> None:

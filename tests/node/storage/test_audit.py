@@ -275,7 +275,7 @@ def signed_by_all(mesh: list[Path], record: CheckpointRecord) -> tuple[bytes, by
 
 
 def lie(mesh: list[Path], node: Path, *, moved: int = 0, alpha: float = 1.0) -> Audit:
-    """Checkpoint 2 as a mesh of liars would certify it: one weight moved, or another gain."""
+    """Checkpoint 2 as a mesh of attackers would certify it: one weight moved, or another gain."""
     honest = node / "checkpoints" / "2"
     genesis, _, tokenizer = load_genesis(node / "genesis")
     files, record, deltas = read_checkpoint(honest, 2), record_of(honest), deltas_of(honest)
@@ -316,7 +316,7 @@ def test_parameters_that_a_quorum_invented_are_found_as_well(mesh: list[Path], n
     assert "alpha" in problems[0].detail
 
 
-def test_the_same_liars_telling_the_truth_are_believed(mesh: list[Path], node: Path) -> None:
+def test_the_same_attackers_telling_the_truth_are_believed(mesh: list[Path], node: Path) -> None:
     assert lie(mesh, node).reproduced
 
 

@@ -109,7 +109,7 @@ def test_the_page_stands_on_its_own_files_and_never_makes_markup_of_text() -> No
     ("listen", "expected"),
     [
         ("0.0.0.0:7800", "anyone could read it"),
-        ("7800", "not host:port"),
+        ("7800", "use host:port"),
     ],
 )
 def test_only_this_machine_may_look(

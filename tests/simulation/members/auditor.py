@@ -28,8 +28,8 @@ class Auditor:
         # The keys of the deltas in all cuts.
         self.included = set()
         self._deltas, self._numbers, self._votes, self._candidates = {}, {}, {}, {}
-        # Of masked sums: what each member said in each round; by the print of a share, the mask
-        # key of its deal and which secret it is of; the secret that is told of each deal.
+        # For secure aggregation: each member's update in each round; by the print of a share, the
+        # mask key of its deal and which secret it is of; the secret that is told of each deal.
         self._said, self._shares, self._told = {}, {}, {}
 
     @property

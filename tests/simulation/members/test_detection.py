@@ -112,7 +112,7 @@ def test_what_is_learned_of_a_process_ends_with_it(settled):
 
 
 @pytest.mark.parametrize("size", [4, 7, 10])
-def test_liars_who_accuse_everybody_kill_nobody(settled, size):
+def test_attackers_who_accuse_everybody_kill_nobody(settled, size):
     mesh = settled(size, seed=size)
     for each in mesh.initial_members[: (size - 1) // 3]:
         each.odd = "slanders"

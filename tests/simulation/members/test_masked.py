@@ -1,4 +1,4 @@
-"""Masked sums under faults, and planted mistakes that the simulator must see."""
+"""Secure aggregation under faults, and planted bugs that the simulator must see."""
 
 import sys
 from dataclasses import replace

@@ -89,7 +89,7 @@ def test_a_key_has_a_copy_or_it_is_said(home: Path, tmp_path: Path) -> None:
     node_id = Identity.load(home / "identity.key").node_id
     found = judge_backup(home, node_id)
     assert found.verdict is WARNING
-    assert found.what.endswith("its membership is lost")
+    assert found.what.endswith("losing the membership")
     assert f"shoal identity export {home} FILE" in found.fix
     export_key(home, tmp_path / "copy.pem", "a long passphrase")
     assert judge_backup(home, node_id).verdict is FINE
