@@ -126,7 +126,7 @@ def test_a_quorum_of_operators_promotes_and_demotes(tmp_path: Path) -> None:
             member = nodes[3].node.status().node_id[:12]
             with pytest.raises(UserError, match=r"leaves 3 validators, too few .* tolerate 1"):
                 await asyncio.to_thread(approve, nodes[0].directory, ChangeKind.DEMOTE, member)
-            with pytest.raises(UserError, match="names no node"):
+            with pytest.raises(UserError, match="matches no node"):
                 await asyncio.to_thread(
                     approve, nodes[0].directory, ChangeKind.PROMOTE, "ffff" * 16
                 )

@@ -104,7 +104,7 @@ def test_what_is_no_number_or_another_model_is_refused(
             mesh.send({"weight": weights["weight"]})
         with pytest.raises(ValueError, match="the mesh has no tensor scale"):
             mesh.send({**weights, "scale": weights["bias"]})
-        with pytest.raises(ValueError, match=r"bias has the shape \(3,\), the mesh's \(2,\)"):
+        with pytest.raises(ValueError, match=r"bias has shape \(3,\), but the mesh expects \(2,\)"):
             mesh.send({**weights, "bias": np.zeros(3)})
         mesh.send({**weights, "bias": np.array([np.nan, 0])})
         with pytest.raises(Diverged, match="diverged"):

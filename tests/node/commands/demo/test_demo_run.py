@@ -113,7 +113,7 @@ def test_a_mesh_that_learned_less_than_a_shard_alone_fails_the_demo(
     pretend(losses=Losses(mesh=2.5, solo=(2.5, 2.4, 2.6, 2.5), start=5.5))
     plan = DemoPlan(directory=tmp_path / "demo", rounds=24)
     assert asyncio.run(run_demo(plan)) == INTERNAL
-    assert "FAILED: the mesh's loss 2.5" in capsys.readouterr().out
+    assert "FAILED: the mesh's loss (2.5)" in capsys.readouterr().out
 
 
 # Leaving processes behind is the point here.

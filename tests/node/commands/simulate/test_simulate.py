@@ -255,11 +255,11 @@ def test_plots_are_pictures(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["--strategy", "magic"], "--strategy magic: one of delta-log"),
+        (["--strategy", "magic"], "--strategy magic: must be one of delta-log"),
         (["--attack", "ipm"], "--attack and --attackers must be used together"),
         (["--attack", "ipm", "--attackers", "8"], "fewer than half"),
         (["--attack", "dissensus", "--attackers", "1"], "dissensus needs a strategy that averages"),
-        (["--strategy", "noloco", "--robust", "cs+"], "noloco has no robust rule"),
+        (["--strategy", "noloco", "--robust", "cs+"], "noloco, which supports no robust rule"),
         (["--degree", "3"], "even"),
         (
             ["--strategy", "choco", "--normalise-steps"],
