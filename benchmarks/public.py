@@ -3,7 +3,7 @@
     python -m benchmarks.public run                   # everything that has no result yet
     python -m benchmarks.public run --rows banking77-label --methods shoal --seeds 0 1 2
     python -m benchmarks.public run --rows ncbi --methods shoal --set mesh.learning_rate=1e-3
-    python -m benchmarks.public table                 # the Markdown for RESULTS.md
+    python -m benchmarks.public table [--update]      # the Markdown for RESULTS.md
 
 The datasets are downloaded from GitHub and checked against their hashes. With --data FOLDER they
 are read from FOLDER/banking77, FOLDER/ncbi-disease and so on instead (see federated/sources.py).
@@ -33,6 +33,8 @@ from benchmarks.federated.results import METHODS, Results, key_of
 from benchmarks.federated.rows import ROWS, Row
 from benchmarks.federated.sources import fetch
 from benchmarks.federated.table import table
+
+PAGE, MARKER = ROOT / "benchmarks/RESULTS.md", "<!-- generated tables -->"
 
 
 def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespace) -> None:
@@ -89,6 +91,7 @@ def parser() -> argparse.ArgumentParser:
         action="store_true",
         help="time pooled training on cached activations instead of as an ordinary script",
     )
+    add("--update", action="store_true", help="table: also write the tables into RESULTS.md")
     return parser
 
 
@@ -97,7 +100,10 @@ def main() -> None:
     arguments = parser().parse_args()
     rows, work = [ROWS[name] for name in arguments.rows], arguments.work.resolve()
     if arguments.command == "table":
-        print(table(rows, Results(arguments.results)))
+        print(text := table(rows, Results(arguments.results)))
+        if arguments.update:
+            before, _, after = PAGE.read_text().split(MARKER)
+            PAGE.write_text(MARKER.join((before, f"\n\n{text}\n\n", after)))
         return
     torch.set_num_threads(1)
     for workload, its_rows in groupby(rows, key=lambda row: row.workload):
