@@ -146,6 +146,8 @@ class StatusReply(_message.Message):
     BEST_HEIGHT_FIELD_NUMBER: _builtins.int
     EXAMPLES_FIELD_NUMBER: _builtins.int
     RETENTION_FIELD_NUMBER: _builtins.int
+    VALIDATION_FIELD_NUMBER: _builtins.int
+    SCORES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """the operator's name for it"""
     node_id: _builtins.str
@@ -224,6 +226,16 @@ class StatusReply(_message.Message):
     def examples(self) -> _containers.RepeatedCompositeFieldContainer[Global___Example]:
         """for this node's own machine alone, at most 10"""
 
+    @_builtins.property
+    def validation(self) -> Global___Validation:
+        """metrics of the whole mesh for one checkpoint"""
+
+    @_builtins.property
+    def scores(self) -> _containers.RepeatedCompositeFieldContainer[Global___Score]:
+        """This node's newest scores, at most 6. Only other members receive them, and only in a mesh
+        without differential privacy or secure aggregation.
+        """
+
     def __init__(
         self,
         *,
@@ -256,10 +268,12 @@ class StatusReply(_message.Message):
         best_height: _builtins.int = ...,
         examples: _abc.Iterable[Global___Example] | None = ...,
         retention: _builtins.str = ...,
+        validation: Global___Validation | None = ...,
+        scores: _abc.Iterable[Global___Score] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "run", b"run", "training", b"training"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "run", b"run", "training", b"training", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "retention", b"retention", "role", b"role", "run", b"run", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -278,6 +292,7 @@ class Run(_message.Message):
     SECONDS_LEFT_FIELD_NUMBER: _builtins.int
     CHECKPOINT_SECONDS_FIELD_NUMBER: _builtins.int
     LOSS_BEFORE_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
     tokens: _builtins.int
     """learned by now"""
     length: _builtins.int
@@ -291,6 +306,8 @@ class Run(_message.Message):
     """until the next one"""
     loss_before: _builtins.float
     """held-out loss of the model before the training"""
+    epochs: _builtins.float
+    """the length in passes over all members' data"""
     def __init__(
         self,
         *,
@@ -301,14 +318,181 @@ class Run(_message.Message):
         seconds_left: _builtins.float = ...,
         checkpoint_seconds: _builtins.float = ...,
         loss_before: _builtins.float = ...,
+        epochs: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_seconds", b"checkpoint_seconds", "done", b"done", "length", b"length", "loss_before", b"loss_before", "rounds", b"rounds", "seconds_left", b"seconds_left", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_seconds", b"checkpoint_seconds", "done", b"done", "epochs", b"epochs", "length", b"length", "loss_before", b"loss_before", "rounds", b"rounds", "seconds_left", b"seconds_left", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Run: _TypeAlias = Run  # noqa: Y015
+
+@_typing.final
+class Validation(_message.Message):
+    """The members' validation scores for one checkpoint, combined. Means are weighted by sample size,
+    and F1 is computed from the summed counts of each label. Members report their own scores.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEIGHT_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    GENERATED_FIELD_NUMBER: _builtins.int
+    METRICS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    MESH_MEMBERS_FIELD_NUMBER: _builtins.int
+    BY_MEMBER_FIELD_NUMBER: _builtins.int
+    IS_PRIVATE_FIELD_NUMBER: _builtins.int
+    LOSS_DROP_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    height: _builtins.int
+    full: _builtins.bool
+    """scored on all validation data, not on the small sample"""
+    count: _builtins.int
+    """examples or tokens (Training.unit); 0 if unknown"""
+    generated: _builtins.int
+    """examples with generated text, if fewer than `count`"""
+    members: _builtins.int
+    """members that are included; 0 before the first score"""
+    mesh_members: _builtins.int
+    is_private: _builtins.bool
+    """the mesh uses privacy, so only this node is included"""
+    loss_drop: _builtins.float
+    """The share by which the loss fell near the end of the run, if it was still falling fast."""
+    stage: _builtins.str
+    """Empty during training. After the last checkpoint: "scoring" this node's data, "collecting" the
+    scores of connected members, "collected", and "exchanged" once every member has collected.
+    """
+    @_builtins.property
+    def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]: ...
+    @_builtins.property
+    def by_member(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberMetrics]:
+        """only for callers on this machine"""
+
+    def __init__(
+        self,
+        *,
+        height: _builtins.int = ...,
+        full: _builtins.bool = ...,
+        count: _builtins.int = ...,
+        generated: _builtins.int = ...,
+        metrics: _abc.Iterable[Global___Metric] | None = ...,
+        members: _builtins.int = ...,
+        mesh_members: _builtins.int = ...,
+        by_member: _abc.Iterable[Global___MemberMetrics] | None = ...,
+        is_private: _builtins.bool = ...,
+        loss_drop: _builtins.float = ...,
+        stage: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_member", b"by_member", "count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "is_private", b"is_private", "loss_drop", b"loss_drop", "members", b"members", "mesh_members", b"mesh_members", "metrics", b"metrics", "stage", b"stage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Validation: _TypeAlias = Validation  # noqa: Y015
+
+@_typing.final
+class MemberMetrics(_message.Message):
+    """One member's part of a Validation."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    METRICS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    name: _builtins.str
+    count: _builtins.int
+    @_builtins.property
+    def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]: ...
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        count: _builtins.int = ...,
+        metrics: _abc.Iterable[Global___Metric] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "metrics", b"metrics", "name", b"name", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberMetrics: _TypeAlias = MemberMetrics  # noqa: Y015
+
+@_typing.final
+class Score(_message.Message):
+    """One member's score for one checkpoint. The first four fields are as in Validation."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEIGHT_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    GENERATED_FIELD_NUMBER: _builtins.int
+    METRICS_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    height: _builtins.int
+    full: _builtins.bool
+    count: _builtins.int
+    generated: _builtins.int
+    @_builtins.property
+    def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
+        """the loss and other means"""
+
+    @_builtins.property
+    def labels(self) -> _containers.RepeatedCompositeFieldContainer[Global___LabelCounts]: ...
+    def __init__(
+        self,
+        *,
+        height: _builtins.int = ...,
+        full: _builtins.bool = ...,
+        count: _builtins.int = ...,
+        generated: _builtins.int = ...,
+        metrics: _abc.Iterable[Global___Metric] | None = ...,
+        labels: _abc.Iterable[Global___LabelCounts] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "labels", b"labels", "metrics", b"metrics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Score: _TypeAlias = Score  # noqa: Y015
+
+@_typing.final
+class LabelCounts(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LABEL_FIELD_NUMBER: _builtins.int
+    CORRECT_FIELD_NUMBER: _builtins.int
+    PREDICTED_FIELD_NUMBER: _builtins.int
+    REFERENCES_FIELD_NUMBER: _builtins.int
+    label: _builtins.int
+    """its number in the model's id2label; for NER, of its B- tag"""
+    correct: _builtins.int
+    predicted: _builtins.int
+    references: _builtins.int
+    def __init__(
+        self,
+        *,
+        label: _builtins.int = ...,
+        correct: _builtins.int = ...,
+        predicted: _builtins.int = ...,
+        references: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["correct", b"correct", "label", b"label", "predicted", b"predicted", "references", b"references"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LabelCounts: _TypeAlias = LabelCounts  # noqa: Y015
 
 @_typing.final
 class Example(_message.Message):
@@ -506,6 +690,7 @@ class Training(_message.Message):
     BY_PROGRAM_FIELD_NUMBER: _builtins.int
     METRICS_FIELD_NUMBER: _builtins.int
     TREND_FIELD_NUMBER: _builtins.int
+    UNIT_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """starting, training, finished, failed: MESSAGE"""
     device: _builtins.str
@@ -533,6 +718,8 @@ class Training(_message.Message):
     """done in the round that is being computed"""
     by_program: _builtins.bool
     """a program of the user's makes the steps, and may measure nothing"""
+    unit: _builtins.str
+    """what all fields named "tokens" count: tokens or examples"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
         """the newest besides the loss, at most 16"""
@@ -562,10 +749,11 @@ class Training(_message.Message):
         by_program: _builtins.bool = ...,
         metrics: _abc.Iterable[Global___Metric] | None = ...,
         trend: Global___Trend | None = ...,
+        unit: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["trend", b"trend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

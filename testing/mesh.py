@@ -26,6 +26,7 @@ from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.storage.database import Database
 from shoal.training.lora import Lora
 from shoal.training.privacy.privacy import Privacy
+from shoal.training.scores import Score
 from shoal.training.weights_file import read_checkpoint
 
 TINY_MODEL: dict[str, Any] = {
@@ -197,12 +198,13 @@ class MadeUpTraining:
     def evaluation_slot(self) -> torch.Tensor:
         return self._slots[3]
 
-    async def evaluate(self, tag: str, weights: Path | None) -> Evaluated:
+    async def evaluate(self, tag: str, weights: Path | None, *, full: bool = False) -> Evaluated:
         if weights is None:
             self._slots[3].copy_(self.start)
         else:
             read_checkpoint(weights, self._slots[3])
-        return Evaluated({"loss": float(self._slots[3].square().mean())}, 0.0)
+        loss = float(self._slots[3].square().mean())
+        return Evaluated(Score({"loss": loss}, count=1000 if full else 100), 0.0)
 
     async def stop(self) -> None:
         return None

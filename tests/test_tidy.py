@@ -68,6 +68,8 @@ PROTO_USERS = {
     "node/network/checked_stubs.py",
     "node/network/channels.py",
     "node/daemon/status.py",
+    "node/daemon/member_scores.py",
+    "node/daemon/mesh_validation.py",
     "node/daemon/explain_reply.py",
     "node/membership/ask_to_join.py",
     "node/membership/governance.py",

@@ -13,9 +13,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
+from shoal.training.scores import Score
 from shoal.training.shared_vectors import DELTA_OUT, EVALUATE_IN, WEIGHTS_IN, SharedVectors
 
 if TYPE_CHECKING:
@@ -43,7 +45,7 @@ class Session(Protocol):
     ) -> "RoundReport":
         """Train for one round and write the resulting update to `delta`."""
 
-    def evaluate_file(self, path: Path | None) -> dict[str, float]:
+    def evaluate_file(self, path: Path | None, *, full: bool = False) -> Score:
         """Evaluate a checkpoint, or the current weights if `path` is None."""
 
     def answers(self, path: Path | None) -> list[str]:
@@ -210,10 +212,10 @@ class CommandLoop:
     def _forget_delta(self, number: int) -> None:
         self._vectors.forget(DELTA_OUT[number % 2])
 
-    def _evaluate(self, tag: str, weights: str | None) -> None:
-        nothing: dict[str, float] = {}
-        measured, took_s = self._of_file(self._session.evaluate_file, weights, nothing)
-        self._outbox.send("evaluated", tag=tag, measured=measured, seconds=took_s)
+    def _evaluate(self, tag: str, weights: str | None, full: bool = False) -> None:
+        evaluate = partial(self._session.evaluate_file, full=full)
+        score, took_s = self._of_file(evaluate, weights, Score())
+        self._outbox.send("evaluated", tag=tag, score=score.to_json(), seconds=took_s)
 
     def _ask(self, tag: str, weights: str | None) -> None:
         nothing: list[str] = []

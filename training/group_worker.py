@@ -61,10 +61,13 @@ def _follow(inbox: Inbox) -> NoReturn:
                 total += session.step(**command)
             case "share":
                 session.share_text(**command)
-            case "evaluate" | "batch-losses" as what:
+            case "evaluate" | "evaluate-all" | "batch-losses" as what:
                 weights = torch.empty_like(session.model.flat)
                 dist.broadcast(weights, 0)
-                (session.evaluate if what == "evaluate" else session.batch_losses)(weights)
+                if what == "batch-losses":
+                    session.batch_losses(weights)
+                else:
+                    session.evaluate(weights, full=what == "evaluate-all")
             case "loss":
                 dist.all_reduce(total)
                 total.zero_()

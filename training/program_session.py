@@ -15,6 +15,7 @@ from shoal.training.command_loop import CommandLoop, Inbox, Outbox
 from shoal.training.door import Door
 from shoal.training.model_config import is_statistic
 from shoal.training.progress import Progress
+from shoal.training.scores import Score
 from shoal.training.session import RoundOrder, RoundReport
 from shoal.training.shared_vectors import SharedVectors
 from shoal.training.weights_file import read_checkpoint
@@ -143,19 +144,21 @@ class ProgramSession:
         """Disconnect the program."""
         self._door.close()
 
-    def evaluate_file(self, path: Path | None) -> dict[str, float]:
+    def evaluate_file(self, path: Path | None, *, full: bool = False) -> Score:
         """Have the program evaluate a checkpoint, or the current weights if `path` is None.
 
-        Returns {} if the program does not evaluate or is not connected. Raises FileNotFoundError.
+        The score is empty if the program does not evaluate or is not connected. Raises
+        FileNotFoundError.
         """
+        del full  # The program chooses its own validation data.
         if not self._door.is_open:
-            return {}
+            return Score()
         if path is None:
             self._shared.copy_(self._progress.x)
         else:
             read_checkpoint(path, self._shared)
         found = (self._door.ask("measure") or {}).get("values", {})
-        return {str(name): float(value) for name, value in found.items()}
+        return Score({str(name): float(value) for name, value in found.items()})
 
     def answers(self, path: Path | None) -> list[str]:
         """Return no answers, because a program cannot generate them."""

@@ -20,7 +20,7 @@ from shoal.training.data import Corpus, Source, load
 from shoal.training.device import device_of_rank, pick_device
 from shoal.training.documents import Tell
 from shoal.training.errors import TrainingError
-from shoal.training.evaluate import batch_losses, held_out_batches, held_out_loss
+from shoal.training.evaluate import batch_losses, held_out_batches
 from shoal.training.flat_model import FlatModel
 from shoal.training.frozen import BITS
 from shoal.training.installed_tasks import installed_task
@@ -41,6 +41,8 @@ from shoal.training.rehearsal import Rehearsal
 from shoal.training.remembered_text import remembering
 from shoal.training.rewording import with_rewordings
 from shoal.training.run_ahead import compile_layers
+from shoal.training.scores import Score
+from shoal.training.scoring import score_validation
 from shoal.training.shared_text import part_of
 from shoal.training.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
 from shoal.training.task_name import TaskName
@@ -605,21 +607,31 @@ class TrainingSession:
         with self._leader.step(**where, schedule=asdict(self._trainer.schedule)):
             return self._trainer.step(**where)
 
-    def evaluate(self, weights: torch.Tensor, source: Source | None = None) -> dict[str, float]:
-        """Return the validation "loss" of `weights` [P], and a task's other metrics.
+    def evaluate(
+        self, weights: torch.Tensor, source: Source | None = None, *, full: bool = False
+    ) -> Score:
+        """Score `weights` [P] on a sample of a source's validation data, or with `full` on all of
+        it. The default source is this node's own."""
+        config = self._config
+        with (
+            self._together("evaluate-all" if full else "evaluate", weights),
+            self.model.holding(weights),
+            torch.no_grad(),
+        ):
+            return score_validation(
+                self.model,
+                self._source if source is None else source,
+                batches=config.eval_batches,
+                batch=config.batch,
+                sequence=config.sequence,
+                full=full,
+            )
 
-        `source` defaults to this node's own data.
-        """
-        with self._together("evaluate", weights):
-            return self._evaluate(weights, self._source if source is None else source)
-
-    def evaluate_file(self, path: Path | None) -> dict[str, float]:
-        """Evaluate the checkpoint at `path`, or the current weights if it is None.
-
-        Raises FileNotFoundError.
-        """
+    def evaluate_file(self, path: Path | None, *, full: bool = False) -> Score:
+        """Score a checkpoint, or the current weights if `path` is None; raises
+        FileNotFoundError."""
         with self._weights_of(path) as weights:
-            return self.evaluate(weights)
+            return self.evaluate(weights, full=full)
 
     @property
     def questions(self) -> list[Question]:
@@ -654,23 +666,6 @@ class TrainingSession:
         finally:
             if free:
                 gradient.zero_()
-
-    def _evaluate(self, weights: torch.Tensor, source: Source) -> dict[str, float]:
-        size = {"batches": self._config.eval_batches, "batch": self._config.batch}
-        if isinstance(source, Corpus):
-            loss = held_out_loss(
-                self.model,
-                weights,
-                source.held_out,
-                **size,
-                sequence=self._config.sequence,
-                marks=source.held_out_marks,
-                text=source.remembered and source.remembered[1],
-            )
-            return {"loss": loss}
-        assert isinstance(source, Examples) and isinstance(self.model, TaskModel)
-        with self.model.holding(weights), torch.no_grad():
-            return self.model.measure(source, **size)
 
     def batch_losses(self, weights: torch.Tensor) -> list[float]:
         """Return the loss of `weights` [P] on each validation batch, for paired comparisons.

@@ -159,8 +159,8 @@ def _measure(
     solo: SoloConfig, session: "TrainingSession", weights: "torch.Tensor"
 ) -> dict[str, Any]:
     measured = {
-        source: session.evaluate(weights, session.read(source)) for source in solo.evaluate
-    } or {"data": session.evaluate(weights)}
+        source: dict(session.evaluate(weights, session.read(source))) for source in solo.evaluate
+    } or {"data": dict(session.evaluate(weights))}
     losses = {source: found.pop("loss") for source, found in measured.items()}
     result = {"loss": math.fsum(losses.values()) / len(losses), "losses": losses}
     return {**result, "metrics": measured} if any(measured.values()) else result

@@ -3,7 +3,6 @@
 This lets session.py and local_steps.py train a task like a language model.
 """
 
-import math
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from pathlib import Path
@@ -70,18 +69,6 @@ class TaskModel(FlatModel):
         del rank, processes
         return self.loss(windows, masks)
 
-    def measure(self, examples: "Examples", *, batches: int, batch: int) -> dict[str, float]:
-        """Return the task's metrics on held-out examples; raises TrainingError."""
-        with blaming(type(self.task).__name__):
-            found = self.task.evaluate(self.module, examples.to_measure(batches, batch, self))
-            values = {str(name): float(value) for name, value in dict(found).items()}
-        if not math.isfinite(values.get("loss", math.nan)):
-            raise TrainingError(
-                "the held-out loss is NaN or infinite; training has diverged, so try a lower "
-                "learning rate"
-            )
-        return {name: value for name, value in values.items() if math.isfinite(value)}
-
 
 @dataclass(frozen=True, slots=True)
 class Examples:
@@ -115,10 +102,14 @@ class Examples:
             numbers = self.task.choose(len(self.train), Cursor(seed, round, step), batch)
             return self._collated(self.train, numbers[self.rank :: self.processes])
 
+    def measured_count(self, batches: int, batch: int) -> int:
+        """Return the number of examples that `to_measure` yields."""
+        count = min(batches * batch, len(self.held_out))
+        return count - count % min(batch, count)
+
     def to_measure(self, batches: int, batch: int, model: FlatModel) -> Iterator[Any]:
         """Yield held-out examples, evenly spread, in at most `batches` batches of equal size."""
-        count = min(batches * batch, len(self.held_out))
-        count -= count % min(batch, count)
+        count = self.measured_count(batches, batch)
         numbers = np.linspace(0, len(self.held_out) - 1, count).astype(np.int64)
         for part in np.split(numbers, range(batch, count, batch)):
             yield moved(self._collated(self.held_out, part.tolist()), model.device)

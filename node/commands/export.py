@@ -84,6 +84,7 @@ def _export_whole(
     directory: Path, whole: Path, base: Path | None, trust: str | None, *, as_json: bool
 ) -> None:
     with progress_bar("loading"):
+        from shoal.node.daemon.model_card import CARD
         from shoal.node.models.open_model import own_base
         from shoal.node.models.whole_model import write_whole
         from shoal.node.storage.checkpoint_dirs import reading
@@ -92,6 +93,10 @@ def _export_whole(
         mesh_id = trusted_mesh(trust) if trust is not None else None
         with reading(directory) as checkpoint:
             proof = write_whole(checkpoint, whole, base=own_base(directory, base), trust=mesh_id)
+    # The node's model card, if it describes this checkpoint.
+    card = checkpoint.resolve().parent.parent / CARD
+    if card.is_file() and proof.record.digest.hex().encode() in (text := card.read_bytes()):
+        (whole / CARD.name).write_bytes(text)
     height, mesh = proof.record.height, proof.mesh_id.hex()
     facts = {"directory": str(whole), "height": height, "mesh_id": mesh}
     answer(facts, [f"{whole}: checkpoint {height} of mesh {mesh}"], as_json=as_json)

@@ -11,7 +11,16 @@ from shoal.node.common.errors import UserError
 PURPOSES: Mapping[str, Sequence[str]] = {
     "Start": ("demo", "data", "init", "run", "join", "follow", "simulate"),
     "Watch": ("status", "dashboard", "doctor", "runs", "peers", "checkpoints", "explain", "health"),
-    "Use the model": ("chat", "generate", "serve", "export", "compress", "average", "own"),
+    "Use the model": (
+        "evaluate",
+        "chat",
+        "generate",
+        "serve",
+        "export",
+        "compress",
+        "average",
+        "own",
+    ),
     "Members": (
         "invite",
         "promote",

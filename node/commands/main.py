@@ -12,7 +12,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import Annotated, Any, cast
 
@@ -24,6 +24,7 @@ from shoal.node.commands import (
     compress,
     dashboard,
     data,
+    evaluate,
     export,
     follow,
     identity,
@@ -103,6 +104,14 @@ def init(
     data: Annotated[
         str, typer.Option(help="builtin, or a path to text; {index} is the node's number")
     ] = "builtin",
+    partition: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SCHEME",
+            help="Split --data among the nodes: iid, dirichlet:ALPHA (label skew, such as "
+            "dirichlet:0.1), label (disjoint labels) or column:NAME (by the values of a column).",
+        ),
+    ] = None,
     model: Annotated[
         Path | None,
         typer.Option(
@@ -156,10 +165,16 @@ def init(
     flags = parse_overrides(settings)
     if epochs is not None:
         flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
-    with progress_bar("loading"):
+    with progress_bar("loading"), ExitStack() as undo_on_error:
         from shoal.node.membership.create_node import make_mesh
+        from shoal.node.membership.partition_data import Share, partitioned
         from shoal.node.membership.plan_kind import Wishes
 
+        shares: list[Share] = []
+        if partition is not None:
+            data, shares = undo_on_error.enter_context(
+                partitioned(data, directory, nodes=nodes, scheme=partition, seed=seed)
+            )
         made = make_mesh(
             directory,
             nodes=nodes,
@@ -175,7 +190,12 @@ def init(
             adapters=lora,
             wishes=Wishes((*filter(None, map(str.strip, labels.split(","))),), layers, language),
         )
-    answer(made.as_plain(), made.lines(), as_json=as_json)
+    facts, lines = made.as_plain(), made.lines()
+    if shares:
+        facts["partition"] = [share.as_plain() for share in shares]
+        at = next((n for n, line in enumerate(lines) if line.startswith("start:")), len(lines))
+        lines[at:at] = [f"split:  {share.line()}" for share in shares]
+    answer(facts, lines, as_json=as_json)
 
 
 @app.command()
@@ -192,6 +212,15 @@ def run(
     listen: Listen = None,
     device: Device = None,
     until_done: UntilDone = False,
+    epochs: Annotated[
+        float | None,
+        typer.Option(
+            min=0.001,
+            max=1000,
+            help="Vote to change the run's total number of epochs, for example to continue a "
+            "finished run. Takes effect when a quorum of the validators passes the same value.",
+        ),
+    ] = None,
     settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
 ) -> None:
     """Run a node until Ctrl-C or SIGTERM.
@@ -223,7 +252,7 @@ def run(
             from shoal.node.daemon.daemon import run as run_daemon
 
             with _beside(loaded.node.directory, program) if program else nullcontext():
-                raise typer.Exit(run_daemon(loaded, child, until_done=until_done))
+                raise typer.Exit(run_daemon(loaded, child, until_done=until_done, epochs=epochs))
 
 
 def _beside(directory: Path, program: Sequence[str]) -> AbstractContextManager[None]:
@@ -271,13 +300,16 @@ def checkpoints(address: Target = DEFAULT_INSPECT, as_json: AsJson = False) -> N
     from shoal.node.commands.status_view import checkpoints_table
     from shoal.node.common.terminal import make_console
     from shoal.node.telemetry.status_client import as_plain, fetch_status
+    from shoal.node.telemetry.validation_text import unit_of
 
     reply = asyncio.run(fetch_status(address))
     if as_json:
         print(json.dumps([as_plain(each) for each in reply.checkpoints], indent=2))
     else:
-        total, best = len(reply.checkpoints), reply.best_height
-        make_console().print(checkpoints_table(reply.checkpoints, total=total, best=best))
+        total, best, unit = len(reply.checkpoints), reply.best_height, unit_of(reply)
+        make_console().print(
+            checkpoints_table(reply.checkpoints, total=total, best=best, unit=unit)
+        )
 
 
 @app.command()
@@ -381,6 +413,7 @@ chat.register(app)
 serve.register(app)
 runs.register(app)
 data.register(app)
+evaluate.register(app)
 export.register(app)
 follow.register(app)
 compress.register(app)

@@ -19,6 +19,12 @@ from shoal.node.telemetry.status_client import (
     PeerReply,
     StatusReply,
 )
+from shoal.node.telemetry.validation_text import (
+    member_rows,
+    undertrained_advice,
+    unit_of,
+    validation_state,
+)
 from shoal.node.telemetry.voters import voters
 
 _LAG_WARNING_MS = 100.0
@@ -36,11 +42,17 @@ def status_view(reply: StatusReply) -> RenderableType:
     state = Text(printable(sentence), style=_STYLES[tone])
     parts: list[RenderableType] = [_headline(reply), state]
     parts += [Text(printable(warning), style="bold red") for warning in reply.warnings]
+    if advice := undertrained_advice(reply):
+        parts.append(Text(advice, style="yellow"))
     for part in (
         _facts(reply),
+        *_members_table(reply),
         *([examples_table(reply.examples)] if reply.examples else []),
         checkpoints_table(
-            reply.checkpoints[-5:], total=len(reply.checkpoints), best=reply.best_height
+            reply.checkpoints[-5:],
+            total=len(reply.checkpoints),
+            best=reply.best_height,
+            unit=unit_of(reply),
         ),
         peers_table(reply.peers),
         _bytes_table(reply),
@@ -49,6 +61,17 @@ def status_view(reply: StatusReply) -> RenderableType:
     ):
         parts += [Text(), part]
     return Group(*parts)
+
+
+def _members_table(reply: StatusReply) -> list[RenderableType]:
+    if not (rows := member_rows(reply)):
+        return []
+    table = new_table(f"validation by member (checkpoint {reply.validation.height})")
+    for column, name in enumerate(rows[0]):
+        table.add_column(Text(printable(name)), justify="right" if column else "left")
+    for row in rows[1:]:
+        table.add_row(*(Text(printable(cell)) for cell in row))
+    return [table]
 
 
 def examples_table(examples: Sequence[ExampleReply]) -> RenderableType:
@@ -63,14 +86,14 @@ def examples_table(examples: Sequence[ExampleReply]) -> RenderableType:
 
 
 def checkpoints_table(
-    checkpoints: Sequence[CheckpointReply], *, total: int, best: int = 0
+    checkpoints: Sequence[CheckpointReply], *, total: int, best: int = 0, unit: str = "tokens"
 ) -> RenderableType:
     """One row per committed checkpoint, oldest first. best: the height of that one, 0 for none."""
     if not checkpoints:
         return Text("no checkpoint has been committed yet", style="dim")
     shown = f"the last {len(checkpoints)} of {total}" if total > len(checkpoints) else str(total)
     table = new_table(f"checkpoints ({shown})")
-    for name in ("height", "round", "signatures", "view", "deltas", "tokens", "held-out loss"):
+    for name in ("height", "round", "signatures", "view", "deltas", unit, "own val. loss"):
         table.add_column(name, justify="right")
     table.add_column("")
     table.add_column("root")
@@ -135,8 +158,10 @@ def _facts(reply: StatusReply) -> RenderableType:
     grid.add_column(style="dim")
     grid.add_column(overflow="fold")
     grid.add_row("training", _training_facts(reply))
+    if validation := validation_state(reply):
+        grid.add_row("validation", Text(printable(validation)))
     if metrics := metrics_state(reply):
-        grid.add_row("metrics", Text(printable(metrics)))
+        grid.add_row("this node", Text(printable(metrics)))
     if reply.HasField("privacy"):
         grid.add_row("privacy", _privacy_facts(reply))
     grid.add_row("gossip", _gossip_facts(reply))
@@ -148,7 +173,7 @@ def _facts(reply: StatusReply) -> RenderableType:
 
 
 def _training_facts(reply: StatusReply) -> Text:
-    training = reply.training
+    training, unit = reply.training, unit_of(reply)
     end = f" of {training.max_rounds}" if training.max_rounds else ""
     device = printable(training.device) or "no device"
     failed = training.state.startswith("failed")
@@ -157,10 +182,10 @@ def _training_facts(reply: StatusReply) -> Text:
     text.append(
         f", round {training.round}{end}{_progress(reply)}, "
         f"loss {loss(training.loss)}"
-        f", {training.tokens_per_second:,.0f} tokens/s on {device}"
+        f", {training.tokens_per_second:,.0f} {unit}/s on {device}"
         f" ({training.computing_share:.1%} of the time computing)\n"
-        f"{training.parameters:,} parameters, {training.tokens:,} tokens seen, shard of "
-        f"{training.shard_tokens:,}, residual norm {training.residual_norm:.3g}"
+        f"{training.parameters:,} parameters, {training.tokens:,} {unit} processed, "
+        f"{training.shard_tokens:,} in the dataset, residual norm {training.residual_norm:.3g}"
     )
     return text
 

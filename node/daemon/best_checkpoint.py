@@ -1,35 +1,30 @@
-"""Which checkpoint is best: the members compare them on text that nobody trains on.
+"""Chooses the best checkpoint by the members' validation losses.
 
-Each member measures on its own text (evaluation.py), and its status tells the others what it found,
-unless the mesh promises privacy. A small text is soon learned by heart, and then newer checkpoints
-are worse than older ones for everything else.
+Each member scores checkpoints on the same sample of its own data (evaluation.py), and shares the
+losses unless the mesh uses privacy. A model soon overfits a small dataset, so the newest checkpoint
+is not always the best.
 """
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from math import inf
 from pathlib import Path
 from statistics import fmean
 
 import structlog
 
-from shoal.node.common.errors import UnreachableError
-from shoal.node.network.links import Links
 from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories, name_best
-from shoal.node.telemetry.status_client import ask_status
+from shoal.node.telemetry.status_client import StatusReply
 
 log = structlog.get_logger()
 
-# Among checkpoints that are this close to the best one, in nats per token, the newest has learned
-# most.
+# Among the checkpoints whose loss is this close to the lowest, the newest is chosen.
 NEAR = 0.01
-# One member's word counts for no more than this, whatever it says.
-WORD_MAX = 1.0
-# Neighbours are asked so often, and for so long after the last news.
-ASK_S = 5.0
-ASK_FOR_S = 120.0
+# The difference between two losses of one member is clipped to this, to limit its influence.
+DIFFERENCE_MAX = 1.0
 HEIGHTS_MAX = 64
-# Where the database keeps what was found.
+# The database key of the losses.
 FOUND = "held-out losses"
 
 # Losses by height, and then by member.
@@ -37,13 +32,13 @@ Losses = dict[int, dict[str, float]]
 
 
 def difference(one: Mapping[str, float], other: Mapping[str, float]) -> float:
-    """How much worse one checkpoint is than another, by the mean over those who measured both."""
-    words = (one[member] - other[member] for member in one.keys() & other.keys())
-    return fmean([max(-WORD_MAX, min(word, WORD_MAX)) for word in words] or [0.0])
+    """Return how much worse `one` is than `other`, averaged over the members that scored both."""
+    each = (one[member] - other[member] for member in one.keys() & other.keys())
+    return fmean([max(-DIFFERENCE_MAX, min(value, DIFFERENCE_MAX)) for value in each] or [0.0])
 
 
 def best_of(losses: Mapping[int, Mapping[str, float]]) -> int | None:
-    """The height of the best checkpoint that somebody has measured, or None."""
+    """Return the height of the best checkpoint that any member has scored, or None."""
     lowest: int | None = None
     for height in sorted(losses):
         if lowest is None or difference(losses[height], losses[lowest]) <= 0:
@@ -55,70 +50,53 @@ def best_of(losses: Mapping[int, Mapping[str, float]]) -> int | None:
 
 
 class BestCheckpoint:
-    """Keeps the link to the best checkpoint of a node's directory right."""
+    """Maintains the link `best` in a node's directory."""
 
     def __init__(
         self,
         *,
         me: bytes,
         directory: Path,
-        links: Links,
         remember: Callable[[str, bytes], Awaitable[None]],
-        may_ask: bool,
         measures_all: Callable[[], bool],
     ) -> None:
-        """may_ask: whether members tell each other their losses. measures_all: whether they measure
-        every checkpoint, and not one now and then."""
+        """`measures_all` returns whether the run's last checkpoint is sure to be evaluated."""
         self._me = me.hex()
         self._directory = directory
-        self._links = links
         self._remember = remember
-        self._may_ask = may_ask
         self._measures_all = measures_all
-        self._ask_until = 0.0
+        self._lock = asyncio.Lock()
         self.losses: Losses = {}
         self.height = best_height(directory)
 
-    def restore(self, found: bytes | None) -> None:
-        """Take up what was found before this start."""
-        self.losses = {int(height): said for height, said in json.loads(found or b"{}").items()}
+    def restore(self, stored: bytes | None) -> None:
+        """Load the losses that were stored before this start."""
+        self.losses = {int(height): each for height, each in json.loads(stored or b"{}").items()}
 
     @property
     def own(self) -> dict[int, float]:
         """This node's own losses by height."""
         return {height: s[self._me] for height, s in self.losses.items() if self._me in s}
 
-    def news(self) -> None:
-        """There is a new checkpoint, or a new measurement of one: ask the others about it."""
-        self._ask_until = asyncio.get_running_loop().time() + ASK_FOR_S
-
     async def found(self, height: int, loss: float) -> None:
-        """This node has measured a checkpoint."""
-        self.news()
-        await self._note({height: {self._me: loss}})
+        """Record this node's loss for a checkpoint."""
+        async with self._lock:
+            await self._note({height: {self._me: loss}})
 
-    async def run(self) -> None:
-        """Ask the neighbours what they found, while there is news, until cancelled."""
-        while self._may_ask:
-            await asyncio.sleep(ASK_S)
-            if asyncio.get_running_loop().time() < self._ask_until:
-                here = await asyncio.to_thread(checkpoint_directories, self._directory)
-                answers = [self._ask(peer, here) for peer in self._links.connected]
-                await self._note(_merged(await asyncio.gather(*answers)))
-
-    async def _ask(self, peer: bytes, here: Collection[int]) -> Losses:
-        try:
-            reply = await ask_status(self._links.channel(peer), peer.hex())
-        except UnreachableError:
-            return {}
-        return {
-            each.height: {peer.hex(): each.held_out_loss}
+    async def add_reported(self, replies: Mapping[bytes, StatusReply]) -> None:
+        """Record the losses in the status of peers."""
+        here = await asyncio.to_thread(checkpoint_directories, self._directory)
+        news = _merged(
+            {each.height: {peer.hex(): each.held_out_loss}}
+            for peer, reply in replies.items()
             for each in reply.checkpoints
-            if each.held_out_loss > 0 and (each.height in here or each.height in self.losses)
-        }
+            if 0 < each.held_out_loss < inf and (each.height in here or each.height in self.losses)
+        )
+        async with self._lock:
+            await self._note(news)
 
     async def _note(self, news: Losses) -> None:
-        before = {height: dict(said) for height, said in self.losses.items()}
+        before = {height: dict(each) for height, each in self.losses.items()}
         self.losses = _merged((self.losses, news))
         for height in sorted(self.losses)[:-HEIGHTS_MAX]:
             if height != self.height:
@@ -132,7 +110,7 @@ class BestCheckpoint:
         here = checkpoint_directories(self._directory).keys() & self.losses.keys()
         best = best_of({height: self.losses[height] for height in here})
         if not self._measures_all() and best == max(here, default=None):
-            # As long as they get better, the newest is the best, though nobody has measured it.
+            # While the loss keeps falling, use the newest checkpoint even if it has no score.
             best = None
         if best == self.height:
             return
@@ -145,6 +123,6 @@ class BestCheckpoint:
 def _merged(parts: Iterable[Losses]) -> Losses:
     merged: Losses = {}
     for part in parts:
-        for height, said in part.items():
-            merged.setdefault(height, {}).update(said)
+        for height, by_member in part.items():
+            merged.setdefault(height, {}).update(by_member)
     return merged

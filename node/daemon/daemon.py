@@ -72,11 +72,17 @@ ENDLESS = (
 )
 
 
-def run(settings: Settings, child: TrainerChild | None, *, until_done: bool = False) -> int:
+def run(
+    settings: Settings,
+    child: TrainerChild | None,
+    *,
+    until_done: bool = False,
+    epochs: float | None = None,
+) -> int:
     """Run a node until SIGINT or SIGTERM; returns the exit code. Raises UserError.
 
     child: the training process; None for a node that does not train. until_done: also stop once the
-    run has reached its end.
+    run has reached its end. epochs: vote to change the length of the run to this.
     """
     configure_logging(
         level=settings.log.level, output_format=settings.log.format, node=settings.node.name
@@ -87,7 +93,7 @@ def run(settings: Settings, child: TrainerChild | None, *, until_done: bool = Fa
     torch.set_num_threads(1)
     # Before the event loop runs, since these libraries load slowly.
     trackers = open_trackers(settings)
-    return uvloop.run(run_node(settings, child, trackers, until_done=until_done))
+    return uvloop.run(run_node(settings, child, trackers, until_done=until_done, epochs=epochs))
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,6 +192,7 @@ async def run_node(
     trackers: Mapping[str, Tracker] | None = None,
     *,
     until_done: bool = False,
+    epochs: float | None = None,
 ) -> int:
     """Build a node from its directory, run it, and close everything in order."""
     opened = await open_node(settings)
@@ -216,7 +223,9 @@ async def run_node(
         node = opened.node
         async with recording(node.state, opened.database.boots, trackers or {}) as recorder:
             node.rows.readers.append(recorder.tell)
-            await _serve(node, settings, trainer, configuration, until_done=until_done)
+            await _serve(
+                node, settings, trainer, configuration, until_done=until_done, epochs=epochs
+            )
     finally:
         await opened.database.close()
     return OK
@@ -318,6 +327,7 @@ async def _serve(
     configuration: Mapping[str, Any],
     *,
     until_done: bool,
+    epochs: float | None,
 ) -> None:
     server = Server(node, node.links, node.meters)
     places = settings.node
@@ -345,9 +355,8 @@ async def _serve(
             await trainer.start(configuration)
         work = asyncio.create_task(node.run(trainer), name="node")
         stop = asyncio.create_task(stopping.wait(), name="signals")
-        ends = {work, stop}
-        if until_done:
-            ends.add(asyncio.create_task(_report_end(node, settings), name="end"))
+        end = _reach_end(node, settings, until_done=until_done, epochs=epochs)
+        ends = {work, stop, asyncio.create_task(end, name="end")}
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         for each in ends - {work}:
             if each.done():
@@ -370,10 +379,17 @@ async def _serve(
         await node.stop()
 
 
-async def _report_end(node: Node, settings: Settings) -> None:
+async def _reach_end(
+    node: Node, settings: Settings, *, until_done: bool, epochs: float | None
+) -> None:
+    """Return when the node should stop by itself, which is never without `until_done`."""
+    if epochs is not None:
+        await node.set_epochs(epochs)
+    if not until_done:
+        await asyncio.Event().wait()
     reply = await run_end.until_done(node.status, endless=ENDLESS)
-    words = run_end.last_words(reply, settings.node.directory, is_text=node.state.genesis.is_text)
-    print("\n".join(words), flush=True)
+    lines = run_end.run_summary(reply, settings.node.directory, is_text=node.state.genesis.is_text)
+    print("\n".join(lines), flush=True)
 
 
 def _raise_first(work: "asyncio.Task[None]") -> None:

@@ -1,6 +1,7 @@
-"""Measures the newest committed model on this node's held-out text, between two steps.
+"""Scores new checkpoints on a fixed sample of this node's validation data, between two steps.
 
-Training pauses meanwhile, so this happens only occasionally.
+Training pauses during an evaluation, so checkpoints are skipped when evaluations are slow. Members
+skip by the same rules, which leaves them checkpoints in common (mesh_validation.py).
 """
 
 import asyncio
@@ -18,71 +19,96 @@ from shoal.node.daemon.round import RoundFacts
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.storage.checkpoints import model_file
 from shoal.node.telemetry.run_events import Evaluated, Row, loss_or_none, other_metrics
+from shoal.training.scores import Score
 
 log = structlog.get_logger()
 
-# An evaluation is followed by a pause of EVALUATION_REST times its duration, which limits it to 2 %
-# of the time. In a run that ends, and once training is over, every checkpoint is evaluated.
+# Training runs this many times as long as evaluation, which limits evaluation to 2 % of the time.
 EVALUATION_REST = 50
-# The same for questions, which take at most 5 %.
+# The same for the sample questions, which take at most 5 %.
 ASK_REST = 20
-# A measurement that follows (spot_checks.py).
+# Whatever it costs, a run with an end scores the first checkpoint after each of these parts.
+RUN_PARTS = 4
+# It may also spend this many seconds beyond its share, so a short run scores every checkpoint.
+ALLOWANCE_S = 1.0
+# A spot check to run after the evaluation (spot_checks.py).
 Check = Callable[[], Awaitable[None]]
 
 
 class Evaluation:
-    """Runs at most one evaluation at a time. Of the heights committed meanwhile the newest follows;
-    those committed during the pause are skipped."""
+    """Runs one evaluation at a time. Of the checkpoints that arrive meanwhile, the newest waits."""
 
     def __init__(
         self,
         facts: RoundFacts,
         tell: Callable[[Row], None],
         *,
-        found: Callable[[int, float], Awaitable[None]],
-        rests: Callable[[], bool],
+        found: Callable[[int, Score], Awaitable[None]],
+        progress: Callable[[], float | None],
         questions: Questions,
     ) -> None:
-        """found: is told the loss of a height; rests: whether there are pauses; questions: to ask
-        the model now and then."""
+        """Create it.
+
+        Args:
+            found: Receives the score of each height.
+            progress: Returns the completed share of the run, or None if the run has no end.
+        """
         self._tell = tell
         self._facts = facts
         self._found = found
-        self._rests = rests
+        self._progress = progress
         self._questions = questions
         self._ask_from = 0.0
         self._task: asyncio.Task[None] | None = None
         self._next: Callable[[], None] | None = None
-        self._rest_until = 0.0
+        self._rest_until = self._spent_s = 0.0
+        self._last_height = self._due_height = self._last_part = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no evaluation is running."""
+        return self._task is None or self._task.done()
 
     def soon(
         self, trainer: TrainerProcess, height: int, directory: Path, check: Check | None = None
     ) -> None:
-        """Evaluate the model in a checkpoint directory, unless the trainer is not ready, or during
-        the pause; then run `check`, which has its own pause."""
+        """Evaluate the checkpoint in `directory` if it is due, and then run `check`."""
         if not trainer.ready:
             return
-        if self._task is not None and not self._task.done():
+        if not self.is_idle:
             self._next = partial(self.soon, trainer, height, directory, check)
             return
-        resting = asyncio.get_running_loop().time() < self._rest_until
-        resting = resting and self._facts.state != "finished" and self._rests()
-        if not resting or check is not None:
-            due = None if resting else (height, directory)
+        due = (height, directory) if self._is_due(height) else None
+        if due is not None or check is not None:
             self._begin(self._work(trainer, due, check))
+
+    def _is_due(self, height: int) -> bool:
+        if self._facts.state == "finished":
+            return True
+        if (progress := self._progress()) is not None:
+            part, self._last_part = self._last_part, int(RUN_PARTS * progress)
+            budget_s = ALLOWANCE_S + self._facts.computing_seconds / EVALUATION_REST
+            return part != self._last_part or self._spent_s <= budget_s
+        if asyncio.get_running_loop().time() < self._rest_until:
+            return False
+        if self._due_height <= self._last_height:
+            # Members whose pauses differ in length still meet at multiples of a power of two.
+            stride = 1 << (height - self._last_height - 1).bit_length() if self._last_height else 1
+            self._due_height = stride * math.ceil(height / stride)
+        return height >= self._due_height
 
     def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         self._task = asyncio.create_task(work, name="evaluation")
-        self._task.add_done_callback(self._go_on)
+        self._task.add_done_callback(self._start_next)
         return self._task
 
     async def before(self, trainer: TrainerProcess) -> None:
-        """Measure the model as it is before the training; newer checkpoints wait meanwhile."""
+        """Evaluate the model before training starts. New checkpoints wait until then."""
         while self._task is not None and not self._task.done():
             await asyncio.wait({self._task})
         await self._begin(self._work(trainer, (0, None), None))
 
-    def _go_on(self, done: asyncio.Task[None]) -> None:
+    def _start_next(self, done: asyncio.Task[None]) -> None:
         following, self._next = self._next, None
         if following is not None and not done.cancelled():
             following()
@@ -99,30 +125,31 @@ class Evaluation:
             return
 
     async def _evaluate(self, trainer: TrainerProcess, height: int, place: Path | None) -> None:
-        # From the disk, so that nothing waits in memory until a step ends.
+        # The trainer reads the weights from disk, so no copy waits in memory until its step ends.
         weights = None if place is None else model_file(place)
         found = await trainer.evaluate(str(height), weights)
-        if not found.measured:
+        if not (score := found.measured):
             return
         now = asyncio.get_running_loop().time()
-        self._rest_until = now + EVALUATION_REST * found.seconds
-        measured = found.measured
-        # In a status 0 stands for none, and an easy task may be learned that well.
-        self._facts.evaluations[height] = measured["loss"] or math.ulp(0)
-        values = {f"held_out_{name}": round(value, 4) for name, value in measured.items()}
+        self._rest_until, self._last_height = now + EVALUATION_REST * found.seconds, height
+        # The first evaluation also fills the activation cache, so it is no guide to later ones.
+        self._spent_s += found.seconds if height else 0.0
+        # In a status, 0 means "not evaluated", but an easy task can reach a loss of 0.
+        self._facts.evaluations[height] = score["loss"] or math.ulp(0)
+        values = {f"held_out_{name}": round(value, 4) for name, value in score.items()}
         log.info("checkpoint.evaluated", height=height, **values)
-        held_out = loss_or_none(measured["loss"])
-        metrics = other_metrics(measured)
-        shown = {f"held_out_{name}": value for name, value in metrics.items()}
-        self._facts.metrics = other_metrics(self._facts.metrics | shown)
+        held_out = loss_or_none(score["loss"])
+        metrics = other_metrics(score)
+        prefixed = {f"held_out_{name}": value for name, value in metrics.items()}
+        self._facts.metrics = other_metrics(self._facts.metrics | prefixed)
         self._tell(
             Evaluated(time_s=time.time(), height=height, held_out_loss=held_out, metrics=metrics)
         )
         if held_out is not None:
-            await self._found(height, held_out)
+            await self._found(height, score)
         if now >= self._ask_from or self._facts.state == "finished":
             took_s = await self._questions.ask(trainer, height, weights)
-            # The first answers after those of before are what people wait for.
+            # Users wait for the first answers of a trained model, so height 0 causes no pause.
             self._ask_from = now + ASK_REST * took_s if height else 0.0
 
     async def close(self) -> None:

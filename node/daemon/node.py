@@ -29,13 +29,15 @@ from shoal.node.common.errors import UserError
 from shoal.node.daemon.best_checkpoint import FOUND, BestCheckpoint
 from shoal.node.daemon.dialling import keep_dialling
 from shoal.node.daemon.driver import Driver
-from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
+from shoal.node.daemon.mesh_validation import STORED, MeshValidation
 from shoal.node.daemon.message_capture import open_capture
+from shoal.node.daemon.model_card import keep_model_card
 from shoal.node.daemon.neighbour_watch import watch_neighbours
 from shoal.node.daemon.peer_selection import PeerSelection, contacts
 from shoal.node.daemon.questions import ANSWERS, Questions
 from shoal.node.daemon.round import Publisher, RoundFacts, RoundLoop
+from shoal.node.daemon.run_extension import set_epochs
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text
 from shoal.node.daemon.spot_checks import SpotChecks
@@ -126,7 +128,8 @@ class Node:
         self._spot_checks = SpotChecks(
             identity, model, stored.replica, self.state.strikes, self.driver.submit
         )
-        self._evaluation = self._make_evaluation()
+        self._validation = MeshValidation(self.state, self.rows.tell, database.put_meta)
+        self._evaluation = self._validation.evaluation
 
         size = 4 * genesis.schema.layout.total
         first = settings.node.directory / "genesis" / "anchor.bin"
@@ -172,9 +175,7 @@ class Node:
         best = BestCheckpoint(
             me=me,
             directory=settings.node.directory,
-            links=self.links,
             remember=self._database.put_meta,
-            may_ask=self._genesis.privacy is None,
             measures_all=lambda: self.state.run_tokens() > 0 and not settings.train.program,
         )
         return NodeState(
@@ -191,15 +192,6 @@ class Node:
             facts=stored.facts,
             best=best,
             questions=Questions(self._database.put_meta),
-        )
-
-    def _make_evaluation(self) -> Evaluation:
-        return Evaluation(
-            self.state.facts,
-            self.rows.tell,
-            found=self.state.best.found,
-            rests=lambda: not self.state.run_tokens(),
-            questions=self.state.questions,
         )
 
     def _make_repair(self) -> Repair:
@@ -234,6 +226,7 @@ class Node:
         """Run until cancelled. Raises UserError if training cannot start; other errors are bugs."""
         self.state.best.restore(await self._database.get_meta(FOUND))
         self.state.questions.restore(await self._database.get_meta(ANSWERS))
+        self._validation.scores.restore(await self._database.get_meta(STORED))
         self.state.facts.evaluations.update(self.state.best.own)
         height = self._model.height
         recent = await self._database.cuts(height - CHECKPOINTS_SHOWN + 1, height)
@@ -246,7 +239,8 @@ class Node:
             self.links.tunnels.run(),
             self.driver.run(),
             self._make_repair().run(),
-            self.state.best.run(),
+            self._validation.run(),
+            keep_model_card(self.state),
             keep_dialling(
                 self.links,
                 self._replica,
@@ -263,6 +257,10 @@ class Node:
         async with asyncio.TaskGroup() as group:
             for coroutine in coroutines:
                 group.create_task(coroutine)
+
+    async def set_epochs(self, epochs: float) -> None:
+        """Return once the run has this many epochs; raises UserError if it has no end."""
+        await set_epochs(self.state, self._identity, self.submit, epochs)
 
     async def stop(self) -> None:
         """Stop all background work. The database may be closed afterwards."""
@@ -328,7 +326,7 @@ class Node:
         # A checkpoint without any training updates equals the initial model.
         if found.height != self._model.height or not found.terms.tokens:
             return
-        self.state.best.news()
+        self._validation.news()
         if (trainer := self.state.trainer) is not None:
             # A vote that depends on private data would leak information about it.
             private = self._genesis.privacy is not None
@@ -384,7 +382,12 @@ class Node:
     def status_for_others(self) -> StatusReply:
         """Return the status without this node's data or anything derived from private data."""
         reply = without_text(self.status())
-        return reply if self._genesis.privacy is None else without_private_facts(reply)
+        if self._genesis.privacy is not None:
+            return without_private_facts(reply)
+        # Each member builds its own table from the scores.
+        del reply.validation.by_member[:]
+        reply.scores.extend(self._validation.scores.own_messages())
+        return reply
 
     def explain(self, number: int) -> ExplainReply:
         """Explain how the checkpoint of a round was produced."""

@@ -99,6 +99,8 @@ class NodeState:
     questions: Questions
     facts: RoundFacts = field(default_factory=RoundFacts)
     strikes: Strikes = field(default_factory=Strikes)
+    # Kept up to date by mesh_validation.py.
+    validation: inspect_pb2.Validation = field(default_factory=inspect_pb2.Validation)
     device: str = ""
     trainer: TrainerProcess | None = None
     shard_tokens: int = 0
@@ -175,6 +177,7 @@ def status_reply(state: NodeState) -> StatusReply:
         consensus=_consensus(state),
         checkpoints=[_checkpoint(state, height) for height in sorted(state.checkpoints)],
         best_height=state.best.height or 0,
+        validation=state.validation,
         examples=[inspect_pb2.Example(**asdict(each)) for each in state.questions.examples],
         peers=_peers(state),
         event_loop=inspect_pb2.Loop(lag_p50_ms=p50, lag_p99_ms=p99, lag_max_ms=worst),
@@ -203,6 +206,10 @@ def without_text(reply: StatusReply) -> StatusReply:
 def without_private_facts(reply: StatusReply) -> StatusReply:
     """Remove what a mesh with privacy promises not to tell: losses on private text, its amount, and
     how much this member would say."""
+    reply.ClearField("validation")
+    reply.best_height = 0
+    if reply.HasField("run"):
+        reply.run.loss_before = 0.0
     reply.training.loss = 0.0
     reply.training.ClearField("trend")
     del reply.training.metrics[:]
@@ -242,6 +249,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         computing_share=min(1.0, facts.computing_seconds / elapsed) if elapsed else 0.0,
         residual_norm=facts.residual_norm,
         by_program=settings.train.program,
+        unit="tokens" if state.genesis.is_text else "examples",
         metrics=[inspect_pb2.Metric(name=n, value=value) for n, value in facts.metrics.items()],
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
     )
@@ -265,6 +273,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
             soon_s = seconds_to_checkpoint(
                 length, a_token_s, learned=tokens - model.terms.tokens, waited_s=waited_s
             )
+    data_size = sum(each.shard_tokens for each in state.member.replica.ledger.members.values())
     return inspect_pb2.Run(
         tokens=min(tokens, length),
         length=length,
@@ -273,6 +282,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         seconds_left=left_s,
         checkpoint_seconds=soon_s,
         loss_before=facts.evaluations.get(0, 0.0),
+        epochs=model.mesh_now.epochs or length / data_size,
     )
 
 

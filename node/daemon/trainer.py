@@ -27,6 +27,7 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.trainer_process import TrainerChild, command_line
+from shoal.training.scores import Score
 from shoal.training.shared_vectors import (
     DELTA_OUT,
     EVALUATE_IN,
@@ -60,7 +61,7 @@ class RoundResult:
 class Evaluated:
     """Held-out metrics of some weights by name, and the seconds that training was paused."""
 
-    measured: dict[str, float]
+    measured: Score
     seconds: float
 
 
@@ -269,14 +270,15 @@ class TrainerProcess:
         """Return the slot for the weights that `batch_losses` evaluates."""
         return self._vectors[EVALUATE_IN]
 
-    async def evaluate(self, tag: str, weights: Path | None) -> Evaluated:
-        """Evaluate the checkpoint in the file `weights`, or the current weights if it is None.
+    async def evaluate(self, tag: str, weights: Path | None, *, full: bool = False) -> Evaluated:
+        """Score a checkpoint between two steps. The score is empty if its file is gone.
 
-        Evaluation runs between two steps. The result has the held-out "loss" (nats per token) and a
-        task's other metrics, and is empty if the file was deleted.
+        Args:
+            weights: The checkpoint's file, or None for the child's current weights.
+            full: Use all validation data instead of the usual sample.
         """
-        event = await self._answer("evaluate", tag, weights=weights and str(weights))
-        return Evaluated(event["measured"], event["seconds"])
+        event = await self._answer("evaluate", tag, weights=weights and str(weights), full=full)
+        return Evaluated(Score.from_json(event["score"]), event["seconds"])
 
     async def ask(self, weights: Path | None) -> Answered:
         """Generate a checkpoint's answers to the questions in `ready`; see `evaluate`."""

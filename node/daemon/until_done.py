@@ -1,4 +1,4 @@
-"""`--until-done`: when a node whose run ends may stop, and what it says then."""
+"""`--until-done`: when a node may stop at the end of a run, and the summary that it prints."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -6,21 +6,33 @@ from pathlib import Path
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
+from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.status import StatusReply
 from shoal.node.storage.checkpoint_dirs import BEST
-from shoal.node.telemetry.learning_state import metrics_state
-from shoal.node.telemetry.mesh_state import mesh_state
+from shoal.node.telemetry.learning_state import overfitting
+from shoal.node.telemetry.validation_text import (
+    COLLECTING,
+    EXCHANGED,
+    SCORING,
+    member_rows,
+    undertrained_advice,
+    validation_state,
+)
 
-LOOK_S = 1.0
-# Others may be slower, and need this node for the last checkpoints.
+CHECK_S = 0.25
+# Slower members may still need this node for the last checkpoints.
 QUIET_S = 15.0
+# The longest wait for the final scores of connected members.
+COLLECT_S = 60.0
+# Once every member has every score, only `shoal status --watch` and dashboards need to catch up.
+LINGER_S = 1.5
 
 
 async def until_done(status: Callable[[], StatusReply], *, endless: str) -> StatusReply:
-    """Wait until the run is done, its last checkpoint has been measured, and all neighbours have
-    it too; returns the status.
+    """Wait until the run has ended and the other members no longer need this node.
 
-    Raises UserError with `endless` if the run has no end."""
+    Returns the last status. Raises UserError with the message `endless` if the run has no end.
+    """
     loop = asyncio.get_running_loop()
     since, seen = loop.time(), -1
     while True:
@@ -30,35 +42,53 @@ async def until_done(status: Callable[[], StatusReply], *, endless: str) -> Stat
         height = reply.checkpoints[-1].height if reply.checkpoints else 0
         if not is_settled(reply, height) or height != seen:
             since, seen = loop.time(), height
-        elif loop.time() - since >= QUIET_S:
+        elif loop.time() - since >= wait_s(reply):
             return reply
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(CHECK_S)
 
 
 def is_settled(reply: StatusReply, height: int) -> bool:
-    """Whether nothing is left to do that this node knows of."""
-    if not reply.run.done or reply.gossip.pending_deltas:
+    """Whether this node has no work left, and its neighbours have the last checkpoint."""
+    if not reply.run.done or reply.gossip.pending_deltas or reply.validation.stage in ("", SCORING):
         return False
     behind = any(p.state == "connected" and p.committed_height < height for p in reply.peers)
-    trains = reply.training.state in ("training", "finished")
-    # A program has left by now.
-    measured = reply.checkpoints[-1].held_out_loss != 0 or not trains or reply.training.by_program
-    return measured and not behind and reply.training.state != "training"
+    return not behind and reply.training.state != "training"
 
 
-def last_words(reply: StatusReply, directory: Path, *, is_text: bool = True) -> Iterator[str]:
-    """What a person wants to know at the end. is_text: whether it is a language model."""
-    yield mesh_state(reply).sentence
+def wait_s(reply: StatusReply) -> float:
+    """Return how long a settled node keeps running."""
+    if reply.validation.stage == COLLECTING:
+        return COLLECT_S
+    # A user program needs time to fetch the final weights. A node that was restarted after the end
+    # needs time to find out whether the mesh has continued without it.
+    is_unsure = reply.training.by_program or not reply.training.steps
+    return LINGER_S if reply.validation.stage == EXCHANGED and not is_unsure else QUIET_S
+
+
+def run_summary(reply: StatusReply, directory: Path, *, is_text: bool = True) -> Iterator[str]:
+    """Yield the lines to print at the end. `is_text` is set for a language model."""
+    best = f" The best checkpoint is {reply.best_height}." if reply.best_height else ""
+    yield f"Training finished.{best}"
+    if warning := overfitting(reply):
+        yield f"Note: {warning}."
+    if validation := validation_state(reply):
+        yield printable(f"Validation: {validation}.")
+    rows = member_rows(reply)
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for name, *values in rows:
+        cells = [name.ljust(widths[0]), *map(str.rjust, values, widths[1:])]
+        yield printable(f"  {'  '.join(cells)}")
     for each in reply.examples:
         yield printable(f"  {each.question}")
-        yield printable(f"    before: {each.before}")
-        yield printable(f"    now:    {each.now}")
-        yield printable(f"    wanted: {each.wanted}")
+        yield printable(f"    before:    {each.before}")
+        yield printable(f"    now:       {each.now}")
+        yield printable(f"    reference: {each.wanted}")
+    if advice := undertrained_advice(reply, directory):
+        yield advice
+    model = directory / (BEST if reply.best_height else "checkpoints")
+    yield f"The model is in {model}, and its model card in {directory / CARD}."
     if reply.training.by_program:
-        yield f"the model is in {directory / 'checkpoints'}"
         return
-    if not is_text:
-        yield printable(metrics_state(reply))
-        yield f"the model is in {directory / BEST}"
-        return
-    yield f"talk to it: shoal chat {directory}; for programs: shoal serve {directory}"
+    yield f"To score it on test data, run `shoal evaluate {directory} --data FILE`."
+    if is_text:
+        yield f"To use it, run `shoal chat {directory}` or `shoal serve {directory}`."

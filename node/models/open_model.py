@@ -10,7 +10,7 @@ import torch
 
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.models.model_files import no_checkpoint, read_configuration
-from shoal.node.settings.node_settings import CONFIG_NAME, load_settings
+from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS, reading
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODEL_WEIGHTS
 from shoal.node.storage.genesis import parse_document
@@ -176,9 +176,12 @@ def own_base(directory: Path, named: Path | None) -> Path | None:
     """
     if named is not None:
         return named
+    settings = own_settings(directory)
+    return Path(settings.train.base) if settings and settings.train.base else None
+
+
+def own_settings(directory: Path) -> Settings | None:
+    """Return the settings of a node directory, or of the node that a checkpoint belongs to."""
     place = directory.resolve()
-    node = next(
-        (each for each in (place, place.parent.parent) if (each / CONFIG_NAME).exists()), None
-    )
-    setting = None if node is None else load_settings(node).train.base
-    return Path(setting) if setting else None
+    nodes = (each for each in (place, place.parent.parent) if (each / CONFIG_NAME).exists())
+    return next(map(load_settings, nodes), None)

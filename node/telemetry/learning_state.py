@@ -1,17 +1,17 @@
-"""What people ask of a run: does it learn, how far is it, and which checkpoint is best? Pure."""
+"""Describes training progress, the loss trend and the best checkpoint. Pure."""
 
 import math
 
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
 
-# How much higher a newer checkpoint's loss is that has forgotten something, in nats per token.
+# A newer checkpoint whose validation loss is this much higher than the best one's is overfitting.
 WORSE = 0.1
-# A change of the training loss by less than this share is none.
+# A training loss that changes by less than this share counts as steady.
 STEADY = 0.01
 
 
 def loss_state(reply: StatusReply) -> str:
-    """This node's training loss and where it is going; "" before the first round."""
+    """Return this node's training loss and its trend, or "" before the first round."""
     training, trend = reply.training, reply.training.trend
     if not 0 < trend.seconds < math.inf:
         return f"loss {training.loss:.3g}" if training.loss else ""
@@ -23,14 +23,14 @@ def loss_state(reply: StatusReply) -> str:
 
 
 def learning_state(reply: StatusReply) -> str:
-    """How far the run is, "" for one without an end."""
+    """Return the progress of the run, or "" if the run has no end."""
     run, training = reply.run, reply.training
     if not run.length:
         return ""
     if run.done:
-        return "done: all text has been learned"
+        return "training finished"
     if training.state != "training":
-        return f"{run.tokens / run.length:.0%} of the run is learned"
+        return f"{run.tokens / run.length:.0%} of the run is complete"
     parts = [f"round {training.round + 1} of about {max(run.rounds, training.round + 1)}"]
     if run.checkpoint_seconds:
         parts.append(f"next checkpoint in about {about(run.checkpoint_seconds)}")
@@ -40,37 +40,41 @@ def learning_state(reply: StatusReply) -> str:
 
 
 def best_state(reply: StatusReply) -> str:
-    """Which checkpoint is best, and which newer one is worse; "" if nobody has measured any."""
-    losses = {each.height: each.held_out_loss for each in reply.checkpoints if each.held_out_loss}
-    best = reply.best_height
-    if not best:
+    """Return which checkpoint is best, or "" if none has been evaluated."""
+    if not reply.best_height:
         return ""
-    measured = f" (held-out loss {losses[best]:.3f})" if best in losses else ""
-    said = f"checkpoint {best} is the best so far{measured}"
-    newest = max(losses, default=0)
-    if newest <= best or best not in losses:
-        return said
-    if losses[newest] < losses[best] + WORSE:
-        # That may be chance, or the other members' text, which counts as much.
-        return said
-    return f"{said}; {newest} has {losses[newest]:.3f}: the text is being learned by heart"
+    best = f"checkpoint {reply.best_height} is the best so far"
+    return "; ".join(filter(None, [best, overfitting(reply)]))
+
+
+def overfitting(reply: StatusReply) -> str:
+    """Return a warning if the newest checkpoint is clearly worse than the best one, or ""."""
+    losses = {each.height: each.held_out_loss for each in reply.checkpoints if each.held_out_loss}
+    best, newest = reply.best_height, max(losses, default=0)
+    # A smaller difference may be chance, or be outweighed by the other members' data.
+    if best not in losses or losses[newest] < losses[best] + WORSE:
+        return ""
+    return (
+        f"the model is overfitting: this node's validation loss rose from {losses[best]:.3f} to "
+        f"{losses[newest]:.3f} at checkpoint {newest}"
+    )
 
 
 def metrics_state(reply: StatusReply) -> str:
-    """What a task or a program has measured besides its loss, and what it has not."""
-    said = [f"{each.name} {each.value:.4g}" for each in reply.training.metrics]
+    """Return this node's metrics other than the loss."""
+    parts = [f"{each.name} {each.value:.4g}" for each in reply.training.metrics]
     if reply.training.by_program and not any(each.held_out_loss for each in reply.checkpoints):
-        said.append("no held-out loss: that takes `measure` in the program")
-    return ", ".join(said)
+        parts.append("no validation loss, because the program has no `measure` function")
+    return ", ".join(parts)
 
 
 def is_untrained(checkpoint: CheckpointReply) -> bool:
-    """Whether it holds the model as it was before the training."""
+    """Whether it still holds the initial weights."""
     return checkpoint.tokens == 0
 
 
 def about(seconds: float) -> str:
-    """A time that is not known better than this."""
+    """Format a rough duration."""
     minutes = round(seconds / 60)
     if seconds < 50:
         return f"{max(10, round(seconds, -1)):.0f} seconds"

@@ -17,6 +17,15 @@ from shoal.node.common.terminal import printable
 from shoal.node.telemetry.learning_state import metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply
+from shoal.node.telemetry.validation_text import (
+    describe_metrics,
+    member_rows,
+    metric_title,
+    metrics_of,
+    undertrained_advice,
+    unit_of,
+    validation_scope,
+)
 
 # One height behind is normal while a checkpoint is being rebuilt.
 BEHIND_HEIGHTS = 2
@@ -81,6 +90,8 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
         "length": told_by.run.length,
         "done": told_by.run.done,
         "loss_before": fmean(before) if before else 0.0,
+        "unit": unit_of(told_by),
+        "validation": _validation(told_by),
         "privacy": _privacy(replies),
         "committed_s": _finite(told_by.consensus.commit_seconds),
         "loss": next((each["loss"] for each in checkpoints if each["loss"]), 0.0),
@@ -167,6 +178,22 @@ def _member(
         "newest": newest,
         "held_by": sum(p.last_sequence >= newest for p in said.values()) + fresh,
         "pending": max([kept, *(p.pending_deltas for p in said.values())]),
+    }
+
+
+def _validation(reply: StatusReply) -> Snapshot | None:
+    """Return the mesh's validation metrics as one node has combined them, or None."""
+    metrics = metrics_of(reply.validation.metrics)
+    if not metrics:
+        return None
+    name, value = next(iter(metrics.items()))
+    return {
+        "name": clean(metric_title(name)),
+        "value": f"{value:.4g}",
+        "metrics": clean(describe_metrics(metrics), TEXT_MAX),
+        "scope": clean(validation_scope(reply), TEXT_MAX),
+        "rows": [[*map(clean, row)] for row in member_rows(reply)],
+        "advice": undertrained_advice(reply),
     }
 
 

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 StatusReply = inspect_pb2.StatusReply
 CheckpointReply = inspect_pb2.Checkpoint
 PeerReply = inspect_pb2.Peer
+MetricReply = inspect_pb2.Metric
 ExampleReply = inspect_pb2.Example
 ExplainReply = inspect_pb2.ExplainReply
 
@@ -53,6 +54,13 @@ STATUSES = Screen(
         "Training.metrics": 16,
         "StatusReply.examples": 10,
         "Example.answers": 8,
+        "StatusReply.scores": 6,
+        "Score.metrics": 17,
+        # The most labels of a classifier.
+        "Score.labels": 4096,
+        "Validation.metrics": 19,
+        "Validation.by_member": 1024,
+        "MemberMetrics.metrics": 19,
     },
     unknown_max=64,
 )

@@ -154,4 +154,4 @@ def test_a_node_with_a_program_stops_when_all_is_learned(tmp_path):
             said = subprocess.check_output(command("run", node, "--until-done"), timeout=240)
         finally:
             program.kill()
-    assert b"done: " in said and b"the model is in" in said
+    assert b"Training finished" in said and b"The model is in" in said

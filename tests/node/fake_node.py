@@ -87,6 +87,21 @@ def example_checkpoint(height: int, **changes: Any) -> inspect_pb2.Checkpoint:
     return checkpoint
 
 
+def example_validation() -> inspect_pb2.Validation:
+    """The final scores of two members of four."""
+
+    def metrics(loss: float, accuracy: float) -> list[inspect_pb2.Metric]:
+        values = {"loss": loss, "accuracy": accuracy}
+        return [inspect_pb2.Metric(name=name, value=value) for name, value in values.items()]
+
+    validation = inspect_pb2.Validation(
+        height=2, full=True, count=400, members=2, mesh_members=4, metrics=metrics(0.5, 0.75)
+    )
+    validation.by_member.add(node_id="ab" * 32, name="node0", count=300, metrics=metrics(0.4, 0.8))
+    validation.by_member.add(node_id="11" * 32, name="node1", count=100, metrics=metrics(0.8, 0.6))
+    return validation
+
+
 def example_explanation() -> inspect_pb2.ExplainReply:
     """A height that waited for its third validator and left one out."""
     life = ("alive", "alive", "alive", "dead")

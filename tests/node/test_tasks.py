@@ -19,10 +19,12 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.membership.create_node import make_mesh
+from shoal.node.models.evaluate import evaluate
 from shoal.node.models.generate import continue_text
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import Genesis, load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
+from shoal.training.installed_tasks import installed_task
 from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
 from testing.mesh import MadeUpTraining, RunningNode, running, until_rebuilt
 from tests.training.example_tasks import DIGITS, DIGITS_TASK, offer
@@ -129,6 +131,9 @@ def test_four_nodes_learn_to_read_digits(tmp_path: Path, monkeypatch: pytest.Mon
     opened = torch.cat([each.detach().flatten() for each in module.parameters()])
     together = trainings[directories[0]].session.evaluate(opened)["accuracy"]
     assert together > 0.8
+    result = evaluate(checkpoint, "builtin:0/4", task=DIGITS_TASK, device=torch.device("cpu"))
+    parts = installed_task(genesis.model_config, DIGITS_TASK).read("builtin:0/4")
+    assert result.score.count == sum(map(len, parts)) and result.score["accuracy"] > 0.8
     assert json.loads((checkpoint / "config.json").read_text())["shoal_task"] == {
         "name": DIGITS_TASK,
         "version": "1",

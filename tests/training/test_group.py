@@ -75,7 +75,7 @@ def test_two_processes_make_the_steps_of_one_and_say_when_one_is_gone(
             assert loss == pytest.approx(loss_of_one, rel=1e-5)
             assert delta == pytest.approx(delta_of_one, abs=1e-6)
             assert max(map(abs, delta)) > 0.01
-        measured = worker.evaluate(np.array([3, -1]))["measured"]
+        measured = worker.evaluate(np.array([3, -1]))["score"]["means"]
         assert measured["loss"] == pytest.approx(0, abs=1e-9)
 
         (other,) = psutil.Process(pid_of(worker.process)).children()
@@ -109,7 +109,7 @@ def test_processes_that_hold_a_part_of_the_base_each_do_what_one_does(tmp_path) 
         assert event["loss"] == pytest.approx(session.run_round(order, delta, lambda: None).loss)
         assert worker.delta(1) == pytest.approx(delta.numpy(), abs=1e-5)
         assert delta.abs().max() > 1e-3
-        measured = worker.evaluate((start - delta).numpy())["measured"]
+        measured = worker.evaluate((start - delta).numpy())["score"]["means"]
         assert measured == pytest.approx(session.evaluate(start - delta), rel=1e-4)
         worker.slots[EVALUATE_IN] = start - delta
         worker.send("batch-losses", tag="1")

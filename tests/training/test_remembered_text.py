@@ -184,4 +184,9 @@ def test_a_session_learns_and_says_what_its_lower_layers_do(tmp_path, data, what
     order = RoundOrder(round=1, steps=30, tokens_done=0, tokens_per_step=0)
     session.run_round(order, torch.empty(session.parameters), lambda: None)
     assert session.evaluate(session.model.flat.clone())["loss"] < before - 0.01
+    cached = session.evaluate(session.model.flat.clone(), full=True)
+    plain = session.evaluate(
+        session.model.flat.clone(), session.read(session._config.data), full=True
+    )
+    assert (cached["loss"], cached.count) == pytest.approx((plain["loss"], plain.count), rel=1e-3)
     assert not [each for each in (tmp_path / "cache").glob("*") if each.is_file()]

@@ -229,7 +229,7 @@ def test_the_training_process_trains_the_example(monkeypatch: pytest.MonkeyPatch
         assert worker.event()["tokens"] == 3200
         accuracies = []
         for weights in (first, first - worker.delta(1)):
-            accuracies.append(worker.evaluate(weights)["measured"]["accuracy"])
+            accuracies.append(worker.evaluate(weights)["score"]["means"]["accuracy"])
         assert accuracies[0] < 0.3 and accuracies[1] > 0.85
     finally:
         worker.close()

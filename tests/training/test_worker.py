@@ -12,6 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from shoal.training.scores import Score
 from shoal.training.tokenizer import ByteTokenizer
 from tests.training.worker_process import (
     EVALUATE_IN,
@@ -87,13 +88,13 @@ class TestRunningWorker:
     def loss_of(self, worker: WorkerProcess, weights: np.ndarray) -> float:
         event = worker.evaluate(weights, tag="checkpoint 3")
         assert (event["event"], event["tag"]) == ("evaluated", "checkpoint 3")
-        return float(event["measured"]["loss"])
+        return float(event["score"]["means"]["loss"])
 
     def test_a_checkpoint_that_is_gone_is_not_measured(
         self, worker: WorkerProcess, tmp_path: Path
     ) -> None:
         worker.send("evaluate", tag="7", weights=str(tmp_path / "model.safetensors"))
-        gone = {"event": "evaluated", "tag": "7", "measured": {}, "seconds": 0.0}
+        gone = {"event": "evaluated", "tag": "7", "score": Score().to_json(), "seconds": 0.0}
         assert worker.event() == gone
 
     def test_two_models_can_be_compared_batch_by_batch(self, worker: WorkerProcess) -> None:

@@ -7,9 +7,10 @@ from typing import Any
 import torch
 
 from shoal.training.column_names import LABEL, NAMES, TEXT
-from shoal.training.kinds.kind import Kind, Tensors, f1_scores, text_of
+from shoal.training.kinds.kind import Kind, Tensors, text_of
 from shoal.training.kinds.media import PICTURES, picture
 from shoal.training.kinds.tables import Columns
+from shoal.training.scores import Score, count_labels
 from shoal.training.task_training import moved
 
 
@@ -31,11 +32,11 @@ class Classifier(Kind):
     def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
         return [*zip(output.logits.argmax(-1).tolist(), tensors["labels"].tolist(), strict=True)]
 
-    def metrics(self, said: Sequence[int], right: Sequence[int]) -> dict[str, float]:
+    def metrics(self, said: Sequence[int], right: Sequence[int]) -> Score:
         found, true = (
             {(self.labels[n], at) for at, n in enumerate(each)} for each in (said, right)
         )
-        return {"accuracy": len(found & true) / len(true), **f1_scores(found, true)}
+        return Score({"accuracy": len(found & true) / len(true)}, labels=count_labels(found, true))
 
     def answer(self, module: Any, given: Any) -> list[dict[str, Any]]:
         scores = module(**moved(self.inputs([given]), module.device)).logits[0].softmax(-1)

@@ -14,6 +14,7 @@ from torch.nn import functional
 from shoal.training.column_names import COMPLETION, NAMES, PROMPT
 from shoal.training.kinds.kind import Kind, Tensors
 from shoal.training.kinds.tables import Columns
+from shoal.training.scores import Score
 from shoal.training.task_training import moved
 
 TEMPERATURE = 0.05
@@ -39,8 +40,10 @@ class Embedder(Kind):
         nearest = _similarities(output, tensors).argmax(-1).tolist()
         return [(found, own) for own, found in enumerate(nearest)]
 
-    def metrics(self, said: Sequence[int], right: Sequence[int]) -> dict[str, float]:
-        return {"accuracy": fmean(one == other for one, other in zip(said, right, strict=True))}
+    def metrics(self, said: Sequence[int], right: Sequence[int]) -> Score:
+        return Score(
+            {"accuracy": fmean(one == other for one, other in zip(said, right, strict=True))}
+        )
 
     def answer(self, module: Any, given: str) -> list[float]:
         tensors = moved(self.tokenized([given]), module.device)

@@ -1,17 +1,16 @@
 """Interface for built-in Transformers tasks: data columns, loss and metrics."""
 
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from statistics import fmean
 from typing import Any, ClassVar
 
 import torch
 
 from shoal.training.conversations import as_seen
 from shoal.training.kinds.tables import Columns
+from shoal.training.scores import Score
 
 # Longer texts are truncated, because attention memory grows quadratically.
 TOKENS_MAX = 512
@@ -78,7 +77,7 @@ class Kind(ABC):
         """Return the prediction and the reference for each example."""
 
     @abstractmethod
-    def metrics(self, said: Sequence[Any], right: Sequence[Any]) -> dict[str, float]:
+    def metrics(self, said: Sequence[Any], right: Sequence[Any]) -> Score:
         """Compute the task's standard metrics from predictions and references."""
 
     @abstractmethod
@@ -112,11 +111,3 @@ def text_of(value: Any) -> str:
         raise ValueError("a text or a label is missing")
     # Tokenizers reject lone surrogates, such as half of an emoji.
     return text.encode(errors="ignore").decode()
-
-
-def f1_scores(said: set[tuple[Any, ...]], right: set[tuple[Any, ...]]) -> dict[str, float]:
-    """Return macro F1 and per-label F1, worst first. Each item is a label and its position."""
-    hits = Counter(each[0] for each in said & right)
-    both = Counter(each[0] for each in (*said, *right))
-    scores = sorted((2 * hits[label] / count, f"f1/{label}") for label, count in both.items())
-    return {"f1": fmean([score for score, _ in scores] or [1.0])} | {n: s for s, n in scores}

@@ -1,9 +1,8 @@
 """Adapt a built-in task to the Task interface, so that a mesh trains it like any other."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from statistics import fmean
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +15,7 @@ from shoal.training.kinds.modules import module_of
 from shoal.training.kinds.remembered import RememberedStates, is_frozen
 from shoal.training.kinds.tables import Pair
 from shoal.training.lora import Lora
+from shoal.training.scores import Score
 from shoal.training.task import Task
 from shoal.training.task_training import TaskModel
 
@@ -54,14 +54,22 @@ class KindTask(Task):
         with self.computed(module, batch) as output:
             return self.kind.loss(output, batch.tensors)
 
-    def evaluate(self, module: Any, batches: Iterable[Batch]) -> Mapping[str, float]:
-        kind, losses, judged = self.kind, [], list[tuple[Any, Any]]()
+    def evaluate(
+        self, module: Any, batches: Iterable[Batch], generated: int | None = None
+    ) -> Score:
+        """Score the batches. Slow tasks make predictions for only the first `generated` examples,
+        by default `kind.answered`."""
+        kind, total, count, pairs = self.kind, 0.0, 0, list[tuple[Any, Any]]()
+        limit = generated or kind.answered
         for batch in batches:
             with self.computed(module, batch) as output:
-                losses.append(float(kind.loss(output, batch.tensors)))
-                if kind.answered is None or len(judged) < kind.answered:
-                    judged += kind.judged(module, output, batch.tensors)
-        return {"loss": fmean(losses), **kind.metrics(*zip(*judged, strict=True))}
+                total += len(batch.given) * float(kind.loss(output, batch.tensors))
+                count += len(batch.given)
+                if limit is None or len(pairs) < limit:
+                    pairs += kind.judged(module, output, batch.tensors)
+        score = kind.metrics(*zip(*pairs, strict=True))
+        means = {"loss": total / count, **score.means}
+        return Score(means, count, score.labels, len(pairs) if len(pairs) < count else 0)
 
     @contextmanager
     def computed(self, module: Any, batch: Batch) -> Iterator[Any]:

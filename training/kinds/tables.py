@@ -64,7 +64,7 @@ class Pairs:
     report: Report = field(default_factory=Report)
 
     def __iter__(self) -> Iterator[Pair]:
-        tables, media = self._files()
+        tables, media = self.files()
         if not tables and not media:
             raise TrainingError(f"{self.source} contains no table and no other examples")
         for path in tables:
@@ -78,7 +78,7 @@ class Pairs:
 
     def are_named(self) -> bool:
         """Return whether a table has a column whose name identifies it as the target."""
-        for path in self._files()[0][:HEAD_ROWS]:
+        for path in self.files()[0][:HEAD_ROWS]:
             try:
                 for rows in self._sheets(path):
                     names = [name for _, row in islice(rows, 1) for name in row]
@@ -88,7 +88,7 @@ class Pairs:
                 continue
         return False
 
-    def _files(self) -> tuple[list[Path], list[Path]]:
+    def files(self) -> tuple[list[Path], list[Path]]:
         """Return the tables, and the image or audio files."""
         where = FileDocuments.of(self.source)
         if where.is_shared:
@@ -103,6 +103,13 @@ class Pairs:
         files = [*filter(where.matches, files_below(where.path))]
         tables = [each for each in files if suffix_of(each) in WITH_ROWS]
         return tables, [each for each in files if each.suffix.lower() in self.columns.media]
+
+    def rows(self, table: Path) -> Iterator[Row]:
+        """Yield the rows of one of the tables, with all their columns."""
+        try:
+            yield from (row for sheet in self._sheets(table) for _, row in sheet)
+        except Unreadable as error:
+            raise TrainingError(f"{table}: {error}") from None
 
     def _sheets(self, path: Path) -> Iterator[Numbered]:
         if path.is_dir():

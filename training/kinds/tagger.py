@@ -12,9 +12,10 @@ from typing import Any
 import torch
 
 from shoal.training.column_names import NAMES, TEXT
-from shoal.training.kinds.kind import Kind, Tensors, f1_scores, text_of
+from shoal.training.kinds.kind import Kind, Tensors, text_of
 from shoal.training.kinds.tables import Columns
 from shoal.training.masking import NOT_ASKED
+from shoal.training.scores import Score, count_labels
 
 OUTSIDE = "O"
 # The number of tokens shared by consecutive chunks of a long text.
@@ -68,12 +69,12 @@ class Tagger(Kind):
         rows = zip(output.logits.argmax(-1), tensors["labels"], strict=True)
         return [(said[right >= 0].tolist(), right[right >= 0].tolist()) for said, right in rows]
 
-    def metrics(self, said: Sequence[list[int]], right: Sequence[list[int]]) -> dict[str, float]:
+    def metrics(self, said: Sequence[list[int]], right: Sequence[list[int]]) -> Score:
         def found(rows: Sequence[list[int]]) -> set[tuple[Any, ...]]:
             named = ([self.labels[number] for number in row] for row in rows)
             return {(*span, row) for row, tags in enumerate(named) for span in spans_of(tags)}
 
-        return f1_scores(found(said), found(right))
+        return Score(labels=count_labels(found(said), found(right)))
 
     def answer(self, module: Any, given: str) -> list[dict[str, Any]]:
         from transformers import pipeline

@@ -8,6 +8,7 @@ from shoal.training.kinds.kind import TOKENS_MAX, Kind, Tensors, text_of
 from shoal.training.kinds.media import SOUNDS, cut_at_pauses, library, sound
 from shoal.training.kinds.tables import Columns
 from shoal.training.masking import NOT_ASKED
+from shoal.training.scores import Score
 from shoal.training.task_training import moved
 
 # The longest audio that is transcribed. Training examples must fit the model's window.
@@ -47,12 +48,10 @@ class TextToText(Writer):
     def encode(self, given: Sequence[str], wanted: Sequence[str]) -> Tensors:
         return {**self.tokenized(given), "labels": _asked(self.tokenized(text_target=list(wanted)))}
 
-    def metrics(self, said: Sequence[str], right: Sequence[str]) -> dict[str, float]:
+    def metrics(self, said: Sequence[str], right: Sequence[str]) -> Score:
         scores = library("sacrebleu")
-        return {
-            "chrf": scores.corpus_chrf(said, [right]).score,
-            "bleu": scores.corpus_bleu(said, [right]).score,
-        }
+        chrf = scores.corpus_chrf(said, [right]).score
+        return Score({"chrf": chrf, "bleu": scores.corpus_bleu(said, [right]).score})
 
     def answer(self, module: Any, given: str) -> list[dict[str, str]]:
         most = min(TOKENS_MAX, self.config.get("max_position_embeddings", TOKENS_MAX))
@@ -94,10 +93,10 @@ class SpeechToText(Writer):
             hear([*map(self._sound, given)], sampling_rate=hear.sampling_rate, return_tensors="pt")
         )
 
-    def metrics(self, said: Sequence[str], right: Sequence[str]) -> dict[str, float]:
+    def metrics(self, said: Sequence[str], right: Sequence[str]) -> Score:
         scores, plain = library("jiwer"), self.processor.tokenizer.basic_normalize
         texts = [[*map(plain, each)] for each in (right, said)]
-        return {"wer": scores.wer(*texts), "cer": scores.cer(*texts)}
+        return Score({"wer": scores.wer(*texts), "cer": scores.cer(*texts)})
 
     def answer(self, module: Any, given: bytes) -> dict[str, str]:
         hear, texts = self.processor.feature_extractor, []

@@ -62,7 +62,7 @@ function show({ mesh, entries, has_model: hasModel }) {
 }
 
 function draw(mesh) {
-  const parts = [drawGlance, drawLoss, drawQuestions, drawMembers, drawGraph];
+  const parts = [drawGlance, drawLoss, drawValidation, drawQuestions, drawMembers, drawGraph];
   if (byId("details").open) parts.push(drawProtocol, drawLinks, drawFlight, drawTraffic, drawCheckpoints);
   for (const part of parts) part(mesh);
 }
@@ -77,11 +77,14 @@ function drawGlance(mesh) {
   const rate = sum(mesh.members, "tokens_per_second");
   const speed = rate && `${count(rate)} a second`;
   const said = (...parts) => parts.filter(Boolean).join("; ");
+  const before = mesh.loss_before && `${loss(mesh.loss_before)} before training`;
   const tiles = [
     mesh.length
-      ? ["Learned", `${Math.min(100, Math.floor((100 * mesh.tokens) / mesh.length))} %`, said(`of ${count(mesh.length)} tokens`, speed)]
-      : ["Learned", count(mesh.tokens), said("tokens", speed)],
-    ["Held-out loss", loss(mesh.loss), said(measured && `checkpoint ${measured.height}`, mesh.loss_before && `${loss(mesh.loss_before)} before`)],
+      ? ["Progress", `${Math.min(100, Math.floor((100 * mesh.tokens) / mesh.length))} %`, said(`of ${count(mesh.length)} ${mesh.unit}`, speed)]
+      : ["Progress", count(mesh.tokens), said(mesh.unit, speed)],
+    mesh.validation
+      ? [`Validation ${mesh.validation.name}`, mesh.validation.value, said(mesh.validation.scope, mesh.validation.name === "loss" && before)]
+      : ["Validation loss", loss(mesh.loss), said(measured && `checkpoint ${measured.height}`, before)],
     ["Checkpoint", mesh.height || "–", said(age, mesh.best && `the best is ${mesh.best}`)],
     ["Members alive", `${alive} of ${mesh.members.length}`, "as the others see them", alive < mesh.members.length && mesh.state.tone],
   ];
@@ -91,6 +94,23 @@ function drawGlance(mesh) {
     tiles.push(["Privacy spent", `${epsilon.toFixed(2)} of ${limit}`, meaning, !left && "bad"]);
   }
   drawTiles(byId("tiles"), tiles);
+}
+
+function drawValidation({ validation }) {
+  byId("validation").hidden = !validation;
+  if (!validation) return;
+  say(byId("validated"), `${validation.metrics} for ${validation.scope}.`);
+  say(byId("advice"), validation.advice);
+  const [names = [], ...members] = validation.rows;
+  byId("by-member").hidden = !members.length;
+  keyed(byId("by-member").querySelector("thead tr"), names, (name) => name, (name) => {
+    const head = say(html("th", name === names[0] ? "" : "n"), name);
+    head.scope = "col";
+    return head;
+  }, () => {});
+  // Names need not be unique, and the columns can change.
+  rows(byId("by-member"), [...members.entries()], ([index]) => `${index} ${names}`, ([, [name, ...values]]) =>
+    [name, ...values.map((text) => ({ text, kind: "n" }))]);
 }
 
 function drawProtocol(mesh) {
@@ -126,6 +146,7 @@ function inOrder(members) {
 }
 
 function drawMembers(mesh) {
+  for (const each of document.querySelectorAll(".unit")) say(each, each.textContent.replace(/tokens|examples/, mesh.unit));
   const names = namesOf(mesh);
   const work = sum(mesh.members, "tokens") || 1;
   const most = Math.max(1, ...mesh.members.map((member) => member.tokens));

@@ -41,9 +41,7 @@ def test_where_few_are_measured_the_newest_is_used_until_it_is_worse(
         best = BestCheckpoint(
             me=b"me",
             directory=tmp_path,
-            links=None,  # type: ignore[arg-type]
             remember=lambda name, value: asyncio.sleep(0),
-            may_ask=False,
             measures_all=lambda: measures_all,
         )
         named = []

@@ -10,11 +10,12 @@ import torch
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.node.daemon.evaluation import EVALUATION_REST, Evaluation
+from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round import RoundFacts
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS, write_model
+from shoal.training.scores import Score
 from shoal.training.weights_file import read_checkpoint
 
 SIZE = 5
@@ -35,55 +36,57 @@ class Trainer:
         read_checkpoint(weights, found)
         assert found.tolist() == [int(tag)] * SIZE
         self.measured.append(tag)
-        return Evaluated({"loss": 2.5}, self.seconds)
+        return Evaluated(Score({"loss": 2.5}), self.seconds)
 
 
-async def measured_heights(
-    seconds: float, *, pause: float, state: str, rests: bool, place: Path
-) -> list[str]:
-    """Which of three checkpoints, `pause` seconds apart, are measured, where one takes so long."""
+async def measured_heights(seconds, *, state, has_end, place, pause=0.01):
+    """Which of 8 checkpoints, `pause` seconds apart, are scored if one evaluation takes so long."""
     facts, trainer = RoundFacts(state=state), Trainer(seconds)
     found: dict[int, float] = {}
 
-    async def note(height: int, loss: float) -> None:
-        found[height] = loss
+    async def note(height: int, score: Score) -> None:
+        found[height] = score["loss"]
 
-    questions = Questions(lambda name, value: asyncio.sleep(0))
     evaluation = Evaluation(
-        facts, lambda row: None, found=note, rests=lambda: rests, questions=questions
+        facts,
+        lambda row: None,
+        found=note,
+        progress=lambda: height / 8 if has_end else None,
+        questions=Questions(lambda name, value: asyncio.sleep(0)),
     )
-    for height in (1, 2, 3):
+    for height in range(1, 9):
         directory = place / str(height)
         directory.mkdir()
         values = np.full(SIZE, height << 10, np.int32)
         write_model(directory / MODEL_WEIGHTS, Anchor(SCHEMA, values), height, bytes(32))
         evaluation.soon(trainer, height, directory)  # type: ignore[arg-type]
         await asyncio.sleep(pause)
+        if height == 5:
+            # The pause after a slow evaluation ends here, and later ones cause none.
+            evaluation._rest_until = 0.0
+            trainer.seconds *= has_end
     await evaluation.close()
     assert facts.evaluations == found == {int(tag): 2.5 for tag in trainer.measured}
-    return trainer.measured
+    return [*found]
 
 
-PAUSE = 0.05
+ALL = [*range(1, 9)]
 
 
 @pytest.mark.parametrize(
-    ("seconds", "state", "rests", "expected"),
+    ("seconds", "state", "has_end", "expected"),
     [
-        # As long as the pauses last, or longer: the next ones go without.
-        (10 * PAUSE / EVALUATION_REST, "training", True, ["1"]),
-        # So quick that nobody notices: every one.
-        (0.0, "training", True, ["1", "2", "3"]),
-        # Nothing is kept from training: every one, and so the last.
-        (10 * PAUSE / EVALUATION_REST, "finished", True, ["1", "2", "3"]),
-        # The best one of a run that ends is to be found.
-        (10 * PAUSE / EVALUATION_REST, "training", False, ["1", "2", "3"]),
+        # After a pause of five checkpoints, members meet at a multiple of eight.
+        (10.0, "training", False, [1, 8]),
+        (0.0, "training", False, ALL),
+        (10.0, "finished", False, ALL),
+        # A run with an end scores at least one checkpoint in each quarter.
+        (10.0, "training", True, [1, 2, 4, 6, 8]),
+        (0.1, "training", True, ALL),
     ],
 )
-def test_measuring_takes_a_fiftieth_of_the_training_time_at_most(
-    tmp_path: Path, seconds: float, state: str, rests: bool, expected: list[str]
-) -> None:
-    found = measured_heights(seconds, pause=PAUSE, state=state, rests=rests, place=tmp_path)
+def test_slow_evaluations_skip_checkpoints(tmp_path, seconds, state, has_end, expected) -> None:
+    found = measured_heights(seconds, state=state, has_end=has_end, place=tmp_path)
     assert asyncio.run(found) == expected
 
 
@@ -102,7 +105,7 @@ def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_
             await may_answer.acquire()
             self.busy = False
             self.measured.append(tag)
-            return Evaluated({"loss": 2.5}, self.seconds)
+            return Evaluated(Score({"loss": 2.5}), self.seconds)
 
     async def story() -> None:
         trainer: Any = Slow(0.0)
@@ -110,8 +113,8 @@ def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_
         evaluation = Evaluation(
             RoundFacts(),
             lambda row: None,
-            found=lambda height, loss: asyncio.sleep(0),
-            rests=lambda: False,
+            found=lambda height, score: asyncio.sleep(0),
+            progress=lambda: 0.0,
             questions=nothing,
         )
         evaluation.soon(trainer, 1, tmp_path)

@@ -23,6 +23,7 @@ from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.spot_checks import CutDelta, read, with_all_of, without
 from shoal.node.daemon.trainer import BatchLosses, Evaluated
 from shoal.node.settings.node_settings import load_settings
+from shoal.training.scores import Score
 from testing import mesh
 from testing.mesh import MadeUpTraining, RunningNode, found_mesh, until, until_rebuilt
 from tests.gossip.builders import MESH, SCHEMA, epoch, hashed_anchor, hashed_delta, member
@@ -61,7 +62,7 @@ class Parabola(MadeUpTraining):
     async def evaluate(self, tag: str, weights: Path) -> Evaluated:
         await super().evaluate(tag, weights)
         losses = self._losses()
-        return Evaluated({"loss": sum(losses) / len(losses)}, 0.0)
+        return Evaluated(Score({"loss": sum(losses) / len(losses)}), 0.0)
 
     async def batch_losses(self, tag: str) -> BatchLosses:
         self.checks += 1

@@ -7,7 +7,7 @@ import pytest
 
 from shoal.node.common.errors import UserError
 from shoal.node.daemon import until_done
-from tests.node.fake_node import example_checkpoint, example_reply
+from tests.node.fake_node import example_checkpoint, example_reply, example_validation
 
 
 def at_the_end():
@@ -15,6 +15,7 @@ def at_the_end():
     reply.run.length, reply.run.done = 1000, True
     reply.gossip.pending_deltas, reply.training.state = 0, "finished"
     reply.peers[0].committed_height = 2
+    reply.validation.stage, reply.training.steps = "collected", 100
     return reply
 
 
@@ -22,15 +23,24 @@ def test_it_waits_for_the_last_checkpoint_its_measurement_and_the_neighbours() -
     assert until_done.is_settled(at_the_end(), 2)
     behind, unmeasured, working = at_the_end(), at_the_end(), at_the_end()
     behind.peers[0].committed_height = 1
-    unmeasured.checkpoints[-1].held_out_loss = 0
+    unmeasured.validation.stage = "scoring"
     working.training.state = "training"
     assert not any(until_done.is_settled(each, 2) for each in (behind, unmeasured, working))
-    unmeasured.training.state = "does not train"
-    assert until_done.is_settled(unmeasured, 2), "who has no text has nothing to measure"
+
+
+def test_it_waits_only_as_long_as_other_members_may_need_it() -> None:
+    reply = at_the_end()
+    assert until_done.wait_s(reply) == until_done.QUIET_S
+    reply.validation.stage = "collecting"
+    assert until_done.wait_s(reply) == until_done.COLLECT_S
+    reply.validation.stage = "exchanged"
+    assert until_done.wait_s(reply) == until_done.LINGER_S
+    reply.training.steps = 0
+    assert until_done.wait_s(reply) == until_done.QUIET_S, "it may have missed newer checkpoints"
 
 
 def test_it_returns_after_some_quiet_and_not_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(until_done, "LOOK_S", 0.001)
+    monkeypatch.setattr(until_done, "CHECK_S", 0.001)
     monkeypatch.setattr(until_done, "QUIET_S", 0.02)
     replies = [at_the_end() for _ in range(3)]
     replies[1].checkpoints.append(example_checkpoint(3))
@@ -45,9 +55,20 @@ def test_it_returns_after_some_quiet_and_not_before(monkeypatch: pytest.MonkeyPa
         asyncio.run(until_done.until_done(example_reply, endless="no end"))
 
 
-def test_the_last_words_are_the_answers_and_the_way_to_more() -> None:
+def test_the_summary_has_the_metrics_the_answers_and_the_next_commands() -> None:
     reply = at_the_end()
     reply.examples.add(question="Where?", before="Nowhere.", now="Here.", wanted="Here.")
-    text = "\n".join(until_done.last_words(reply, Path("runs/chat/node0")))
-    assert text.startswith("done: all text has been learned")
-    assert "now:    Here." in text and "shoal chat runs/chat/node0" in text
+    reply.validation.MergeFrom(example_validation())
+    text = "\n".join(until_done.run_summary(reply, Path("runs/chat/node0")))
+    assert text.startswith("Training finished.")
+    assert "accuracy 0.75, loss 0.5 for checkpoint 2 on 400 validation tokens from 2 of 4" in text
+    assert "  member  tokens  accuracy  loss\n  node0      300       0.8   0.4\n" in text
+    assert "now:       Here." in text and "shoal chat runs/chat/node0" in text
+    assert "--epochs" not in text
+
+
+def test_a_run_that_ended_too_early_says_how_to_continue() -> None:
+    reply = at_the_end()
+    reply.validation.loss_drop, reply.run.epochs = 0.2, 2.5
+    text = "\n".join(until_done.run_summary(reply, Path("node0")))
+    assert "by 20%" in text and "`shoal run node0 --epochs 5 --until-done`" in text

@@ -38,7 +38,7 @@ def test_the_end_is_no_fault_even_when_everybody_has_gone_home() -> None:
     reply.consensus.commit_seconds = 1e5
     del reply.peers[:]
     reply.best_height = 2
-    told = "done: all text has been learned; checkpoint 2 is the best so far (held-out loss 2.600)"
+    told = "training finished; checkpoint 2 is the best so far"
     assert mesh_state(reply) == (True, told, "good")
 
 
@@ -46,10 +46,10 @@ def test_a_newer_checkpoint_that_is_worse_is_called_so() -> None:
     reply = in_a_run()
     reply.checkpoints.append(example_checkpoint(3, held_out_loss=4.77))
     reply.best_height = 2
-    told = "checkpoint 2 is the best so far (held-out loss 2.600); 3 has 4.770"
-    assert best_state(reply) == f"{told}: the text is being learned by heart"
+    assert best_state(reply).startswith("checkpoint 2 is the best so far; the model is overfitting")
+    assert best_state(reply).endswith("rose from 2.600 to 4.770 at checkpoint 3")
     reply.checkpoints.append(example_checkpoint(4, held_out_loss=2.5))
-    assert best_state(reply) == "checkpoint 2 is the best so far (held-out loss 2.600)"
+    assert best_state(reply) == "checkpoint 2 is the best so far"
 
 
 def test_a_checkpoint_without_any_learned_delta_is_the_model_as_it_was() -> None:
@@ -74,7 +74,7 @@ def test_a_programs_metrics_are_shown_and_what_it_does_not_measure():
     assert metrics_state(reply) == ""
     reply.training.by_program = True
     reply.training.metrics.add(name="accuracy", value=0.91234)
-    assert metrics_state(reply).startswith("accuracy 0.9123, no held-out loss")
+    assert metrics_state(reply).startswith("accuracy 0.9123, no validation loss")
     reply.checkpoints.add(held_out_loss=0.5)
     assert metrics_state(reply) == "accuracy 0.9123"
 

@@ -1,0 +1,63 @@
+"""`shoal evaluate`: score a checkpoint on a data file."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from shoal.node.commands.options import AsJson, Device, answer
+from shoal.node.common.progress import progress_bar
+
+
+def evaluate(
+    checkpoint: Annotated[
+        Path,
+        typer.Argument(
+            help="A checkpoint, a transformers model, or a node directory for its best checkpoint."
+        ),
+    ],
+    data: Annotated[
+        str, typer.Option(metavar="FILE", help="The test data, in any format that --data accepts.")
+    ],
+    base: Annotated[
+        Path | None, typer.Option(help="Base model directory for a checkpoint of LoRA adapters.")
+    ] = None,
+    task: Annotated[
+        str | None,
+        typer.Option(
+            help="Needed only if the checkpoint does not determine it: a built-in task such as "
+            "text2text-generation, or module:Class to import a user task."
+        ),
+    ] = None,
+    sequence: Annotated[
+        int | None,
+        typer.Option(
+            min=2,
+            help="Sequence length for a language model. Default: the node's training length, or "
+            "512 without a node.",
+        ),
+    ] = None,
+    device: Device = None,
+    as_json: AsJson = False,
+) -> None:
+    """Evaluate a checkpoint on a data file.
+
+    Scores every example in the file, and prints the sample size, the loss and the task's metrics.
+    A chat model is scored on the tokens of the answers.
+
+    Example: shoal evaluate runs/mesh/node0 --data test.csv
+    """
+    from shoal.node.storage.checkpoint_dirs import reading
+
+    with reading(checkpoint) as chosen, progress_bar("loading"):
+        from shoal.node.models.evaluate import evaluate as score
+        from shoal.training.device import pick_device
+
+        where = pick_device(device or "auto")
+        result = score(chosen, data, base=base, task=task, sequence=sequence, device=where)
+    answer(result.as_plain(), result.lines(), as_json=as_json)
+
+
+def register(app: typer.Typer) -> None:
+    """Add this command to the command line."""
+    app.command()(evaluate)

@@ -1,0 +1,143 @@
+"""The validation scores that members report to each other, and the checks on them.
+
+A peer's score is only its own claim. It is bounded and must be consistent, and it is only ever
+displayed: it affects neither training nor consensus.
+"""
+
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from shoal.node.common.errors import PeerError
+from shoal.node.storage.genesis import Genesis
+from shoal.node.telemetry.run_events import other_metrics
+from shoal.proto import inspect_pb2
+from shoal.training.scores import LabelCounts, Score
+
+# A member keeps its newest scores only. Together they are the limit in status_client.py.
+SAMPLED_KEPT, FULL_KEPT = 4, 2
+# Far above what a full evaluation covers, because `train.eval_batches` can ask for more.
+EXAMPLES_MAX, TOKENS_MAX = 1 << 17, 1 << 22
+ENTITIES_PER_EXAMPLE_MAX = 512
+VALUE_MAX = 1e12
+
+
+class ScoreKey(NamedTuple):
+    """Which checkpoint was scored, and whether on all validation data or on the usual sample."""
+
+    height: int
+    full: bool
+
+
+class MemberScores:
+    """The newest scores of this node and of the members that it has asked."""
+
+    def __init__(self, me: bytes, genesis: Genesis) -> None:
+        self._me, self._labels = me, _label_names(genesis)
+        self._count_max = TOKENS_MAX if genesis.is_text else EXAMPLES_MAX
+        self._is_builtin = bool(genesis.kind)
+        self._scores: dict[bytes, dict[ScoreKey, Score]] = {}
+        # Increases with every change.
+        self.version = 0
+
+    def add_own(self, key: ScoreKey, score: Score) -> None:
+        """Record a score of this node."""
+        self._add(self._me, {key: replace(score, means=_bounded(score.means))})
+
+    def add_reported(self, peer: bytes, messages: Iterable[inspect_pb2.Score]) -> None:
+        """Record a peer's scores; raises PeerError and records none if one is invalid."""
+        self._add(peer, {ScoreKey(each.height, each.full): self._read(each) for each in messages})
+
+    def has(self, member: bytes, key: ScoreKey) -> bool:
+        """Whether this score of a member is known."""
+        return key in self._scores.get(member, ())
+
+    def by_checkpoint(self, members: Collection[bytes]) -> dict[ScoreKey, dict[bytes, Score]]:
+        """Return the scores of these members, grouped by their key."""
+        groups: dict[ScoreKey, dict[bytes, Score]] = {}
+        for member in sorted(self._scores.keys() & members):
+            for key, score in self._scores[member].items():
+                groups.setdefault(key, {})[member] = score
+        return groups
+
+    def own_messages(self) -> list[inspect_pb2.Score]:
+        """Return this node's scores as it reports them to other members."""
+        numbers = {name: number for number, name in enumerate(self._labels)}
+        return [
+            inspect_pb2.Score(
+                height=key.height,
+                full=key.full,
+                count=score.count,
+                generated=score.generated,
+                metrics=metric_messages(score.means),
+                labels=[
+                    inspect_pb2.LabelCounts(label=numbers[name], **counts._asdict())
+                    for name, counts in score.labels.items()
+                ],
+            )
+            for key, score in self._scores.get(self._me, {}).items()
+        ]
+
+    def to_bytes(self) -> bytes:
+        """Encode the full scores, which a restarted node should neither lose nor compute again."""
+        rows = [
+            (member.hex(), key.height, score.to_json())
+            for member, scores in self._scores.items()
+            for key, score in scores.items()
+            if key.full
+        ]
+        return json.dumps(rows).encode()
+
+    def restore(self, stored: bytes | None) -> None:
+        """Load what `to_bytes` returned before this start."""
+        for member, height, score in json.loads(stored or b"[]"):
+            self._add(bytes.fromhex(member), {ScoreKey(height, True): Score.from_json(score)})
+
+    def _add(self, member: bytes, new: Mapping[ScoreKey, Score]) -> None:
+        known = self._scores.get(member, {})
+        scores = {**new, **known}
+        sampled = sorted(each for each in scores if not each.full)[-SAMPLED_KEPT:]
+        full = sorted(each for each in scores if each.full)[-FULL_KEPT:]
+        self._scores[member] = {each: scores[each] for each in (*sampled, *full)}
+        self.version += self._scores[member].keys() != known.keys()
+
+    def _read(self, message: inspect_pb2.Score) -> Score:
+        means = {each.name: each.value for each in message.metrics}
+        if "loss" not in means or means != _bounded(means):
+            raise PeerError("bad-score", "a metric is missing, misnamed or out of range")
+        if self._is_builtin and not 0 <= means.get("accuracy", 0) <= 1:
+            raise PeerError("bad-score", "the accuracy is not between 0 and 1")
+        if not message.generated <= message.count <= self._count_max:
+            raise PeerError("bad-score", f"a sample size of {message.count}")
+        labels = {}
+        for each in message.labels:
+            low, high = sorted((each.predicted, each.references))
+            is_possible = (
+                each.correct <= low and 0 < high <= ENTITIES_PER_EXAMPLE_MAX * message.count
+            )
+            if each.label >= len(self._labels) or not is_possible:
+                raise PeerError("bad-score", f"impossible counts for label {each.label}")
+            counts = LabelCounts(each.correct, each.predicted, each.references)
+            labels[self._labels[each.label]] = counts
+        return Score(means, message.count, labels, message.generated)
+
+
+def metric_messages(metrics: Mapping[str, float]) -> list[inspect_pb2.Metric]:
+    """Return metrics as messages."""
+    return [inspect_pb2.Metric(name=name, value=value) for name, value in metrics.items()]
+
+
+def _bounded(means: Mapping[str, float]) -> dict[str, float]:
+    """Return the metrics that may be reported. The comparison also drops NaN."""
+    named = {"loss": means["loss"], **other_metrics(means)}
+    return {name: value for name, value in named.items() if abs(value) <= VALUE_MAX}
+
+
+def _label_names(genesis: Genesis) -> Sequence[str]:
+    """Return the labels by number. For NER, a tag such as B-DRUG stands for the entity type."""
+    by_number = genesis.model_config.get("id2label", {}) if genesis.kind else {}
+    names = [str(by_number[number]) for number in sorted(by_number, key=int)]
+    if genesis.kind == "token-classification":
+        return [name.removeprefix("B-") for name in names]
+    return names

@@ -1,0 +1,299 @@
+"""The validation metrics of the whole mesh, for one checkpoint.
+
+During training, members score checkpoints on a small sample (evaluation.py) and fetch each other's
+scores. When the run ends, each member also scores the last checkpoint on all of its validation
+data, and then the best checkpoint if that is an earlier one. In a mesh with differential privacy or
+secure aggregation no score leaves its node, so each node shows only its own.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from statistics import fmean
+from typing import NamedTuple
+
+import structlog
+
+from shoal.node.common.errors import PeerError, UnreachableError
+from shoal.node.daemon.best_checkpoint import NEAR, Losses
+from shoal.node.daemon.evaluation import Evaluation
+from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
+from shoal.node.daemon.status import NodeState
+from shoal.node.daemon.trainer import TrainingFailed
+from shoal.node.storage.checkpoints import model_file
+from shoal.node.telemetry.mesh_view import clean
+from shoal.node.telemetry.run_events import Row
+from shoal.node.telemetry.status_client import StatusReply, ask_status
+from shoal.node.telemetry.validation_text import COLLECTED, COLLECTING, EXCHANGED, SCORING
+from shoal.proto import inspect_pb2
+from shoal.training.scores import Score, combine
+
+log = structlog.get_logger()
+
+TICK_S = 0.5
+# Peers are asked at this interval, and at every tick at the end of a run. Both stop this long after
+# the last checkpoint or score.
+ASK_S, ASK_FOR_S = 5.0, 120.0
+# A peer that still trains may cause another checkpoint, so the full evaluation waits this long.
+STRAGGLER_S = 15.0
+# The loss is falling fast if it dropped by this share during about the last quarter of the run.
+FAST_DROP, LAST_PART = 0.05, 0.25
+MEMBERS_SHOWN = 1024
+# The database key of the full scores.
+STORED = "validation scores"
+
+
+class PeerProgress(NamedTuple):
+    """What a peer's last status says about the end of the run."""
+
+    height: int = 0
+    stage: str = ""
+    is_training: bool = False
+    # Older versions, user programs and members without training report no full scores.
+    will_score: bool = True
+
+    @classmethod
+    def of(cls, reply: StatusReply) -> "PeerProgress":
+        """Read it from a status."""
+        training = reply.training
+        can_score = bool(training.unit and training.shard_tokens) and not training.by_program
+        return cls(
+            height=max((each.height for each in reply.checkpoints), default=0),
+            stage=reply.validation.stage,
+            is_training=training.state == "training",
+            will_score=can_score and not training.state.startswith("failed"),
+        )
+
+    def has_collected(self, height: int) -> bool:
+        """Whether it has all the final scores that it expects for a run that ends at `height`."""
+        return self.height == height and self.stage in (COLLECTED, EXCHANGED)
+
+
+def shown_checkpoint(
+    groups: Mapping[ScoreKey, Mapping[bytes, Score]], *, newest: int, best: int, has_ended: bool
+) -> ScoreKey | None:
+    """Choose the scores to show: full ones at the end, then those that cover the most members."""
+    full = [each for each in groups if each.full and each.height in (best, newest) and has_ended]
+    sampled = [each for each in groups if not each.full and each.height <= newest]
+    return max(
+        full or sampled,
+        key=lambda each: (len(groups[each]), each.full and each.height == best, each.height),
+        default=None,
+    )
+
+
+def recent_drop(losses: Losses, tokens: Mapping[int, int], last: int) -> float:
+    """Return the share by which the loss fell near the end of the run if it fell fast, or else 0.
+
+    Args:
+        losses: The losses on each member's fixed sample, so both checkpoints see the same examples.
+        tokens: How much the mesh had trained at each height.
+    """
+    earlier = [height for height in losses.keys() & tokens.keys() if 0 < height < last]
+    if last not in losses or not earlier:
+        return 0.0
+    then = min(earlier, key=lambda height: abs(tokens[height] - (1 - LAST_PART) * tokens[last]))
+    if not (members := losses[then].keys() & losses[last].keys()):
+        return 0.0
+    before, after = (fmean(losses[height][each] for each in members) for height in (then, last))
+    is_fast = before > 0 and before - after >= max(NEAR, FAST_DROP * before)
+    return 1 - after / before if is_fast else 0.0
+
+
+class MeshValidation:
+    """Exchanges scores with peers, runs the full evaluation, and updates `state.validation`."""
+
+    def __init__(
+        self,
+        state: NodeState,
+        tell: Callable[[Row], None],
+        remember: Callable[[str, bytes], Awaitable[None]],
+    ) -> None:
+        self._state, self._remember = state, remember
+        self.evaluation = Evaluation(
+            state.facts,
+            tell,
+            found=self._sampled,
+            progress=lambda: state.model.terms.tokens / n if (n := state.run_tokens()) else None,
+            questions=state.questions,
+        )
+        self.scores = MemberScores(state.node_id, state.genesis)
+        self._shares = state.genesis.privacy is None
+        self._peers: dict[bytes, PeerProgress] = {}
+        self._asked_at = self._news_at = self._training_at = 0.0
+        self._summarised: tuple[object, ...] = ()
+
+    def news(self) -> None:
+        """Note that there is a new checkpoint or score, which peers will have scores for too."""
+        self._news_at = asyncio.get_running_loop().time()
+
+    async def _sampled(self, height: int, score: Score) -> None:
+        self.news()
+        if height:
+            self.scores.add_own(ScoreKey(height, False), score)
+        await self._state.best.found(height, score["loss"])
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        while True:
+            last, now = self._last_height(), asyncio.get_running_loop().time()
+            if not last:
+                self._training_at = now
+            if self._shares and self._should_ask(self._stage(last), now):
+                await self._ask_peers()
+            last = self._last_height()
+            self._summarise()
+            if last and (height := self._unscored(last)):
+                with suppress(TrainingFailed):
+                    await self._score_fully(height, last)
+                self._summarise()
+            await asyncio.sleep(TICK_S)
+
+    def _should_ask(self, stage: str, now: float) -> bool:
+        is_recent = now < self._news_at + ASK_FOR_S
+        if is_recent and stage not in ("", EXCHANGED):
+            return True
+        return (is_recent or stage == COLLECTING) and now >= self._asked_at + ASK_S
+
+    def _last_height(self) -> int:
+        """Return the height of the run's last checkpoint, or 0 while training goes on."""
+        state, model = self._state, self._state.model
+        is_done = 0 < state.run_tokens() <= model.terms.tokens
+        # A private run has no agreed end. Each member stops when its budget or rounds are used up.
+        is_spent = not self._shares and state.facts.state == "finished"
+        if not (is_done or is_spent) or state.facts.state == "training" or model.index.pending():
+            return 0
+        return model.height if self._directory(model.height).is_dir() else 0
+
+    def _directory(self, height: int) -> Path:
+        return self._state.settings.node.directory / "checkpoints" / str(height)
+
+    def _wanted(self, last: int) -> list[int]:
+        """Return the heights to score in full. The best one is known once all scored the last."""
+        best = self._state.best.height
+        return [last] if not best or best == last or self._awaited(last, last) else [last, best]
+
+    def _unscored(self, last: int) -> int:
+        """Return a height that this node still has to score in full, or 0."""
+        state, train = self._state, self._state.settings.train
+        if not train.enabled or train.program or state.facts.state.startswith("failed"):
+            return 0
+        missing = (h for h in self._wanted(last) if not self._has_full(state.node_id, h))
+        return next((height for height in missing if self._directory(height).is_dir()), 0)
+
+    def _has_full(self, member: bytes, height: int) -> bool:
+        return self.scores.has(member, ScoreKey(height, True))
+
+    def _progress(self) -> dict[bytes, PeerProgress]:
+        """Return the progress of the connected peers that scores are exchanged with."""
+        peers = self._state.links.connected if self._shares else ()
+        return {peer: self._peers.get(peer, PeerProgress()) for peer in peers}
+
+    def _awaited(self, height: int, last: int) -> bool:
+        """Whether a connected peer is still to report its full score of a checkpoint."""
+        return any(
+            each.will_score and not each.has_collected(last) and not self._has_full(peer, height)
+            for peer, each in self._progress().items()
+        )
+
+    def _stage(self, last: int) -> str:
+        if not last:
+            return ""
+        if self._unscored(last):
+            return SCORING
+        if any(self._awaited(height, last) for height in self._wanted(last)):
+            return COLLECTING
+        progress, state = self._progress(), self._state
+        # A member that has reported its score and disconnected has stopped.
+        absent = state.member.replica.ledger.members.keys() - progress.keys() - {state.node_id}
+        is_exchanged = all(each.has_collected(last) for each in progress.values()) and all(
+            self._has_full(member, last) for member in absent
+        )
+        return EXCHANGED if is_exchanged else COLLECTED
+
+    async def _score_fully(self, height: int, last: int) -> None:
+        state, now = self._state, asyncio.get_running_loop().time()
+        # Without an end of the run, only a pause shows that no further checkpoint is coming.
+        may_continue = not state.run_tokens() or any(
+            each.is_training for each in self._progress().values()
+        )
+        if may_continue and now < self._training_at + STRAGGLER_S:
+            return
+        if state.trainer is None or state.facts.state != "finished":
+            return
+        if last not in state.facts.evaluations:
+            # The sample comes first, because it decides which checkpoint is the best.
+            if self.evaluation.is_idle:
+                self.evaluation.soon(state.trainer, last, self._directory(last))
+            return
+        weights = model_file(self._directory(height))
+        found = await state.trainer.evaluate(f"{height} in full", weights, full=True)
+        if found.measured:
+            self.scores.add_own(ScoreKey(height, True), found.measured)
+            self.news()
+            await self._remember(STORED, self.scores.to_bytes())
+
+    async def _ask_peers(self) -> None:
+        state, version = self._state, self.scores.version
+        self._asked_at = asyncio.get_running_loop().time()
+        replies = await asyncio.gather(*map(self._ask, peers := [*state.links.connected]))
+        answered = {peer: each for peer, each in zip(peers, replies, strict=True) if each}
+        await state.best.add_reported(answered)
+        if self.scores.version != version and self._last_height():
+            await self._remember(STORED, self.scores.to_bytes())
+
+    async def _ask(self, peer: bytes) -> StatusReply | None:
+        state = self._state
+        try:
+            reply = await ask_status(state.links.channel(peer), peer.hex())
+        except UnreachableError:
+            return None
+        state.names[peer], self._peers[peer] = clean(reply.node), PeerProgress.of(reply)
+        try:
+            self.scores.add_reported(peer, reply.scores)
+        except PeerError as error:
+            state.meters.rejected[error.reason] += 1
+            self._peers[peer] = self._peers[peer]._replace(will_score=False)
+        return reply
+
+    def _summarise(self) -> None:
+        state, last = self._state, self._last_height()
+        members, stage = state.member.replica.ledger.members, self._stage(last)
+        newest, best = state.model.height, state.best.height or 0
+        inputs = (self.scores.version, newest, best, stage, len(members))
+        if inputs == self._summarised:
+            return
+        self._summarised = inputs
+        summary = inspect_pb2.Validation(
+            stage=stage, mesh_members=len(members), is_private=not self._shares
+        )
+        groups = self.scores.by_checkpoint(members)
+        if shown := shown_checkpoint(groups, newest=newest, best=best, has_ended=bool(last)):
+            self._describe(summary, shown, groups[shown])
+        if last and best in (0, last):
+            tokens = {height: each.tokens for height, each in state.checkpoints.items()}
+            summary.loss_drop = recent_drop(state.best.losses, tokens, last)
+        was_collected = state.validation.stage in (COLLECTED, EXCHANGED)
+        state.validation = summary
+        if stage in (COLLECTED, EXCHANGED) and not was_collected and summary.members:
+            metrics = {f"validation_{each.name}": round(each.value, 4) for each in summary.metrics}
+            sizes = {"count": summary.count, "members": summary.members}
+            log.info("mesh.evaluated", height=summary.height, **sizes, **metrics)
+
+    def _describe(
+        self, summary: inspect_pb2.Validation, shown: ScoreKey, scores: Mapping[bytes, Score]
+    ) -> None:
+        state, total = self._state, combine([*scores.values()])
+        names = {**state.names, state.node_id: state.settings.node.name}
+        summary.height, summary.full = shown
+        summary.count, summary.generated = total.count, total.generated
+        summary.members = len(scores)
+        summary.metrics.extend(metric_messages(total.summary))
+        for member, score in [*scores.items()][: MEMBERS_SHOWN if self._shares else 0]:
+            summary.by_member.add(
+                node_id=member.hex(),
+                name=names.get(member, ""),
+                count=score.count,
+                metrics=metric_messages(score.summary),
+            )

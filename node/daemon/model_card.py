@@ -1,0 +1,197 @@
+"""The model card of a node's best checkpoint, in the README.md format of the Hugging Face Hub.
+
+It is written beside the checkpoints, because `shoal verify` rejects files in a checkpoint that the
+mesh has not certified. Cards get published, so with privacy a card holds nothing that was computed
+from private data.
+"""
+
+import asyncio
+import json
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from shoal.node.common.terminal import printable
+from shoal.node.daemon.status import NodeState, StatusReply, status_reply
+from shoal.node.storage.genesis import Genesis
+from shoal.node.telemetry.status_client import CheckpointReply
+from shoal.node.telemetry.validation_text import (
+    member_rows,
+    metric_title,
+    metrics_of,
+    unit_of,
+    validation_scope,
+)
+from shoal.training.model_config import is_masked_lm
+
+log = structlog.get_logger()
+
+CARD = Path("model_card", "README.md")
+UPDATE_S = 10.0
+LABELS_SHOWN = 200
+TEXT_MAX = 120
+
+
+async def keep_model_card(state: NodeState) -> None:
+    """Keep the card up to date until cancelled, and update it once more then."""
+    try:
+        while True:
+            await asyncio.sleep(UPDATE_S)
+            _update(state)
+    finally:
+        _update(state)
+
+
+def _update(state: NodeState) -> None:
+    members = state.member.replica.ledger.members.values()
+    text = model_card(state.genesis, status_reply(state), [each.shard_tokens for each in members])
+    path = state.settings.node.directory / CARD
+    try:
+        if text and not (path.is_file() and path.read_bytes() == text.encode()):
+            path.parent.mkdir(exist_ok=True)
+            path.with_suffix(".new").write_bytes(text.encode())
+            path.with_suffix(".new").replace(path)
+    except OSError as error:
+        log.warning("model-card.not-written", why=f"{path}: {error.strerror}")
+
+
+def model_card(genesis: Genesis, reply: StatusReply, sizes: Sequence[int]) -> str:
+    """Return the card, or "" before the first trained checkpoint.
+
+    Args:
+        sizes: The amount of training data that each member has declared.
+    """
+    trained = {each.height: each for each in reply.checkpoints if each.tokens and each.materialised}
+    checkpoint = trained.get(reply.best_height or max(trained, default=0))
+    if checkpoint is None:
+        return ""
+    header = _metadata(genesis, reply, checkpoint)
+    # JSON is valid YAML, and no value can break out of it.
+    lines = ["---", *(f"{key}: {json.dumps(value)}" for key, value in header.items()), "---"]
+    for section in (
+        _overview(genesis, reply, checkpoint),
+        _data(genesis, reply, checkpoint, sizes),
+        _evaluation(genesis, reply),
+        _privacy(genesis),
+    ):
+        lines += [line for paragraph in section for line in ("", paragraph)]
+    return "\n".join(lines) + "\n"
+
+
+def _task(genesis: Genesis) -> str:
+    if genesis.is_text:
+        return "fill-mask" if is_masked_lm(genesis.model_config) else "text-generation"
+    return genesis.kind
+
+
+def _metadata(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply) -> dict[str, Any]:
+    header: dict[str, Any] = {"tags": ["shoal", "federated-learning"]}
+    if task := _task(genesis):
+        header |= {"library_name": "peft" if genesis.lora else "transformers", "pipeline_tag": task}
+    # The Hub accepts only the id of one of its models here.
+    if genesis.lora and re.fullmatch(r"[\w.-]+/[\w.-]+", genesis.lora.base):
+        header["base_model"] = genesis.lora.base
+    validation = reply.validation
+    if task and genesis.privacy is None and validation.height == checkpoint.height:
+        result = {
+            "task": {"type": task},
+            "dataset": {"type": "private", "name": "Members' validation data"},
+            "metrics": [{"type": m.name, "value": round(m.value, 6)} for m in validation.metrics],
+        }
+        header["model-index"] = [{"name": f"shoal-{reply.mesh_id[:12]}", "results": [result]}]
+    return header
+
+
+def _overview(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply) -> Iterator[str]:
+    yield f"# Checkpoint {checkpoint.height} of mesh {reply.mesh_id[:12]}"
+    yield "This model was trained with Shoal by peer-to-peer federated learning."
+    task = _task(genesis) or (genesis.task.name if genesis.task else "")
+    facts = [f"Task: {_code(task)}" if task else "Task: defined by a user program"]
+    if architectures := genesis.model_config.get("architectures"):
+        facts.append(f"Architecture: {_code(architectures[0])}")
+    if genesis.lora:
+        facts.append(f"LoRA adapters of rank {genesis.lora.rank} for {_code(genesis.lora.base)}")
+    facts += [
+        f"Parameters in the checkpoint: {reply.training.parameters:,}",
+        f"Mesh id: `{reply.mesh_id}`",
+        f"Checkpoint record: `{checkpoint.record}`",
+        f"Validator signatures: {checkpoint.signatures}",
+    ]
+    yield "\n".join(f"- {fact}" for fact in facts)
+    yield f"To check the checkpoint, run `shoal verify CHECKPOINT --trust {reply.mesh_id}`."
+
+
+def _data(
+    genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply, sizes: Sequence[int]
+) -> Iterator[str]:
+    yield "## Training data"
+    unit, members = unit_of(reply), f"{len(sizes)} member{'s' * (len(sizes) != 1)}"
+    if genesis.privacy is not None or reply.training.by_program:
+        yield f"The mesh has {members}. They do not report the size of their data."
+    else:
+        each = f" (from {min(sizes):,} to {max(sizes):,} per member)" if len(sizes) > 1 else ""
+        yield (
+            f"The mesh has {members} with {sum(sizes):,} training {unit} in total{each}. This "
+            f"checkpoint has been trained on {checkpoint.tokens:,} {unit}, counting every epoch."
+        )
+    by_number = genesis.model_config.get("id2label", {}) if genesis.kind else {}
+    labels = [by_number[number] for number in sorted(by_number, key=int)]
+    if labels:
+        more = f", and {len(labels) - LABELS_SHOWN:,} more" * (len(labels) > LABELS_SHOWN)
+        yield f"Labels: {', '.join(map(_code, labels[:LABELS_SHOWN]))}{more}."
+
+
+def _evaluation(genesis: Genesis, reply: StatusReply) -> Iterator[str]:
+    yield "## Evaluation"
+    if genesis.privacy is not None:
+        yield (
+            "Validation metrics are left out, because the privacy guarantee does not cover them. "
+            "Use `shoal evaluate CHECKPOINT --data FILE` to score the model on public data."
+        )
+        return
+    if not reply.validation.members:
+        yield "No validation metrics have been reported."
+        return
+    yield f"The members reported these metrics for {validation_scope(reply)}."
+    metrics = metrics_of(reply.validation.metrics).items()
+    yield _table(
+        [["metric", "value"], *([metric_title(n), f"{value:.4g}"] for n, value in metrics)]
+    )
+    if rows := member_rows(reply):
+        yield _table(rows)
+    if reply.validation.loss_drop:
+        yield "The validation loss was still falling fast when training ended."
+
+
+def _privacy(genesis: Genesis) -> Iterator[str]:
+    yield "## Privacy"
+    if (budget := genesis.budget) is None:
+        yield (
+            "Training did not use differential privacy. The members never exchanged their data, "
+            "but the model may have memorised parts of it."
+        )
+    else:
+        yield (
+            f"Each member trained with DP-SGD. The model is ({budget.epsilon:g}, {budget.delta:g})-"
+            "differentially private with respect to any one record of a member."
+        )
+    if genesis.privacy is not None and genesis.privacy.masked_sums:
+        yield "With secure aggregation, members saw only sums of each other's updates."
+
+
+def _table(rows: Sequence[Sequence[str]]) -> str:
+    def cell(text: str) -> str:
+        is_plain = re.fullmatch(r"[A-Za-z0-9 ]*|[-+\d.,e]*", text)
+        return text if is_plain else _code(text).replace("|", "\\|")
+
+    header, *body = (f"| {' | '.join(map(cell, row))} |" for row in rows)
+    return "\n".join([header, "|---" * len(rows[0]) + "|", *body])
+
+
+def _code(value: object) -> str:
+    """Return a user's text as a code span, in which Markdown and HTML have no effect."""
+    text = printable(" ".join(str(value).split())[:TEXT_MAX]).replace("`", "'")
+    return f"`{text or ' '}`"

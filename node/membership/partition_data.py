@@ -1,0 +1,204 @@
+"""`shoal init --partition`: split one dataset into a data folder for each new node.
+
+Tables become JSON Lines files with the same columns. Images and audio files are linked, not copied.
+"""
+
+import json
+import shutil
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from shoal.node.common.errors import UserError
+from shoal.node.common.terminal import printable
+from shoal.node.settings.hub import local_data
+from shoal.training import chats
+from shoal.training.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT, plain
+from shoal.training.conversations import as_seen
+from shoal.training.documents import ENCODING, FILES, RECORD, SPLIT, FileDocuments, options_of
+from shoal.training.file_reader import suffix_of
+from shoal.training.kinds.media import PICTURES, SOUNDS
+from shoal.training.kinds.tables import WITH_ROWS, Columns, Pairs
+from shoal.training.kinds.tagger import OUTSIDE, spans_of
+from shoal.training.partition import COLUMN, IID, Scheme, partition
+from shoal.training.rows import HEAD_ROWS, Row
+
+FOLDER = "data"
+MEDIA = (*PICTURES, *SOUNDS)
+LABEL_NAMES = (*NAMES[LABEL], "ner tag", "tag")
+# The names by which the header of a table is recognised.
+COLUMNS = Columns((*NAMES[TEXT], *NAMES[PROMPT]), (*LABEL_NAMES, *NAMES[COMPLETION]), MEDIA)
+LABELS_SHOWN = 3
+
+
+class Item(NamedTuple):
+    """A row of the table `file`, or an image or audio file if `row` is None."""
+
+    file: Path
+    row: Row | None
+
+
+class Share(NamedTuple):
+    """What one member received. `labels` counts the rows by the value that was split on."""
+
+    directory: Path
+    rows: int
+    labels: Counter[str]
+
+    def line(self) -> str:
+        """Describe it in one line."""
+        common = self.labels.most_common(LABELS_SHOWN)
+        counts = ", ".join(f"{label:.40} {count:,}" for label, count in common)
+        more = ", ..." if len(self.labels) > LABELS_SHOWN else ""
+        values = f"{len(self.labels):,} label{'s' * (len(self.labels) > 1)}"
+        labels = f" with {values} ({counts}{more})" if common else ""
+        return printable(f"{self.directory} has {self.rows:,} examples{labels}")
+
+    def as_plain(self) -> dict[str, object]:
+        """Return it as JSON."""
+        return {"directory": str(self.directory), "examples": self.rows, "labels": self.labels}
+
+
+@contextmanager
+def partitioned(
+    data: str, directory: Path, *, nodes: int, scheme: str, seed: int
+) -> Iterator[tuple[str, list[Share]]]:
+    """Write `directory`/data/node0 and so on, and yield the data source for `make_mesh`.
+
+    The files are removed again if the block raises. Raises UserError or TrainingError.
+    """
+    parsed, folder = Scheme.parse(scheme), directory / FOLDER
+    if data.startswith("builtin") or "{index}" in data or SPLIT in options_of(data):
+        raise UserError(f"--partition splits one dataset; pass a file or folder, not --data {data}")
+    if folder.exists():
+        raise UserError(f"--partition would write to {folder}, which exists; use a new directory")
+    source = local_data(data)
+    items, options = _read(source), options_of(source)
+    labels = _labels(items, parsed, options, source)
+    records = _records(items, options.get(RECORD), source)
+    parts = partition([labels[rows[0]] if labels else "" for rows in records], nodes, scheme, seed)
+    # The new files are UTF-8, and have other names.
+    kept = "&".join(f"{key}={options[key]}" for key in options if key not in (FILES, ENCODING))
+    try:
+        shares = []
+        for number, part in enumerate(parts):
+            rows, target = sorted(row for each in part for row in records[each]), f"node{number}"
+            _write([items[row] for row in rows], FileDocuments.of(source).path, folder / target)
+            counts = Counter(labels[row] for row in rows if labels)
+            shares.append(Share(folder / target, len(rows), counts))
+        yield f"{folder}/node{{index}}{'?' * bool(kept)}{kept}", shares
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        with suppress(OSError):
+            directory.rmdir()
+        raise
+
+
+def _read(source: str) -> list[Item]:
+    pairs = Pairs(source, COLUMNS)
+    tables, media = pairs.files()
+    tables = [each for each in tables if each.is_dir() or suffix_of(each) in WITH_ROWS]
+    if not tables and not media:
+        raise UserError(
+            f"--partition needs a table, a CoNLL file or a folder of images or audio, but {source} "
+            "has none. To divide plain text among the members, append ?split=members to --data"
+        )
+    items = []
+    for table in tables:
+        rows = [*pairs.rows(table)]
+        if rows and chats.said_in(rows[:HEAD_ROWS], (), table) is not None:
+            raise UserError(
+                f"--partition cannot split the chat export {table}, because its rows are single "
+                "messages. To divide it among the members, append ?split=members to --data"
+            )
+        items += [Item(table, row) for row in rows]
+    return items or [Item(file, None) for file in media]
+
+
+def _labels(
+    items: Sequence[Item], scheme: Scheme, options: Mapping[str, str], source: str
+) -> list[str]:
+    """Return the value of each item to split on. An IID split of unlabelled data returns []."""
+    if scheme.name == COLUMN:
+        return _column(items, [scheme.column], source)
+    if items and items[0].row is None:
+        return [item.file.parent.name for item in items]
+    names = [*filter(None, [options.get(LABEL) or options.get(COMPLETION)])]
+    try:
+        return _column(
+            items, names or [name + s for name in LABEL_NAMES for s in ("", "s")], source
+        )
+    except UserError as error:
+        if scheme.name == IID:
+            return []
+        raise UserError(
+            f"--partition {scheme.name} needs a label for each row: {error}. Append ?label=NAME to "
+            "--data, or use --partition iid or column:NAME"
+        ) from None
+
+
+def _records(items: Sequence[Item], column: str | None, source: str) -> list[list[int]]:
+    """Group the rows of each record, which differential privacy requires to be at one member."""
+    if column is None:
+        return [[index] for index in range(len(items))]
+    rows: dict[str, list[int]] = {}
+    for index, record in enumerate(_column(items, [column], source)):
+        rows.setdefault(record, []).append(index)
+    return [*rows.values()]
+
+
+def _column(items: Sequence[Item], names: Sequence[str], source: str) -> list[str]:
+    """Return the values of the first of these columns that exists; raises UserError."""
+    present = dict.fromkeys(name for item in items for name in item.row or ())
+    by_plain_name = {plain(name): name for name in present}
+    column = next(filter(None, (by_plain_name.get(plain(name)) for name in names)), None)
+    if column is None:
+        columns = ", ".join(f'"{name:.40}"' for name in [*present][:8]) or "none"
+        raise UserError(f'{source} has no column "{names[0]}" (its columns: {columns})')
+    return [_value((item.row or {}).get(column), column) for item in items]
+
+
+def _value(cell: Any, column: str) -> str:
+    """Return a cell as a label. A tagged sentence counts as the type of its first entity."""
+    if isinstance(cell, list) and all(isinstance(tag, str) for tag in cell):
+        return next((label for label, _, _ in spans_of(cell)), OUTSIDE)
+    if isinstance(cell, list | dict):
+        raise UserError(f'the column "{column}" has several values in one row')
+    return "" if cell is None else as_seen(cell).strip()
+
+
+def _write(items: Sequence[Item], root: Path, target: Path) -> None:
+    target.mkdir(parents=True)
+    tables: dict[Path, list[str]] = {}
+    for number, (file, row) in enumerate(items):
+        if row is not None:
+            cells = {
+                name: _portable(cell, file, target / f"{number}-{column}.bin")
+                for column, (name, cell) in enumerate(row.items())
+            }
+            tables.setdefault(file, []).append(json.dumps(cells, default=as_seen) + "\n")
+            continue
+        # A transcript belongs to the audio file beside it.
+        for each in filter(Path.is_file, (file, file.with_suffix(".txt"))):
+            link = target / each.relative_to(root)
+            link.parent.mkdir(parents=True, exist_ok=True)
+            if not link.is_symlink():
+                link.symlink_to(each.resolve())
+    # One file for each table, because tables may have different columns.
+    for number, (file, lines) in enumerate(tables.items()):
+        (target / f"{number}-{file.stem}.jsonl").write_text("".join(lines))
+
+
+def _portable(cell: Any, table: Path, spare: Path) -> Any:
+    """Return a cell that is valid in another folder. Embedded media are written to `spare`."""
+    if isinstance(cell, dict) and cell.keys() <= {"bytes", "path"}:
+        cell = cell.get("bytes") or cell.get("path")
+    if isinstance(cell, bytes):
+        spare.write_bytes(cell)
+        return spare.name
+    if isinstance(cell, str) and cell.strip().lower().endswith(MEDIA):
+        with suppress(OSError, ValueError):
+            return str((table.parent / cell.strip().replace("\\", "/")).resolve(strict=True))
+    return cell

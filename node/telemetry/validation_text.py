@@ -1,0 +1,82 @@
+"""The mesh's validation metrics as text, for `shoal status`, the dashboard and the end of a run."""
+
+import math
+from collections.abc import Iterable, Mapping
+
+from shoal.node.telemetry.status_client import MetricReply, StatusReply
+
+# The stages of the final evaluation, as `Validation.stage` in inspect.proto describes them.
+SCORING, COLLECTING, COLLECTED, EXCHANGED = "scoring", "collecting", "collected", "exchanged"
+# The upper limit of the mesh parameter `epochs`.
+EPOCHS_MAX = 1000
+
+
+def unit_of(reply: StatusReply) -> str:
+    """Return what the node counts: "tokens" or "examples". Older versions do not report it."""
+    return "examples" if reply.training.unit == "examples" else "tokens"
+
+
+def metrics_of(messages: Iterable[MetricReply]) -> dict[str, float]:
+    """Return metrics by name, with the loss last."""
+    return {each.name: each.value for each in sorted(messages, key=lambda m: m.name == "loss")}
+
+
+def metric_title(name: str) -> str:
+    """Return a metric's name as it is usually written."""
+    titles = {"macro_f1": "macro F1", "micro_f1": "micro F1", "chrf": "chrF"}
+    return name.upper() if name in ("bleu", "wer", "cer") else titles.get(name, name)
+
+
+def describe_metrics(metrics: Mapping[str, float]) -> str:
+    """Return text such as "accuracy 0.9062, loss 0.4121"."""
+    return ", ".join(f"{metric_title(name)} {value:.4g}" for name, value in metrics.items())
+
+
+def validation_scope(reply: StatusReply) -> str:
+    """Return which checkpoint was scored on how much data of which members."""
+    validation, unit = reply.validation, unit_of(reply)
+    data = f"{validation.count:,} validation {unit}"
+    if not validation.count:
+        data = "validation data of unknown size"
+    elif not validation.full:
+        data = f"a sample of {data}"
+    owners = f"{validation.members} of {validation.mesh_members} members"
+    if validation.is_private:
+        owners = "this node only (a mesh with privacy does not share metrics)"
+    generated = f", with text generated for {validation.generated:,}" * bool(validation.generated)
+    return f"checkpoint {validation.height} on {data} from {owners}{generated}"
+
+
+def validation_state(reply: StatusReply) -> str:
+    """Return the metrics with their scope, or "" if no checkpoint has been scored."""
+    if not reply.validation.members:
+        return ""
+    return f"{describe_metrics(metrics_of(reply.validation.metrics))} for {validation_scope(reply)}"
+
+
+def member_rows(reply: StatusReply) -> list[list[str]]:
+    """Return a header and one row for each member, or [] if there is at most one member."""
+    validation = reply.validation
+    if len(validation.by_member) < 2:
+        return []
+    names = [*metrics_of(validation.metrics)]
+    rows = []
+    for member in validation.by_member:
+        values = metrics_of(member.metrics)
+        cells = [f"{values[name]:.4g}" if name in values else "-" for name in names]
+        count = f"{member.count:,}" if member.count else "-"
+        rows.append([member.name or member.node_id[:8], count, *cells])
+    return [["member", unit_of(reply), *map(metric_title, names)], *sorted(rows)]
+
+
+def undertrained_advice(reply: StatusReply, directory: object = "DIR") -> str:
+    """Return how to continue a run that ended with a quickly falling loss, or ""."""
+    drop, epochs = reply.validation.loss_drop, reply.run.epochs
+    if not (drop > 0 and reply.run.done and 0 < epochs < EPOCHS_MAX) or reply.HasField("privacy"):
+        return ""
+    more = min(EPOCHS_MAX, math.ceil(2 * epochs))
+    return (
+        f"The validation loss was still falling fast at the end of the run (by {drop:.0%} in its "
+        f"last part), so more training will probably help. To continue to {more} epochs in total, "
+        f"restart every member with `shoal run {directory} --epochs {more} --until-done`."
+    )

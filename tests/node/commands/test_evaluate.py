@@ -1,0 +1,70 @@
+"""`shoal evaluate`, compared with what transformers itself computes."""
+
+import json
+
+import pytest
+import torch
+import transformers
+
+from shoal.node.commands.main import main
+from tests.kinds.test_kinds import METRICS, SORT, USUAL, Member
+from tests.kinds.tiny import PHRASES, WORDS, examples, pretrained
+
+
+def evaluated(capsys, checkpoint, data, *options):
+    capsys.readouterr()
+    assert main(["evaluate", str(checkpoint), "--data", str(data), "--json", *options]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(("name", "task"), USUAL)
+def test_every_built_in_task_is_scored_on_all_examples(tmp_path, capsys, name, task):
+    result = evaluated(capsys, Member(tmp_path, name, task).written(), tmp_path / "data")
+    assert (result["count"], result["unit"]) == (len(PHRASES), "examples")
+    assert METRICS[task] in [*result["metrics"], *(f"f1/{each}" for each in result["labels"])]
+
+
+@pytest.mark.parametrize("options", [(), ("--lora",)])
+def test_a_classifier_scores_as_its_module_predicts(tmp_path, capsys, options):
+    member = Member(tmp_path, "bert", SORT, *options)
+    member.train(15)
+    checkpoint, base = member.written(), ("--base", str(tmp_path / "base"))
+    with (tmp_path / "data/rows.csv").open("a") as rows:
+        rows.write("\nmy tent,pink")
+    result = evaluated(capsys, checkpoint, tmp_path / "data", *base)
+    inputs = member.model.task.kind.encode([*map(" ".join, PHRASES)], [each[1] for each in PHRASES])
+    output = member.model.module.eval()(**inputs)
+    accuracy = (output.logits.argmax(-1) == inputs["labels"]).double().mean().item()
+    assert result["metrics"]["accuracy"] == pytest.approx(accuracy)
+    assert result["metrics"]["loss"] == pytest.approx(output.loss.item(), abs=2e-3)
+    assert main(["evaluate", str(checkpoint), "--data", str(tmp_path / "data"), *base]) == 0
+    printed = capsys.readouterr().out
+    assert "on 54 examples" in printed and "Not scored" in printed and '"pink"' in printed
+
+
+def test_a_plain_transformers_classifier_needs_no_options(tmp_path, capsys):
+    examples(tmp_path / "data", SORT)
+    transformers.AutoModelForSequenceClassification.from_pretrained(
+        base := pretrained(tmp_path / "base", "bert"), id2label={0: "red", 1: "green", 2: "blue"}
+    ).save_pretrained(base)
+    assert evaluated(capsys, base, tmp_path / "data")["count"] == len(PHRASES)
+
+
+def test_a_language_model_is_scored_on_each_token(tmp_path, capsys):
+    place = pretrained(tmp_path / "model", "bert")
+    sizes = {"n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32, "initializer_range": 0.5}
+    ends = {"bos_token_id": 2, "eos_token_id": 3}
+    model = transformers.GPT2LMHeadModel(
+        transformers.GPT2Config(vocab_size=len(WORDS), **sizes, **ends)
+    ).eval()
+    model.save_pretrained(place)
+    (data := tmp_path / "test.txt").write_text("my red tent the blue kayak")
+    result = evaluated(capsys, place, data)
+    tokens = torch.tensor([[2, *map(WORDS.index, data.read_text().split()), 3]])
+    assert (result["count"], result["unit"], result["sequence"]) == (7, "tokens", 32)
+    assert result["metrics"]["loss"] == pytest.approx(
+        model(tokens, labels=tokens).loss.item(), 1e-4
+    )
+    data.write_text("\n")
+    assert main(["evaluate", str(place), "--data", str(data)]) == 2
+    assert "holds no text" in capsys.readouterr().err

@@ -1,0 +1,130 @@
+"""The metrics of a whole mesh: what members report, what is shown, and what stays private."""
+
+import asyncio
+import math
+from types import SimpleNamespace
+
+import pytest
+
+from shoal.node.common.errors import PeerError
+from shoal.node.daemon import mesh_validation
+from shoal.node.daemon.member_scores import MemberScores, ScoreKey
+from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
+from shoal.node.daemon.model_card import CARD
+from shoal.node.telemetry.status_client import STATUSES, StatusReply
+from shoal.training.privacy.privacy import Privacy
+from shoal.training.scores import LabelCounts, Score
+from testing.mesh import found_mesh, running, until
+
+A, B = b"a", b"b"
+GENESIS = SimpleNamespace(
+    kind="token-classification",
+    is_text=False,
+    model_config={"id2label": {"0": "O", "1": "B-DRUG", "2": "I-DRUG"}},
+)
+SCORE = Score({"loss": 0.5, "accuracy": 0.75}, 40, {"DRUG": LabelCounts(3, 4, 5)})
+
+
+def reported():
+    sender = MemberScores(B, GENESIS)
+    for height in range(1, 10):
+        for full in (False, True):
+            sender.add_own(ScoreKey(height, full), SCORE)
+    return STATUSES.read(StatusReply(scores=sender.own_messages()).SerializeToString()).scores
+
+
+def test_the_newest_scores_arrive_unchanged_and_full_ones_survive_a_restart():
+    scores, restarted = MemberScores(A, GENESIS), MemberScores(A, GENESIS)
+    scores.add_reported(B, reported())
+    groups = scores.by_checkpoint({A, B})
+    assert sorted(key.height for key in groups) == [6, 7, 8, 8, 9, 9]
+    assert all(each[B].to_json() == SCORE.to_json() for each in groups.values())
+    assert not scores.by_checkpoint({A}), "former members do not count"
+    restarted.restore(scores.to_bytes())
+    assert [*restarted.by_checkpoint({B})] == [(8, True), (9, True)]
+
+
+@pytest.mark.parametrize(
+    ("part", "field", "value"),
+    [
+        (lambda score: score, "count", 2**60),
+        (lambda score: score, "generated", 41),
+        (lambda score: score.metrics[0], "value", math.nan),
+        (lambda score: score.metrics[0], "value", 1e300),
+        (lambda score: score.metrics[0], "name", "other"),
+        (lambda score: score.metrics[1], "value", 1.5),
+        (lambda score: score.metrics[1], "name", "\x1b[2J"),
+        (lambda score: score.labels[0], "label", 3),
+        (lambda score: score.labels[0], "correct", 5),
+        (lambda score: score.labels[0], "references", 2**40),
+    ],
+)
+def test_an_impossible_score_is_rejected(part, field, value):
+    scores, messages = MemberScores(A, GENESIS), reported()
+    setattr(part(messages[-1]), field, value)
+    with pytest.raises(PeerError, match="bad-score"):
+        scores.add_reported(B, messages)
+    assert not scores.by_checkpoint({B})
+
+
+def test_the_checkpoint_that_most_members_scored_is_shown():
+    one, both = {A: SCORE}, {A: SCORE, B: SCORE}
+    groups = {ScoreKey(6, False): both, ScoreKey(7, False): both, ScoreKey(8, False): one}
+    groups |= {ScoreKey(99, False): both, ScoreKey(8, True): both, ScoreKey(6, True): one}
+    assert shown_checkpoint(groups, newest=8, best=6, has_ended=False) == (7, False)
+    assert shown_checkpoint(groups, newest=8, best=6, has_ended=True) == (8, True)
+    groups[ScoreKey(6, True)] = both
+    assert shown_checkpoint(groups, newest=8, best=6, has_ended=True) == (6, True)
+    assert shown_checkpoint({}, newest=8, best=0, has_ended=True) is None
+
+
+@pytest.mark.parametrize(
+    ("last", "drop"), [({"a": 0.8, "late": 9.0}, 0.2), ({"a": 0.97}, 0), ({"late": 0.1}, 0)]
+)
+def test_a_drop_compares_the_same_members_over_the_last_quarter(last, drop):
+    losses = {0: {"a": 9.0}, 2: {"a": 3.0}, 3: {"a": 1.0}, 4: last}
+    assert recent_drop(losses, {2: 50, 3: 76, 4: 100}, 4) == pytest.approx(drop)
+
+
+def test_members_exchange_full_scores_and_can_extend_the_run(tmp_path):
+    async def story():
+        async with running(
+            found_mesh(tmp_path, nodes=3, ends=True, epochs=0.005), rounds=0
+        ) as nodes:
+
+            def is_exchanged():
+                replies = [each.node.status() for each in nodes]
+                return all(r.run.done and r.validation.stage == "exchanged" for r in replies)
+
+            await until(is_exchanged, nodes)
+            first = nodes[0].node.status()
+            for reply in (each.node.status() for each in nodes):
+                shown = reply.validation
+                assert (shown.full, shown.count, shown.members) == (True, 3000, 3)
+                assert shown.height == reply.best_height == first.best_height
+                assert [each.name for each in shown.by_member].count("node1") == 1
+            await asyncio.gather(*(each.node.set_epochs(0.02) for each in nodes))
+            await until(is_exchanged, nodes)
+            assert nodes[0].node.status().run.tokens > 3 * first.run.tokens
+
+    asyncio.run(story())
+    assert "on 3,000 validation tokens from 3 of 3" in (tmp_path / "node0" / CARD).read_text()
+
+
+def test_with_secure_aggregation_no_score_leaves_a_node(tmp_path, monkeypatch):
+    monkeypatch.setattr(mesh_validation, "ASK_S", 0.0)
+    privacy = Privacy(mode="none", aggregation="masked")
+    mesh = {"trust": False, "rounds_per_checkpoint": 1}
+
+    async def story():
+        async with running(
+            found_mesh(tmp_path, nodes=3, privacy=privacy, **mesh), rounds=0
+        ) as nodes:
+            await until(lambda: all(each.node.status().validation.members for each in nodes), nodes)
+            return nodes[0].node.status(), nodes[0].node.status_for_others()
+
+    own, shared = asyncio.run(story())
+    assert own.validation.is_private and own.validation.members == 1 and own.checkpoints
+    assert not (shared.HasField("validation") or shared.scores or own.validation.by_member)
+    assert not any(each.held_out_loss for each in shared.checkpoints)
+    assert "metrics are left out" in (tmp_path / "node0" / CARD).read_text()

@@ -1,0 +1,120 @@
+"""Evaluation results that can be combined across members. Pure, and without torch."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from functools import cached_property
+from statistics import fmean
+from typing import Any, NamedTuple
+
+
+class LabelCounts(NamedTuple):
+    """How often a label was predicted correctly, was predicted, and occurs in the references."""
+
+    correct: int
+    predicted: int
+    references: int
+
+    @property
+    def f1(self) -> float:
+        """The harmonic mean of precision and recall."""
+        return 2 * self.correct / (self.predicted + self.references)
+
+
+@dataclass(frozen=True, eq=False)
+class Score(Mapping[str, float]):
+    """A model's result on some data. As a mapping it holds every metric by name.
+
+    Attributes:
+        means: The metrics that are averages over the data, such as "loss" and "accuracy".
+        count: The number of examples or tokens that were scored; 0 if it is unknown.
+        labels: The counts from which the F1 scores are computed.
+        generated: If text was generated for only some examples, their number. The metrics other
+            than the loss then cover only those.
+    """
+
+    means: Mapping[str, float] = field(default_factory=dict)
+    count: int = 0
+    labels: Mapping[str, LabelCounts] = field(default_factory=dict)
+    generated: int = 0
+
+    @cached_property
+    def _metrics(self) -> dict[str, float]:
+        """The means, macro F1, and each label's F1 from worst to best."""
+        present = sorted((each.f1, name) for name, each in self.labels.items() if each.references)
+        if not present:
+            return dict(self.means)
+        averages = {"f1": fmean(f1 for f1, _ in present)}
+        # With one label for each example, micro F1 would only repeat the accuracy.
+        if "accuracy" not in self.means:
+            averages["micro_f1"] = _summed([*self.labels.values()]).f1
+        return {**self.means, **averages, **{f"f1/{name}": f1 for f1, name in present}}
+
+    def __getitem__(self, name: str) -> float:
+        return self._metrics[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._metrics)
+
+    def __len__(self) -> int:
+        return len(self._metrics)
+
+    @property
+    def summary(self) -> dict[str, float]:
+        """The metrics for display: none of single labels, and "f1" under its full name."""
+        return {
+            "macro_f1" if name == "f1" and self.labels else name: value
+            for name, value in self.items()
+            if not name.startswith("f1/")
+        }
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the JSON that `from_json` reads."""
+        sizes = {"count": self.count, "generated": self.generated}
+        return {"means": dict(self.means), "labels": dict(self.labels), **sizes}
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any]) -> "Score":
+        """Read what `to_json` returned on this machine."""
+        labels = {name: LabelCounts(*each) for name, each in values["labels"].items()}
+        return cls(values["means"], values["count"], labels, values["generated"])
+
+
+def count_labels(
+    predictions: Set[tuple[Any, ...]], references: Set[tuple[Any, ...]]
+) -> dict[str, LabelCounts]:
+    """Count matches by label. Each item is a label followed by its position in the data."""
+    correct, predicted, present = (
+        Counter(item[0] for item in items)
+        for items in (predictions & references, predictions, references)
+    )
+    return {
+        label: LabelCounts(correct[label], predicted[label], present[label])
+        for label in sorted(predicted | present)
+    }
+
+
+def combine(scores: Sequence[Score]) -> Score:
+    """Return the score on the union of the data behind one or more scores.
+
+    Means are weighted by sample size, or equally if a size is unknown, and only those that all
+    scores have are kept. Label counts are summed, so F1 is exact.
+    """
+    is_counted = all(each.count for each in scores)
+    sizes = [each.count if is_counted else 1 for each in scores]
+    predictions = [each.generated or size for each, size in zip(scores, sizes, strict=True)]
+    means = {
+        name: fmean([each.means[name] for each in scores], sizes if name == "loss" else predictions)
+        for name in scores[0].means
+        if all(name in each.means for each in scores)
+    }
+    labels = {
+        name: _summed([each.labels[name] for each in scores if name in each.labels])
+        for name in sorted({name for each in scores for name in each.labels})
+    }
+    generated = sum(predictions) if any(each.generated for each in scores) else 0
+    return Score(means, sum(sizes) if is_counted else 0, labels, generated)
+
+
+def _summed(counts: Sequence[LabelCounts]) -> LabelCounts:
+    return LabelCounts(*map(sum, zip(*counts, strict=True)))
