@@ -61,7 +61,7 @@ def test_a_model_that_has_learned_a_line_says_it() -> None:
 
 
 def test_what_cannot_be_continued_is_refused(model: FlatModel) -> None:
-    with pytest.raises(TrainingError, match="this is a masked model"):
+    with pytest.raises(TrainingError, match="this is a masked language model"):
         continuation(FlatModel(build_model(TINY_BERT, seed=0)), "def ")
     with pytest.raises(TrainingError, match="prompt is empty"):
         continuation(model, "")
