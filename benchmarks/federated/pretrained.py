@@ -15,6 +15,8 @@ from torch.nn.functional import cross_entropy
 
 from benchmarks.federated.datasets import Example
 from benchmarks.federated.learner import IGNORED, Learner, Tensors
+from shoal.training.device import multiplies_bfloat16
+from shoal.training.flat_model import BFLOAT16_WIDTH
 
 LORA_RANK, LORA_ALPHA = 8, 16
 
@@ -36,12 +38,12 @@ class Pretrained(Learner):
         return self.model if Path(self.model).is_dir() else f"hub:{self.model}"
 
     def load(self, source: str | Path, **options: Any) -> Any:
-        """Return a model in float32."""
+        """Return a model, by default in float32."""
         logging: Any = transformers.logging
         logging.set_verbosity_error()
         logging.disable_progress_bar()
         factory = getattr(transformers, self.auto_model)
-        return factory.from_pretrained(source, dtype=torch.float32, **options)
+        return factory.from_pretrained(source, **{"dtype": torch.float32, **options})
 
 
 class Encoder(Pretrained):
@@ -162,11 +164,21 @@ class Chat(Pretrained):
     auto_model = "AutoModelForCausalLM"
     metric, scoring_batch = "loss", 8
 
+    def load_base(self) -> Any:
+        """Return the base model, in bfloat16 where Shoal's nodes would use that too."""
+        in_bfloat16 = self.uses_bfloat16(transformers.AutoConfig.from_pretrained(self.model))
+        return self.load(self.model, dtype=torch.bfloat16 if in_bfloat16 else torch.float32)
+
+    def uses_bfloat16(self, config: Any) -> bool:
+        """Whether bfloat16 products are faster for this model on this CPU."""
+        is_wide = config.hidden_size >= BFLOAT16_WIDTH
+        return bool(is_wide and multiplies_bfloat16(torch.device("cpu")))
+
     def build(self) -> Any:
         import peft
 
         config = peft.LoraConfig(r=LORA_RANK, lora_alpha=LORA_ALPHA, target_modules="all-linear")
-        return peft.get_peft_model(self.load(self.model), config).get_base_model()
+        return peft.get_peft_model(self.load_base(), config).get_base_model()
 
     def encode(self, examples: Sequence[Example]) -> list[Tensors]:
         encoded = []
@@ -190,23 +202,28 @@ class Chat(Pretrained):
 
     def answers(self, model: Any, batch: Tensors) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
         """Return the logits and labels of all answer tokens, and their number in each example."""
-        states = model.base_model(batch["input_ids"], use_cache=False).last_hidden_state
+        from peft.helpers import disable_input_dtype_casting
+
         labels = batch["labels"][:, 1:]
         is_answer = labels != IGNORED
-        logits = model.get_output_embeddings()(states[:, :-1][is_answer])
-        return logits, labels[is_answer], is_answer.sum(1).tolist()
+        autocast = torch.autocast("cpu", torch.bfloat16, enabled=self.uses_bfloat16(model.config))
+        with autocast, disable_input_dtype_casting(model):
+            states = model.base_model(batch["input_ids"], use_cache=False).last_hidden_state
+            logits = model.get_output_embeddings()(states[:, :-1][is_answer])
+        return logits.float(), labels[is_answer], is_answer.sum(1).tolist()
 
     def write(self, examples: Sequence[Example], path: Path) -> None:
         chats = ([*each.input, {"role": "assistant", "content": each.target}] for each in examples)
         _write_lines(path, ({"messages": messages} for messages in chats))
 
     def init_options(self) -> list[str]:
-        return ["--model", self.location, "--lora"]
+        # By default, so small a subsample would be repeated for about ten epochs.
+        return ["--model", self.location, "--lora", "--epochs", str(self.epochs)]
 
     def score_checkpoint(self, checkpoint: Path, examples: Sequence[Example]) -> np.ndarray:
         import peft
 
-        model = peft.PeftModel.from_pretrained(self.load(self.model), checkpoint)
+        model = peft.PeftModel.from_pretrained(self.load_base(), checkpoint)
         return self.score(model.get_base_model(), self.encode(examples))
 
 

@@ -77,18 +77,18 @@ NCBI = Workload(
 )
 MEDQUAD = Workload(
     "medquad",
-    "MedQuAD (160 shortened answers), SmolLM2 with LoRA",
+    "MedQuAD (160 shortened answers, `--epochs 3`), SmolLM2 with LoRA",
     "medquad",
     partial(datasets.medquad, size=40, spare=8, test=30),
-    Chat(SMOLLM, epochs=2, batch=4),
+    Chat(SMOLLM, epochs=3, batch=4),
     first_rate=1e-3,
 )
 MTS_DIALOG = Workload(
     "mts-dialog",
-    "MTS-Dialog (200 shortened dialogues), SmolLM2 with LoRA",
+    "MTS-Dialog (200 shortened dialogues, `--epochs 3`), SmolLM2 with LoRA",
     "mts-dialog",
     partial(datasets.mts_dialog, size=200, spare=60),
-    Instruction(SMOLLM, epochs=2, batch=4),
+    Instruction(SMOLLM, epochs=3, batch=4),
     first_rate=1e-3,
     hardest_split=IID,
 )

@@ -404,6 +404,8 @@ def _tried_sequence(start: Start, model: FlatModel, settings: Mapping[str, Any])
         except ValueError as error:
             raise TrainingError(str(error)) from None
     sequence = fitting_sequence(settings, model.context_length)
+    if not start.by_record:
+        model.use_bfloat16_if_faster()
     require_learning(model, sequence)
     return sequence
 
