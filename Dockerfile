@@ -10,7 +10,7 @@ FROM ${BUILDER_BASE} AS builder
 # its own; TORCH_INDEX names another place.
 ARG VARIANT=cpu
 ARG TORCH_INDEX=
-# Libraries for adapters, budgets of privacy, all kinds of data, and llama.cpp: the names under
+# Libraries for adapters, differential privacy, all data formats, and llama.cpp: the names under
 # [project.optional-dependencies]. On GPUs bitsandbytes may be of use too.
 ARG EXTRAS="datasets lora office parquet privacy serve tasks"
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
