@@ -154,7 +154,9 @@ class Attestor:
                 elif isinstance(message, Vote) and message.kind is VoteKind.ATTEST:
                     self._on_attestation(message)
                 else:
-                    raise ConsensusError("not-for-attestors")
+                    raise ConsensusError(
+                        "not-for-attestors", "the message is not a candidate or an attestation"
+                    )
             case TimerFired(name):
                 if self._outbox.expired(name, self._now_ms):
                     self._on_timer(name)
@@ -232,7 +234,7 @@ class Attestor:
     def _on_candidate(self, candidate: Candidate) -> None:
         vote, record = candidate.vote, candidate.record
         if self._me < 0:
-            raise ConsensusError("not-a-validator")
+            raise ConsensusError("not-a-validator", "this node is not a validator")
         self._require_candidate(candidate)
         known = self._seen.setdefault(record.attempt, candidate)
         if known.vote.digest != vote.digest:
@@ -242,7 +244,7 @@ class Attestor:
             )
             eviction = evidence_of_votes(known.vote, vote, key)
             self._outbox.add(Submit(operation_bytes(eviction)))
-            raise ConsensusError("equivocation")
+            raise ConsensusError("equivocation", "the validator signed two conflicting messages")
         if self._attempt is None:
             self._begin(record.attempt)
         attested = self._safety.recall(VoteKind.ATTEST, view=record.attempt, sequence=record.height)
@@ -256,20 +258,29 @@ class Attestor:
         """Everything about a candidate that needs no bulk data; raises ConsensusError."""
         vote, record = candidate.vote, candidate.record
         if record.mesh_id != self._validators.mesh_id:
-            raise ConsensusError("wrong-mesh")
+            raise ConsensusError("wrong-mesh", "the candidate belongs to another mesh")
         if record.height != self._height + 1 or record.parent != self._parent:
-            raise ConsensusError("other-height", str(record.height))
+            raise ConsensusError(
+                "other-height",
+                f"the candidate for height {record.height} does not follow the last checkpoint",
+            )
         if record.attempt > (self._attempt or 0) + 2 * self._validators.n:
-            raise ConsensusError("attempt-too-far", str(record.attempt))
+            raise ConsensusError(
+                "attempt-too-far", f"attempt {record.attempt} is too far ahead of this node's"
+            )
         signer = self._validators.proposer(record.height, record.attempt)
         if vote.signer != signer or record.proposer != self._validators.keys[signer]:
-            raise ConsensusError("wrong-proposer")
+            raise ConsensusError(
+                "wrong-proposer", "the candidate is not from the proposer of this attempt"
+            )
         if (vote.sequence, vote.view) != (record.height, record.attempt):
-            raise ConsensusError("header-differs")
+            raise ConsensusError(
+                "header-differs", "the vote's height or attempt differs from its record's"
+            )
         if vote.digest != record.digest:
-            raise ConsensusError("digest-mismatch")
+            raise ConsensusError("digest-mismatch", "the signed digest does not match the content")
         if vote.signer == self._me:
-            raise ConsensusError("our-own-candidate")
+            raise ConsensusError("our-own-candidate", "this node received its own candidate")
         require_signature(vote, self._verifier)
 
     def _on_checked(self, digest: bytes, ok: bool) -> None:
@@ -284,9 +295,11 @@ class Attestor:
     def _on_attestation(self, vote: Vote) -> None:
         record = self._own.get((vote.sequence, vote.view))
         if record is None or record.height != self._height + 1:
-            raise ConsensusError("not-our-candidate")
+            raise ConsensusError(
+                "not-our-candidate", "the attestation is for no open candidate of this node"
+            )
         if vote.digest != record.digest:
-            raise ConsensusError("digest-mismatch")
+            raise ConsensusError("digest-mismatch", "the signed digest does not match the content")
         require_signature(vote, self._verifier)
         self._count(vote)
 

@@ -151,7 +151,10 @@ class Replica:
                 epoch_change.on_epochs(core, message)
             case _ if core.safety is None:
                 # An observer accepts only proofs, not votes.
-                raise ConsensusError("not-for-observers")
+                raise ConsensusError(
+                    "not-for-observers",
+                    "a node that is not a validator does not handle this message",
+                )
             case PrePrepare():
                 normal_case.on_pre_prepare(core, message)
             case Vote():
@@ -164,7 +167,9 @@ class Replica:
                 if not catch_up.on_request(core, operation):
                     self._admit(operation)
             case _:
-                raise ConsensusError("not-for-replicas")
+                raise ConsensusError(
+                    "not-for-replicas", "the replica does not handle this type of message"
+                )
 
     def _on_vote(self, vote: Vote) -> None:
         match vote.kind:
@@ -177,7 +182,9 @@ class Replica:
             case VoteKind.READY:
                 epoch_change.on_ready(self._core, vote)
             case _:
-                raise ConsensusError("not-for-replicas", vote.kind.name.lower())
+                raise ConsensusError(
+                    "not-for-replicas", f"the replica does not handle {vote.kind.name} votes"
+                )
 
     def _submit(self, data: bytes) -> None:
         """Queue an operation and broadcast it, unless our own PRE-PREPARE carries it at once."""

@@ -56,9 +56,14 @@ def read_certificate(reader: Reader) -> Certificate:
     """Read one certificate; raises ConsensusError for an invalid kind or bitmap."""
     kind, epoch, view, sequence, digest, bitmap = reader.unpack(_HEADER)
     if kind not in CERTIFIED_KINDS:
-        raise ConsensusError("bad-certificate-kind", str(kind))
+        raise ConsensusError(
+            "bad-certificate-kind", f"votes of type {kind} cannot form a certificate"
+        )
     if bitmap >> VALIDATORS_MAX:
-        raise ConsensusError("bad-bitmap", hex(bitmap))
+        raise ConsensusError(
+            "bad-bitmap",
+            f"the signer bitmap {hex(bitmap)} exceeds the maximum number of validators",
+        )
     signers = tuple(index for index in range(VALIDATORS_MAX) if bitmap >> index & 1)
     signatures = tuple(reader.take(SIGNATURE_BYTES) for _ in signers)
     return Certificate(VoteKind(kind), epoch, view, sequence, digest, signers, signatures)
@@ -121,7 +126,9 @@ def _check_signatures(
 def _check_prepared(certificate: Certificate, verifier: Verifier) -> None:
     proposers = possible_proposers(certificate, verifier.validators)
     if not proposers:
-        raise ConsensusError("no-pre-prepare")
+        raise ConsensusError(
+            "no-pre-prepare", "the prepared certificate lacks the primary's PRE-PREPARE"
+        )
     for proposer in proposers:
         try:
             _check_signatures(certificate, verifier, proposer)
@@ -136,18 +143,24 @@ def check_certificate(certificate: Certificate, verifier: Verifier) -> None:
     validators = verifier.validators
     signers = certificate.signers
     if certificate.epoch != validators.epoch:
-        raise ConsensusError("wrong-epoch", str(certificate.epoch))
+        raise ConsensusError(
+            "wrong-epoch", f"the message was signed in another epoch ({certificate.epoch})"
+        )
     if len(certificate.signatures) != len(signers) or list(signers) != sorted(set(signers)):
-        raise ConsensusError("bad-bitmap")
+        raise ConsensusError(
+            "bad-bitmap", "the signers are repeated, unsorted or do not match the signatures"
+        )
     if not signers or signers[0] < 0 or signers[-1] >= validators.n:
-        raise ConsensusError("unknown-signer")
+        raise ConsensusError(
+            "unknown-signer", "the certificate names a signer that is not a validator"
+        )
     if len(signers) < validators.quorum:
         raise ConsensusError(
             "no-quorum",
             f"the certificate has {len(signers)} signatures, but {validators.quorum} are needed",
         )
     if certificate.kind in (VoteKind.STABLE, VoteKind.READY) and certificate.view != 0:
-        raise ConsensusError("stable-has-no-view")
+        raise ConsensusError("stable-has-no-view", "a STABLE or READY certificate must have view 0")
     if certificate.kind is VoteKind.PREPARE:
         _check_prepared(certificate, verifier)
     else:

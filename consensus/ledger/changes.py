@@ -86,7 +86,7 @@ def read_change(reader: Reader) -> Change:
     """Read one change; raises ConsensusError."""
     number = reader.u8()
     if number not in ChangeKind.__members__.values():
-        raise ConsensusError("unknown-change", str(number))
+        raise ConsensusError("unknown-change", f"the change has the unknown type {number}")
     kind = ChangeKind(number)
     change = Change(
         kind,

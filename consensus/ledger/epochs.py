@@ -138,7 +138,7 @@ class EpochChain:
     def record(self, number: int) -> EpochRecord:
         """The record of a proved epoch; raises ConsensusError("unknown-epoch")."""
         if not 0 <= number <= self.last:
-            raise ConsensusError("unknown-epoch", str(number))
+            raise ConsensusError("unknown-epoch", f"this node has no proof of epoch {number}")
         return self._records[number]
 
     def validators(self, number: int) -> Validators:
@@ -171,11 +171,18 @@ class EpochChain:
         record, certificate = link.record, link.certificate
         before = self._records[-1]
         if record.number != before.number + 1 or record.number > EPOCHS_MAX:
-            raise ConsensusError("epoch-out-of-order", str(record.number))
+            raise ConsensusError(
+                "epoch-out-of-order", f"epoch {record.number} is not the next one in the chain"
+            )
         if record.mesh_id != before.mesh_id or record.parent != before.digest:
-            raise ConsensusError("epoch-of-another-chain", str(record.number))
+            raise ConsensusError(
+                "epoch-of-another-chain",
+                f"epoch {record.number} belongs to another mesh or history",
+            )
         if record.start <= before.start or record.start % self._interval:
-            raise ConsensusError("epoch-start", str(record.start))
+            raise ConsensusError(
+                "epoch-start", f"the epoch cannot start at sequence number {record.start}"
+            )
         claim = (
             VoteKind.STABLE,
             before.number,
@@ -189,7 +196,10 @@ class EpochChain:
             certificate.digest,
         )
         if proof != claim:
-            raise ConsensusError("epoch-proof-of-something-else", str(record.number))
+            raise ConsensusError(
+                "epoch-proof-of-something-else",
+                f"the certificate does not prove epoch {record.number}",
+            )
         verify_certificate(certificate, self._sets[-1], verify)
 
     def append(self, link: EpochLink) -> None:

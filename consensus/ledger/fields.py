@@ -80,7 +80,7 @@ class Reader:
     def flag(self) -> bool:
         value = self.u8()
         if value > 1:
-            raise ConsensusError("bad-flag", str(value))
+            raise ConsensusError("bad-flag", f"a flag has the value {value}; expected 0 or 1")
         return value == 1
 
     def count(self, limit: int) -> int:
@@ -98,4 +98,7 @@ class Reader:
 
     def end(self) -> None:
         if self._position != len(self._data):
-            raise ConsensusError("trailing-bytes", str(len(self._data) - self._position))
+            raise ConsensusError(
+                "trailing-bytes",
+                f"the message has {len(self._data) - self._position} extra bytes at its end",
+            )

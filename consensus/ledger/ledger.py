@@ -366,7 +366,7 @@ class Ledger:
             ledger.approvals[identity] = tuple(reader.take(DIGEST_BYTES) for _ in range(count))
         reader.end()
         if ledger.snapshot() != data:
-            raise ConsensusError("not-canonical")
+            raise ConsensusError("not-canonical", "the ledger snapshot is not canonically encoded")
         return ledger
 
     def digest(self) -> bytes:
@@ -375,7 +375,7 @@ class Ledger:
 
 def _read_header(reader: Reader) -> EpochRecord:
     if reader.u8() != _VERSION:
-        raise ConsensusError("unknown-version")
+        raise ConsensusError("unknown-version", "the ledger snapshot has an unknown format version")
     inner = Reader(reader.blob(LEDGER_BYTES_MAX))
     epoch = read_epoch(inner)
     inner.end()

@@ -49,7 +49,7 @@ def read_member(reader: Reader) -> tuple[bytes, MemberRecord]:
     try:
         address = reader.take(reader.u8()).decode()
     except UnicodeDecodeError as error:
-        raise ConsensusError("bad-address") from error
+        raise ConsensusError("bad-address", "the member's address is not valid UTF-8") from error
     return identity, MemberRecord(
         address,
         reader.u64(),

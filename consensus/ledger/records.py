@@ -94,7 +94,7 @@ def read_record(reader: Reader) -> CheckpointRecord:
         )
     keys = [(entry.member, entry.sequence) for entry in cut]
     if any(first >= second for first, second in pairwise(keys)):
-        raise ConsensusError("unsorted-cut")
+        raise ConsensusError("unsorted-cut", "the checkpoint's deltas are repeated or unsorted")
     if round_ != max((entry.sequence for entry in cut), default=0):
         raise ConsensusError(
             "bad-round", "the record's round is not the largest sequence number of its deltas"
@@ -214,7 +214,9 @@ def _read_join(reader: Reader) -> Join:
         )
     shard_tokens, share_permille, time_ms = reader.u64(), reader.u16(), reader.u64()
     if share_permille > SHARE_PERMILLE_MAX:
-        raise ConsensusError("bad-share", str(share_permille))
+        raise ConsensusError(
+            "bad-share", f"the resource share of {share_permille} permille is too large"
+        )
     return Join(
         member=member,
         address=address,
@@ -251,7 +253,7 @@ def parse_operation(data: bytes) -> Operation:
     elif kind == _APPROVE:
         operation = read_approve(reader)
     else:
-        raise ConsensusError("unknown-operation", str(kind))
+        raise ConsensusError("unknown-operation", f"the operation has the unknown type {kind}")
     reader.end()
     return operation
 

@@ -80,6 +80,10 @@ def read_vote(kind: VoteKind, reader: Reader) -> Vote:
 def require_signature(vote: Vote, verifier: Verifier) -> None:
     """Raise ConsensusError unless the vote is of this epoch and its signature is valid."""
     if vote.epoch != verifier.validators.epoch:
-        raise ConsensusError("wrong-epoch", str(vote.epoch))
+        raise ConsensusError(
+            "wrong-epoch", f"the message was signed in another epoch ({vote.epoch})"
+        )
     if not vote.verified_by(verifier):
-        raise ConsensusError("bad-signature", vote.kind.name.lower())
+        raise ConsensusError(
+            "bad-signature", f"the {vote.kind.name} message has an invalid signature"
+        )

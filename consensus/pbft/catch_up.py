@@ -119,7 +119,9 @@ def on_status(core: Core, link: bytes, status: Status) -> None:
     if status.epoch > core.epoch:
         # The peer is in an epoch that we have not reached, and can send us the proofs.
         ask(core, link)
-        raise ConsensusError("later-epoch", str(status.epoch))
+        raise ConsensusError(
+            "later-epoch", f"the peer is in epoch {status.epoch}, which this node has not reached"
+        )
     if status.epoch < core.epoch:
         # The old epoch's signature is not checked: we answer only with self-certifying data.
         if link != core.config.me and _may_answer(core, link, status):
@@ -130,7 +132,7 @@ def on_status(core: Core, link: bytes, status: Status) -> None:
     if status.signer != OBSERVER:
         message = sealed_bytes(STATUS_DOMAIN, validators.mesh_id, status.body())
         if not core.verifier.check(status.signer, message, status.signature):
-            raise ConsensusError("bad-signature", "status")
+            raise ConsensusError("bad-signature", "the STATUS message has an invalid signature")
         peer = validators.keys[status.signer]
     if peer == core.config.me or not _may_answer(core, peer, status):
         return
@@ -265,15 +267,19 @@ def on_commit_proof(core: Core, link: bytes, message: CommitProof) -> None:
     certificate = message.certificate
     sequence = certificate.sequence
     if certificate.kind is not VoteKind.COMMIT:
-        raise ConsensusError("not-a-commit-certificate")
+        raise ConsensusError(
+            "not-a-commit-certificate", "the proof does not contain a COMMIT certificate"
+        )
     if sequence <= core.executed:
         return
     if certificate.epoch > core.epoch or sequence > core.executed + 2 * core.window:
         # The peer is ahead of us, or pretends to be: asking is cheap.
         ask(core, link)
-        raise ConsensusError("outside-window", str(sequence))
+        raise ConsensusError(
+            "outside-window", f"sequence number {sequence} is outside this node's window"
+        )
     if operation_digest(message.operation) != certificate.digest:
-        raise ConsensusError("digest-mismatch")
+        raise ConsensusError("digest-mismatch", "the signed digest does not match the content")
     check_certificate(certificate, core.verifier)
     core.epochs.require_within(certificate.epoch, sequence)
     known = core.committed.setdefault(sequence, certificate)

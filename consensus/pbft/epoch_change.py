@@ -133,9 +133,14 @@ def on_ready(core: Core, vote: Vote) -> None:
     """Handle a READY vote from a validator of this epoch."""
     require_signature(vote, core.verifier)
     if core.epoch == 0 or vote.view != 0 or vote.sequence != core.start:
-        raise ConsensusError("not-the-start", str(vote.sequence))
+        raise ConsensusError(
+            "not-the-start",
+            f"the READY vote for sequence number {vote.sequence} is not for the epoch's start",
+        )
     if vote.digest != core.epochs.link(core.epoch).certificate.digest:
-        raise ConsensusError("ready-with-another-ledger")
+        raise ConsensusError(
+            "ready-with-another-ledger", "the READY vote is for a different ledger"
+        )
     if vote.signer in core.ready_votes:
         return
     own = own_ready(core)
@@ -171,6 +176,9 @@ def on_epochs(core: Core, message: Epochs) -> None:
     if ready is not None and ready.epoch == core.epoch and not core.started:
         claim = (VoteKind.READY, core.start, core.epochs.link(core.epoch).certificate.digest)
         if (ready.kind, ready.sequence, ready.digest) != claim:
-            raise ConsensusError("ready-of-something-else")
+            raise ConsensusError(
+                "ready-of-something-else",
+                "the READY certificate is not for this epoch's first ledger",
+            )
         check_certificate(ready, core.verifier)
         _start(core, ready)

@@ -81,12 +81,15 @@ def on_stable(core: Core, vote: Vote) -> None:
     if vote.sequence <= core.low:
         return
     if vote.sequence % core.interval or vote.view != 0:
-        raise ConsensusError("not-a-stability-point", str(vote.sequence))
+        raise ConsensusError(
+            "not-a-stability-point",
+            f"sequence number {vote.sequence} is not a valid stability point",
+        )
     require_signature(vote, core.verifier)
     known = core.stable_votes.get(vote.signer, {}).get(vote.sequence)
     if known is not None and known.digest != vote.digest:
         core.accuse("stable-equivocation", vote.signer, known, vote)
-        raise ConsensusError("equivocation")
+        raise ConsensusError("equivocation", "the validator signed two conflicting messages")
     _count_stable(core, vote)
 
 
@@ -107,9 +110,14 @@ def _count_stable(core: Core, vote: Vote) -> None:
 def on_stability_certificate(core: Core, certificate: Certificate) -> None:
     """Adopt a valid stability certificate from any source, whether or not we voted for it."""
     if certificate.kind is not VoteKind.STABLE:
-        raise ConsensusError("not-a-stability-certificate")
+        raise ConsensusError(
+            "not-a-stability-certificate", "the certificate does not consist of STABLE votes"
+        )
     if certificate.sequence % core.interval:
-        raise ConsensusError("not-a-stability-point", str(certificate.sequence))
+        raise ConsensusError(
+            "not-a-stability-point",
+            f"sequence number {certificate.sequence} is not a valid stability point",
+        )
     if certificate.sequence > core.low:
         core.epochs.require_within(certificate.epoch, certificate.sequence)
         if certificate.epoch == core.epoch:
@@ -202,7 +210,9 @@ def install_snapshot(core: Core, certificate: Certificate, snapshot: bytes) -> N
     """State transfer (PBFT 4.6.2): a certified ledger replaces ours, which is behind it."""
     sequence = certificate.sequence
     if ledger_digest(snapshot) != certificate.digest:
-        raise ConsensusError("snapshot-differs")
+        raise ConsensusError(
+            "snapshot-differs", "the ledger snapshot does not match its certificate"
+        )
     ledger = Ledger.restore(snapshot)
     assert ledger.sequence == sequence and ledger.mesh_id == core.ledger.mesh_id
     core.ledger = ledger

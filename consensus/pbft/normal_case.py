@@ -66,32 +66,34 @@ def on_pre_prepare(core: Core, message: PrePrepare) -> None:
     vote = message.vote
     _require_current(core, vote)
     if vote.signer != core.proposer(vote.sequence):
-        raise ConsensusError("not-the-primary")
+        raise ConsensusError("not-the-primary", "the message is not signed by the primary")
     if operation_digest(message.operation) != vote.digest:
-        raise ConsensusError("digest-mismatch")
+        raise ConsensusError("digest-mismatch", "the signed digest does not match the content")
     require_signature(vote, core.verifier)
     known = core.proposal(vote.sequence)
     if known is not None:
         if known.digest != vote.digest:
             _depose(core, known, vote)
-            raise ConsensusError("equivocation")
+            raise ConsensusError("equivocation", "the validator signed two conflicting messages")
         core.keep_body(vote.sequence, vote.digest, message.operation)
         execute_ready(core)
         return
     if vote.sequence <= core.plan_end:
-        raise ConsensusError("not-in-the-new-view")
+        raise ConsensusError("not-in-the-new-view", "the NEW-VIEW has already determined this slot")
     if vote.sequence > core.horizon:
         _defer(core, message)
         return
     decision = core.decisions.get(vote.sequence)
     if decision is not None and decision.certificate.digest != vote.digest:
-        raise ConsensusError("decided-otherwise")
+        raise ConsensusError(
+            "decided-otherwise", "a different operation is already decided for this slot"
+        )
     # A pending operation has been validated in this epoch already.
     reason = None
     if vote.digest not in core.pending:
         reason = validate(parse_operation(message.operation), core.verifier)
     if reason is not None:
-        raise ConsensusError("invalid-proposal", reason)
+        raise ConsensusError("invalid-proposal", f"the proposed operation is invalid ({reason})")
     core.keep_body(vote.sequence, vote.digest, message.operation)
     core.persist(f"accept/{vote.sequence}", vote.to_bytes())
     accept(core, vote)
@@ -103,7 +105,7 @@ def _defer(core: Core, message: PrePrepare) -> None:
     if slot.deferred is not None and slot.deferred.vote.view == vote.view:
         if slot.deferred.vote.digest != vote.digest:
             _depose(core, slot.deferred.vote, vote)
-            raise ConsensusError("equivocation")
+            raise ConsensusError("equivocation", "the validator signed two conflicting messages")
         return
     slot.deferred = message
 
@@ -134,7 +136,9 @@ def _require_current(core: Core, vote: Vote) -> None:
             "changing views",
         )
     if not core.in_window(vote.sequence):
-        raise ConsensusError("outside-window", str(vote.sequence))
+        raise ConsensusError(
+            "outside-window", f"sequence number {vote.sequence} is outside this node's window"
+        )
 
 
 def accept(core: Core, proposal: Vote) -> None:
@@ -181,11 +185,15 @@ def adopt_plan(core: Core) -> None:
 def on_prepare(core: Core, vote: Vote) -> None:
     """Handle a backup's PREPARE, of our view or of one that we have not entered yet."""
     if vote.view < core.view:
-        raise ConsensusError("old-view")
+        raise ConsensusError(
+            "old-view", "the message is for a view that has already started or ended"
+        )
     if not core.in_window(vote.sequence):
-        raise ConsensusError("outside-window", str(vote.sequence))
+        raise ConsensusError(
+            "outside-window", f"sequence number {vote.sequence} is outside this node's window"
+        )
     if vote.view == core.view and core.active and vote.signer == core.proposer(vote.sequence):
-        raise ConsensusError("primary-does-not-prepare")
+        raise ConsensusError("primary-does-not-prepare", "the primary must not send a PREPARE")
     certified = core.prepared.get(vote.sequence)
     if certified is not None and (certified.view, certified.digest) == (vote.view, vote.digest):
         # The certificate is complete without it.
@@ -196,7 +204,7 @@ def on_prepare(core: Core, vote: Vote) -> None:
     if known is not None and known.view >= vote.view:
         if known.view == vote.view and known.digest != vote.digest:
             core.accuse("prepare-equivocation", vote.signer, known, vote)
-            raise ConsensusError("equivocation")
+            raise ConsensusError("equivocation", "the validator signed two conflicting messages")
         return
     slot.prepares[vote.signer] = vote
     check_prepared(core, vote.sequence)
@@ -233,7 +241,9 @@ def check_prepared(core: Core, sequence: int) -> None:
 def on_commit(core: Core, vote: Vote) -> None:
     """Handle a COMMIT of any view: Q of them prove the decision, whatever our current view."""
     if not core.in_window(vote.sequence):
-        raise ConsensusError("outside-window", str(vote.sequence))
+        raise ConsensusError(
+            "outside-window", f"sequence number {vote.sequence} is outside this node's window"
+        )
     if _decided_digest(core, vote.sequence) == vote.digest:
         return
     require_signature(vote, core.verifier)
@@ -241,7 +251,7 @@ def on_commit(core: Core, vote: Vote) -> None:
     if known is not None:
         if known.digest != vote.digest:
             core.accuse("commit-equivocation", vote.signer, known, vote)
-            raise ConsensusError("equivocation")
+            raise ConsensusError("equivocation", "the validator signed two conflicting messages")
         return
     _count_commit(core, vote)
 

@@ -75,7 +75,7 @@ class Pending:
         theirs = sum(origin(waiting.operation) == whose for waiting in self._waiting.values())
         full = len(self._waiting) >= PENDING_MAX or self._bytes + len(data) > PENDING_BYTES_MAX
         if full or theirs >= PENDING_PER_ORIGIN_MAX:
-            raise ConsensusError("queue-full")
+            raise ConsensusError("queue-full", "too many operations are pending")
         self._waiting[digest] = Waiting(operation, data)
         self._bytes += len(data)
 

@@ -35,7 +35,9 @@ from shoal.consensus.pbft.view_start import follow_to, forget_own, leave_view, p
 def on_view_change(core: Core, change: ViewChange) -> None:
     """Check and store a peer's VIEW-CHANGE; Replica._settle acts on it."""
     if change.view < core.view or (change.view == core.view and core.active):
-        raise ConsensusError("old-view")
+        raise ConsensusError(
+            "old-view", "the message is for a view that has already started or ended"
+        )
     if core.safety is None:
         return
     require_view_change(core, change)
@@ -43,7 +45,7 @@ def on_view_change(core: Core, change: ViewChange) -> None:
     if known is not None:
         if known.body() != change.body():
             core.accuse("view-change-equivocation", change.signer, known, change)
-            raise ConsensusError("equivocation")
+            raise ConsensusError("equivocation", "the validator signed two conflicting messages")
         return
     _remember(core, change)
 
@@ -52,25 +54,39 @@ def require_view_change(core: Core, change: ViewChange) -> None:
     """Raise ConsensusError unless the VIEW-CHANGE and all its certificates are valid."""
     validators = core.validators
     if change.epoch != validators.epoch:
-        raise ConsensusError("wrong-epoch")
+        raise ConsensusError("wrong-epoch", "the message was signed in another epoch")
     message = sealed_bytes(VIEW_CHANGE_DOMAIN, validators.mesh_id, change.body())
     if not core.verifier.check(change.signer, message, change.signature):
-        raise ConsensusError("bad-signature", "view-change")
+        raise ConsensusError("bad-signature", "the VIEW-CHANGE message has an invalid signature")
     proof = change.stability
     if change.low % core.interval or change.low < core.start:
-        raise ConsensusError("not-a-stability-point", str(change.low))
+        raise ConsensusError(
+            "not-a-stability-point", f"sequence number {change.low} is not a valid stability point"
+        )
     if (proof is None) != (change.low == core.start):
-        raise ConsensusError("stability-proof-missing")
+        raise ConsensusError(
+            "stability-proof-missing",
+            "the VIEW-CHANGE's stability certificate is missing or unexpected",
+        )
     if proof is not None:
         if proof.kind is not VoteKind.STABLE or proof.sequence != change.low:
-            raise ConsensusError("stability-proof-of-something-else")
+            raise ConsensusError(
+                "stability-proof-of-something-else",
+                "the VIEW-CHANGE's stability certificate does not match its watermark",
+            )
         check_certificate(proof, core.verifier)
     last = change.low
     for certificate in change.prepared:
         if certificate.kind is not VoteKind.PREPARE or certificate.view >= change.view:
-            raise ConsensusError("prepared-proof-of-something-else")
+            raise ConsensusError(
+                "prepared-proof-of-something-else",
+                "the VIEW-CHANGE contains a certificate of the wrong type or view",
+            )
         if not last < certificate.sequence <= change.low + core.window:
-            raise ConsensusError("prepared-out-of-order")
+            raise ConsensusError(
+                "prepared-out-of-order",
+                "the VIEW-CHANGE's certificates are unsorted or outside the window",
+            )
         last = certificate.sequence
         check_certificate(certificate, core.verifier)
 
@@ -153,15 +169,17 @@ def plan_of(changes: list[ViewChange]) -> tuple[int, list[bytes]]:
 def on_new_view(core: Core, message: NewView) -> None:
     """Check a NEW-VIEW's sender, proof and every slot; enter the view, or leave it if invalid."""
     if message.view < core.view or (message.view == core.view and core.active):
-        raise ConsensusError("old-view")
+        raise ConsensusError(
+            "old-view", "the message is for a view that has already started or ended"
+        )
     validators = core.validators
     if message.epoch != validators.epoch:
-        raise ConsensusError("wrong-epoch")
+        raise ConsensusError("wrong-epoch", "the message was signed in another epoch")
     if message.signer != validators.leader(message.view):
-        raise ConsensusError("not-the-primary")
+        raise ConsensusError("not-the-primary", "the message is not signed by the primary")
     signed = sealed_bytes(NEW_VIEW_DOMAIN, validators.mesh_id, message.body())
     if not core.verifier.check(message.signer, signed, message.signature):
-        raise ConsensusError("bad-signature", "new-view")
+        raise ConsensusError("bad-signature", "the NEW-VIEW message has an invalid signature")
     try:
         require_new_view(core, message)
     except ConsensusError:
@@ -178,14 +196,19 @@ def require_new_view(core: Core, message: NewView) -> None:
     """Q distinct valid VIEW-CHANGEs, and exactly the proposals that follow from them."""
     signers = [change.signer for change in message.view_changes]
     if signers != sorted(set(signers)) or len(signers) < core.validators.quorum:
-        raise ConsensusError("no-quorum", "new-view")
+        raise ConsensusError("no-quorum", "the NEW-VIEW lacks a quorum of distinct VIEW-CHANGEs")
     for change in message.view_changes:
         if change.view != message.view:
-            raise ConsensusError("view-change-of-another-view")
+            raise ConsensusError(
+                "view-change-of-another-view",
+                "the NEW-VIEW contains a VIEW-CHANGE for another view",
+            )
         require_view_change(core, change)
     start, digests = plan_of(list(message.view_changes))
     if [digest for digest, _ in message.proposals] != digests:
-        raise ConsensusError("new-view-differs")
+        raise ConsensusError(
+            "new-view-differs", "the NEW-VIEW's proposals do not follow from its VIEW-CHANGEs"
+        )
     for sequence, (digest, signature) in enumerate(message.proposals, start + 1):
         vote = Vote(
             VoteKind.PRE_PREPARE,

@@ -46,9 +46,14 @@ class Gate(grpc.aio.ServerInterceptor):
         presented = read_leaf(pem)
         # Neither a resumed session nor an old connection has shown its current leaf.
         if not presented.not_before <= self._admitted.now() <= presented.not_after:
-            raise PeerError("leaf-expired", short(presented.node_id))
+            raise PeerError(
+                "leaf-expired",
+                f"the certificate of {short(presented.node_id)} is not valid now; check the clocks",
+            )
         if not self._admitted.admits(presented.node_id):
-            raise PeerError("not-a-member", short(presented.node_id))
+            raise PeerError(
+                "not-a-member", f"{short(presented.node_id)} is not a member of this mesh"
+            )
         return presented
 
     def refresh(self) -> None:

@@ -336,7 +336,9 @@ class Links:
         """
         stated = await self._handshake(stream, caller.node_id)
         if len(self._links.get(caller.node_id, ())) >= LINKS_MAX:
-            raise PeerError("too-many-links", short(caller.node_id))
+            raise PeerError(
+                "too-many-links", f"{short(caller.node_id)} has too many open links to this node"
+            )
         proved()
         # Whether a peer that dialled this node can be dialled too.
         known = self.record(caller.node_id)
@@ -367,7 +369,9 @@ class Links:
                     f"{PROTOCOL_VERSION}; update the older one",
                 )
             if theirs.mesh_id != self._mesh_id:
-                raise PeerError("wrong-mesh", theirs.mesh_id.hex()[:16])
+                raise PeerError(
+                    "wrong-mesh", f"the peer belongs to mesh {theirs.mesh_id.hex()[:16]}"
+                )
             if theirs.node_id == self._identity.node_id:
                 raise PeerError(
                     "own-key",
@@ -381,7 +385,9 @@ class Links:
                 )
                 raise PeerError("wrong-identity", proved)
             if not self.admitted.admits(theirs.node_id):
-                raise PeerError("not-a-member", short(theirs.node_id))
+                raise PeerError(
+                    "not-a-member", f"{short(theirs.node_id)} is not a member of this mesh"
+                )
             self._limits.require_welcome(theirs.node_id, asyncio.get_running_loop().time())
             signed = link_proof_bytes(
                 self._mesh_id, self._identity.node_id, theirs.node_id, theirs.nonce

@@ -186,7 +186,7 @@ def test_adapters_are_merged_with_their_base(tmp_path: Path) -> None:
     torch.testing.assert_close(merged, adapted, rtol=1e-4, atol=1e-4)
 
 
-def test_a_node_learns_from_its_own_text_unless_its_records_are_promised_privacy(
+def test_a_node_distils_on_its_own_data_unless_the_mesh_uses_privacy(
     tmp_path: Path, plain: Path, text: str
 ) -> None:
     parent = open_parent(plain, None, None, torch.device("cpu"))
