@@ -150,7 +150,7 @@ class Tunnels:
             async for summons in self._stub(relay_id).Wait(WaitRequest()):
                 self._spawn(self._answer(relay_id, sound(summons)))
         except (grpc.aio.AioRpcError, PeerError) as error:
-            log.debug("carry.not-waiting", nat_relay=short(relay_id), why=_why(error))
+            log.debug("carry.not-waiting", carrier=short(relay_id), why=_why(error))
         # The relay is gone, or runs a version without this service.
         await asyncio.sleep(PAUSE_S if relay_id in self._dialled() else 0)
         self._waits.pop(relay_id, None)
@@ -163,7 +163,7 @@ class Tunnels:
         with suppress(OSError):
             reader, writer = await asyncio.open_connection(host, port)
             if not self.callers:  # The first one ever.
-                log.info("node.reached-through", nat_relay=short(relay_id))
+                log.info("node.reached-through", carrier=short(relay_id))
             self.callers[relay_id] += 1
             try:
                 first = Piece(ticket=summons.ticket)
