@@ -165,8 +165,8 @@ MUTANTS = (
     Mutant(
         "keeps expired deltas in",
         MODEL,
-        "unknown, expired, earlier))",
-        "unknown, [], earlier))",
+        "unknown, expired, earlier)",
+        "unknown, [], earlier)",
         FAR_BEHIND,
     ),
 )
