@@ -40,7 +40,7 @@ class Summons(_message.Message):
     caller: _builtins.bytes
     """32 bytes"""
     ticket: _builtins.int
-    """for the caller's connection"""
+    """identifies the caller's connection"""
     def __init__(
         self,
         *,
@@ -63,9 +63,9 @@ class Piece(_message.Message):
     TICKET_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     member: _builtins.bytes
-    """32 bytes: a member that waits here"""
+    """32 bytes: a member with an open Wait call on this relay"""
     ticket: _builtins.int
-    """of a summons"""
+    """from a Summons"""
     data: _builtins.bytes
     """at most 64 KiB"""
     def __init__(

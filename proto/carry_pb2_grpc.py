@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class CarryStub:
-    """Connections between members that cannot reach each other, through one that both reach. It passes
-    on the bytes of a TLS connection between the two, which it can neither read nor change. Served on
-    the members' port alone.
+    """NAT relay: connects two members that cannot reach each other, through a member that both can
+    reach. The relay forwards the bytes of their TLS connection, which it can neither read nor
+    modify. Served only on the member port.
     """
 
     def __init__(self, channel):
@@ -50,21 +50,21 @@ class CarryStub:
 
 
 class CarryServicer:
-    """Connections between members that cannot reach each other, through one that both reach. It passes
-    on the bytes of a TLS connection between the two, which it can neither read nor change. Served on
-    the members' port alone.
+    """NAT relay: connects two members that cannot reach each other, through a member that both can
+    reach. The relay forwards the bytes of their TLS connection, which it can neither read nor
+    modify. Served only on the member port.
     """
 
     def Wait(self, request, context):
-        """The caller can be connected to through this member, as long as the call is open.
+        """Makes the caller reachable through this relay for as long as the call stays open.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Connect(self, request_iterator, context):
-        """One end of a connection. The first message says which one, and is answered by an empty one when
-        the other end is there.
+        """One end of a relayed connection. The first message identifies the connection. The relay answers
+        with an empty message once the other end has connected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -92,9 +92,9 @@ def add_CarryServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Carry:
-    """Connections between members that cannot reach each other, through one that both reach. It passes
-    on the bytes of a TLS connection between the two, which it can neither read nor change. Served on
-    the members' port alone.
+    """NAT relay: connects two members that cannot reach each other, through a member that both can
+    reach. The relay forwards the bytes of their TLS connection, which it can neither read nor
+    modify. Served only on the member port.
     """
 
     @staticmethod

@@ -27,9 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class CarryStub:
-    """Connections between members that cannot reach each other, through one that both reach. It passes
-    on the bytes of a TLS connection between the two, which it can neither read nor change. Served on
-    the members' port alone.
+    """NAT relay: connects two members that cannot reach each other, through a member that both can
+    reach. The relay forwards the bytes of their TLS connection, which it can neither read nor
+    modify. Served only on the member port.
     """
 
     @_typing.overload
@@ -37,31 +37,31 @@ class CarryStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> CarryAsyncStub: ...
     Wait: _grpc.UnaryStreamMultiCallable[_carry_pb2.WaitRequest, _carry_pb2.Summons]
-    """The caller can be connected to through this member, as long as the call is open."""
+    """Makes the caller reachable through this relay for as long as the call stays open."""
     Connect: _grpc.StreamStreamMultiCallable[_carry_pb2.Piece, _carry_pb2.Piece]
-    """One end of a connection. The first message says which one, and is answered by an empty one when
-    the other end is there.
+    """One end of a relayed connection. The first message identifies the connection. The relay answers
+    with an empty message once the other end has connected.
     """
 
 @_typing.type_check_only
 class CarryAsyncStub(CarryStub):
-    """Connections between members that cannot reach each other, through one that both reach. It passes
-    on the bytes of a TLS connection between the two, which it can neither read nor change. Served on
-    the members' port alone.
+    """NAT relay: connects two members that cannot reach each other, through a member that both can
+    reach. The relay forwards the bytes of their TLS connection, which it can neither read nor
+    modify. Served only on the member port.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Wait: _aio.UnaryStreamMultiCallable[_carry_pb2.WaitRequest, _carry_pb2.Summons]  # type: ignore[assignment]
-    """The caller can be connected to through this member, as long as the call is open."""
+    """Makes the caller reachable through this relay for as long as the call stays open."""
     Connect: _aio.StreamStreamMultiCallable[_carry_pb2.Piece, _carry_pb2.Piece]  # type: ignore[assignment]
-    """One end of a connection. The first message says which one, and is answered by an empty one when
-    the other end is there.
+    """One end of a relayed connection. The first message identifies the connection. The relay answers
+    with an empty message once the other end has connected.
     """
 
 class CarryServicer(metaclass=_abc_1.ABCMeta):
-    """Connections between members that cannot reach each other, through one that both reach. It passes
-    on the bytes of a TLS connection between the two, which it can neither read nor change. Served on
-    the members' port alone.
+    """NAT relay: connects two members that cannot reach each other, through a member that both can
+    reach. The relay forwards the bytes of their TLS connection, which it can neither read nor
+    modify. Served only on the member port.
     """
 
     @_abc_1.abstractmethod
@@ -70,7 +70,7 @@ class CarryServicer(metaclass=_abc_1.ABCMeta):
         request: _carry_pb2.WaitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_carry_pb2.Summons], _abc.AsyncIterator[_carry_pb2.Summons]]:
-        """The caller can be connected to through this member, as long as the call is open."""
+        """Makes the caller reachable through this relay for as long as the call stays open."""
 
     @_abc_1.abstractmethod
     def Connect(
@@ -78,8 +78,8 @@ class CarryServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_carry_pb2.Piece],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_carry_pb2.Piece], _abc.AsyncIterator[_carry_pb2.Piece]]:
-        """One end of a connection. The first message says which one, and is answered by an empty one when
-        the other end is there.
+        """One end of a relayed connection. The first message identifies the connection. The relay answers
+        with an empty message once the other end has connected.
         """
 
 def add_CarryServicer_to_server(servicer: CarryServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -161,11 +161,11 @@ class StatusReply(_message.Message):
     """validator, member or joining"""
     resident_memory_bytes: _builtins.int
     carried_connections: _builtins.int
-    """Connections between other members that go through this one now, and the members through which
-    others have one to it: hex ids, at most 16.
+    """The number of connections that this node relays for others, and the hex ids of the relays
+    through which others reach this node (at most 16).
     """
     best_height: _builtins.int
-    """of the checkpoints here; 0: nobody has measured any"""
+    """the best local checkpoint; 0 if none has been evaluated"""
     retention: _builtins.str
     """the settings that must be the same on all nodes"""
     @_builtins.property
@@ -184,7 +184,7 @@ class StatusReply(_message.Message):
     def event_loop(self) -> Global___Loop: ...
     @_builtins.property
     def rejected(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """what peers sent and was refused, by reason"""
+        """rejected messages from peers, by reason"""
 
     @_builtins.property
     def sent_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -194,29 +194,29 @@ class StatusReply(_message.Message):
     def received_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     @_builtins.property
     def mesh_parameters(self) -> Global___MeshParameters:
-        """those of the epoch in force"""
+        """for the current validator epoch"""
 
     @_builtins.property
     def decided_parameters(self) -> Global___MeshParameters:
-        """what the next epoch begins with; unset: the same"""
+        """for the next validator epoch; unset if unchanged"""
 
     @_builtins.property
     def evicted(self) -> _containers.RepeatedCompositeFieldContainer[Global___Evicted]:
-        """who is out for good, as the log has it"""
+        """permanently removed members, according to the ledger"""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """what its operator should do something about"""
+        """problems that need the operator's attention"""
 
     @_builtins.property
     def archived_heights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Old checkpoints that the members keep in pieces between them, ascending, at most 256."""
+        """Old checkpoints that the members store in chunks, in ascending order; at most 256."""
 
     @_builtins.property
     def reached_through(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def privacy(self) -> Global___Privacy:
-        """unset: the mesh makes no promise"""
+        """unset without differential privacy"""
 
     @_builtins.property
     def run(self) -> Global___Run:
@@ -224,7 +224,7 @@ class StatusReply(_message.Message):
 
     @_builtins.property
     def examples(self) -> _containers.RepeatedCompositeFieldContainer[Global___Example]:
-        """for this node's own machine alone, at most 10"""
+        """only for callers on this machine; at most 10"""
 
     @_builtins.property
     def validation(self) -> Global___Validation:
@@ -281,7 +281,9 @@ Global___StatusReply: _TypeAlias = StatusReply  # noqa: Y015
 
 @_typing.final
 class Run(_message.Message):
-    """A run that ends, in tokens of the whole mesh. Times are estimates of this node, 0 if it has none."""
+    """A run with an end, measured over the whole mesh in Training.unit. Times are this node's
+    estimates, or 0 if it has none.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -294,18 +296,18 @@ class Run(_message.Message):
     LOSS_BEFORE_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
     tokens: _builtins.int
-    """learned by now"""
+    """trained on so far"""
     length: _builtins.int
-    """when all text has been learned as often as it should"""
+    """the total at which the run ends"""
     done: _builtins.bool
-    """the last committed checkpoint has all of it"""
+    """the last committed checkpoint has reached `length`"""
     rounds: _builtins.int
-    """of this node, from the first to the last"""
+    """this node's expected total number of rounds"""
     seconds_left: _builtins.float
     checkpoint_seconds: _builtins.float
-    """until the next one"""
+    """until the next checkpoint"""
     loss_before: _builtins.float
-    """held-out loss of the model before the training"""
+    """validation loss before training"""
     epochs: _builtins.float
     """the length in passes over all members' data"""
     def __init__(
@@ -496,7 +498,7 @@ Global___LabelCounts: _TypeAlias = LabelCounts  # noqa: Y015
 
 @_typing.final
 class Example(_message.Message):
-    """A question of this node's text that nobody trains on."""
+    """A sample question from this node's validation data."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -507,14 +509,14 @@ class Example(_message.Message):
     ANSWERS_FIELD_NUMBER: _builtins.int
     question: _builtins.str
     wanted: _builtins.str
-    """the answer in the text"""
+    """the reference answer"""
     before: _builtins.str
-    """what the model said before the training"""
+    """the model's answer before training"""
     now: _builtins.str
-    """what the newest checkpoint says that was asked"""
+    """the most recent answer of a checkpoint"""
     @_builtins.property
     def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Answer]:
-        """on the way there, each one that differs; at most 8"""
+        """each answer that differed from the previous one; at most 8"""
 
     def __init__(
         self,
@@ -559,7 +561,7 @@ Global___Answer: _TypeAlias = Answer  # noqa: Y015
 
 @_typing.final
 class MeshParameters(_message.Message):
-    """What every member does alike (gossip/rule/mesh_parameters.py says what each one is)."""
+    """The parameters that all members share; gossip/rule/mesh_parameters.py defines each one."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -581,12 +583,12 @@ class MeshParameters(_message.Message):
     ENDS_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
     local_steps: _builtins.int
-    """0: as the budget has it"""
+    """0: derived from the budget"""
     rounds_per_checkpoint: _builtins.int
     beta: _builtins.float
     start_share: _builtins.float
     alpha: _builtins.float
-    """of the first height; Gossip.alpha is the present one"""
+    """initial outer learning rate; Gossip.alpha is the current one"""
     clip_factor: _builtins.float
     staleness: _builtins.int
     learning_rate: _builtins.float
@@ -598,11 +600,11 @@ class MeshParameters(_message.Message):
     normalise_steps: _builtins.bool
     trust: _builtins.bool
     evict_harmful: _builtins.bool
-    """members check each other on held-out text"""
+    """members test each other's deltas on validation data"""
     ends: _builtins.bool
-    """the run ends once all text has been learned"""
+    """the run ends after `epochs`"""
     epochs: _builtins.float
-    """how often it is read until then; 0: as suits its amount"""
+    """passes over all data; 0: chosen from the data size"""
     def __init__(
         self,
         *,
@@ -634,7 +636,7 @@ Global___MeshParameters: _TypeAlias = MeshParameters  # noqa: Y015
 
 @_typing.final
 class Privacy(_message.Message):
-    """What this node promises for each of its records, and what that has cost so far."""
+    """This node's differential privacy budget per record, and how much of it is spent."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -646,11 +648,11 @@ class Privacy(_message.Message):
     epsilon: _builtins.float
     """spent, an upper bound; it never goes down"""
     epsilon_limit: _builtins.float
-    """at which the node stops training, and goes on following"""
+    """at this value the node stops training, but stays in the mesh"""
     delta: _builtins.float
     steps_left: _builtins.int
     rounds_left: _builtins.int
-    """as long as the present ones"""
+    """at the current number of steps per round"""
     def __init__(
         self,
         *,
@@ -700,29 +702,29 @@ class Training(_message.Message):
     max_rounds: _builtins.int
     """0: no end"""
     local_steps: _builtins.int
-    """of a round, worked out; MeshParameters may leave it open"""
+    """effective steps per round"""
     loss: _builtins.float
-    """mean training loss of the last round, nats per token"""
+    """mean training loss of the last round"""
     tokens_per_second: _builtins.float
     tokens: _builtins.int
     shard_tokens: _builtins.int
     computing_share: _builtins.float
     """time in steps / time since the first round began"""
     residual_norm: _builtins.float
-    """what could not be said yet"""
+    """norm of the error feedback that has not been sent yet"""
     steps: _builtins.int
     """since it started"""
     rounds_per_checkpoint: _builtins.int
-    """worked out as well"""
+    """the effective value"""
     round_steps: _builtins.int
-    """done in the round that is being computed"""
+    """steps completed in the current round"""
     by_program: _builtins.bool
-    """a program of the user's makes the steps, and may measure nothing"""
+    """a user program does the training, and may report no metrics"""
     unit: _builtins.str
     """what all fields named "tokens" count: tokens or examples"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
-        """the newest besides the loss, at most 16"""
+        """this node's newest metrics other than the loss; at most 16"""
 
     @_builtins.property
     def trend(self) -> Global___Trend:
@@ -761,7 +763,7 @@ Global___Training: _TypeAlias = Training  # noqa: Y015
 
 @_typing.final
 class Trend(_message.Message):
-    """The training loss, as means of some rounds, since single ones are noise."""
+    """The trend of the training loss. Each value is a mean over several rounds, to reduce noise."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -789,7 +791,7 @@ Global___Trend: _TypeAlias = Trend  # noqa: Y015
 
 @_typing.final
 class Metric(_message.Message):
-    """A number that a task or a program has measured."""
+    """A named metric of a task or a user program."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -840,11 +842,11 @@ class Gossip(_message.Message):
     applied_deltas: _builtins.int
     """added to the live anchor since it started"""
     late_deltas: _builtins.int
-    """of these, taken out again: no cut took them in time"""
+    """applied deltas that were undone because no cut included them in time"""
     fetches: _builtins.int
     """deltas that are being pulled now"""
     tokens: _builtins.int
-    """learned by all members, in cuts and in the deltas that are held"""
+    """trained on by all members, including pending deltas"""
     def __init__(
         self,
         *,
@@ -905,7 +907,7 @@ class Consensus(_message.Message):
     invitation_floor: _builtins.int
     """an invitation of this node needs a higher number"""
     may_validate: _builtins.bool
-    """what this node was itself invited to"""
+    """this node's own invitation allows it to be a validator"""
     inbox: _builtins.int
     """messages that wait for consensus"""
     commit_interval_seconds: _builtins.float
@@ -961,7 +963,7 @@ class Checkpoint(_message.Message):
     view: _builtins.int
     deltas: _builtins.int
     held_out_loss: _builtins.float
-    """of this node's held-out text; 0 when not evaluated yet"""
+    """on this node's validation sample; 0 if not evaluated"""
     tokens: _builtins.int
     record: _builtins.str
     """hex digest of the checkpoint record"""
@@ -1036,31 +1038,31 @@ class Peer(_message.Message):
     liveness: _builtins.str
     """alive, suspect or dead, in this node's opinion"""
     why: _builtins.str
-    """in words; empty for alive"""
+    """the reason for `liveness`; empty if alive"""
     heard_seconds: _builtins.float
-    """since it last proved that it lives; negative: never"""
+    """since its last sign of life; negative if never"""
     silent_seconds: _builtins.float
     """since the first probe that it did not answer"""
     deadline_ms: _builtins.float
-    """what a probe of it is given"""
+    """the timeout of one probe"""
     timeout_seconds: _builtins.float
     """how long it may be silent before it is dead"""
     incarnation: _builtins.int
     pending_deltas: _builtins.int
-    """of its deltas, held here and in no committed cut yet"""
+    """its deltas that are held here and not yet in a committed cut"""
     strikes: _builtins.int
-    """how often in a row it harmed the model on this node's own text"""
+    """consecutive spot checks on this node that found it harmful"""
     through: _builtins.str
-    """hex id of the member that carries connections to it, if it must"""
+    """hex id of the relay to it, if one is needed"""
     join_address: _builtins.str
-    """where newcomers reach it; empty: not known, or no such port"""
+    """where new nodes can join; empty if unknown or disabled"""
     may_vote: _builtins.bool
-    """it offers to vote, if a quorum of the validators wants that"""
+    """it is willing to be promoted to validator"""
     name: _builtins.str
-    """as it calls itself; empty: it has not been asked yet"""
+    """its own name; empty if it has not been asked yet"""
     @_builtins.property
     def accusers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """others that get no answer from it either"""
+        """other members that also get no answer from it"""
 
     def __init__(
         self,
@@ -1106,7 +1108,7 @@ class Evicted(_message.Message):
     WHY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     why: _builtins.str
-    """evidence, which proves itself; people; or harm, an opinion"""
+    """"evidence" (a proof), "people" (a vote) or "harm" (spot checks)"""
     def __init__(
         self,
         *,
@@ -1142,8 +1144,8 @@ Global___ExplainRequest: _TypeAlias = ExplainRequest  # noqa: Y015
 
 @_typing.final
 class ExplainReply(_message.Message):
-    """One height, as this node saw it come about. Seconds count from when the height before it had been
-    rebuilt here; negative: it did not happen while this node was looking.
+    """How one checkpoint came about, as this node observed it. Seconds count from when this node had
+    rebuilt the previous checkpoint. A negative value means that the node did not observe the event.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1163,7 +1165,7 @@ class ExplainReply(_message.Message):
     NEWEST_ROUND_FIELD_NUMBER: _builtins.int
     ROUNDS_WANTED_FIELD_NUMBER: _builtins.int
     known: _builtins.bool
-    """false: this node was not there, or it is too long ago"""
+    """false if this node was not running, or the record has expired"""
     height: _builtins.int
     round: _builtins.int
     committed: _builtins.bool
@@ -1177,7 +1179,7 @@ class ExplainReply(_message.Message):
     """0 for the first proposer"""
     quorum: _builtins.int
     oldest_round: _builtins.int
-    """the explanations that are kept reach from here"""
+    """the oldest round that can still be explained"""
     newest_round: _builtins.int
     rounds_wanted: _builtins.int
     """deltas that make a validator ready"""
@@ -1225,7 +1227,7 @@ class Waited(_message.Message):
     node_id: _builtins.str
     validator: _builtins.bool
     ready_seconds: _builtins.float
-    """when it had all the deltas that a cut waits for; negative: not"""
+    """when it had sent enough deltas for a cut; negative if never"""
     included: _builtins.int
     """its deltas in the cut"""
     left_out: _builtins.int

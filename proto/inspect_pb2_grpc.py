@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class InspectStub:
-    """What a person or a program may ask a node about itself. Everything that `shoal status` shows
-    comes from here; reflection is on, so any gRPC client can ask too.
+    """Reports the state of a node. Everything that `shoal status` shows comes from this service. Server
+    reflection is enabled, so any gRPC client can call it.
     """
 
     def __init__(self, channel):
@@ -54,8 +54,8 @@ class InspectStub:
 
 
 class InspectServicer:
-    """What a person or a program may ask a node about itself. Everything that `shoal status` shows
-    comes from here; reflection is on, so any gRPC client can ask too.
+    """Reports the state of a node. Everything that `shoal status` shows comes from this service. Server
+    reflection is enabled, so any gRPC client can call it.
     """
 
     def Status(self, request, context):
@@ -71,7 +71,7 @@ class InspectServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Who was waited for in the checkpoint that a round went into, and what was left out.
+        """Explains which members the checkpoint of a round waited for, and which deltas it left out.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -104,8 +104,8 @@ def add_InspectServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Inspect:
-    """What a person or a program may ask a node about itself. Everything that `shoal status` shows
-    comes from here; reflection is on, so any gRPC client can ask too.
+    """Reports the state of a node. Everything that `shoal status` shows comes from this service. Server
+    reflection is enabled, so any gRPC client can call it.
     """
 
     @staticmethod

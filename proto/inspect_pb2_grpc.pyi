@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class InspectStub:
-    """What a person or a program may ask a node about itself. Everything that `shoal status` shows
-    comes from here; reflection is on, so any gRPC client can ask too.
+    """Reports the state of a node. Everything that `shoal status` shows comes from this service. Server
+    reflection is enabled, so any gRPC client can call it.
     """
 
     @_typing.overload
@@ -38,23 +38,23 @@ class InspectStub:
     Status: _grpc.UnaryUnaryMultiCallable[_inspect_pb2.StatusRequest, _inspect_pb2.StatusReply]
     Watch: _grpc.UnaryStreamMultiCallable[_inspect_pb2.WatchRequest, _inspect_pb2.StatusReply]
     Explain: _grpc.UnaryUnaryMultiCallable[_inspect_pb2.ExplainRequest, _inspect_pb2.ExplainReply]
-    """Who was waited for in the checkpoint that a round went into, and what was left out."""
+    """Explains which members the checkpoint of a round waited for, and which deltas it left out."""
 
 @_typing.type_check_only
 class InspectAsyncStub(InspectStub):
-    """What a person or a program may ask a node about itself. Everything that `shoal status` shows
-    comes from here; reflection is on, so any gRPC client can ask too.
+    """Reports the state of a node. Everything that `shoal status` shows comes from this service. Server
+    reflection is enabled, so any gRPC client can call it.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Status: _aio.UnaryUnaryMultiCallable[_inspect_pb2.StatusRequest, _inspect_pb2.StatusReply]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_inspect_pb2.WatchRequest, _inspect_pb2.StatusReply]  # type: ignore[assignment]
     Explain: _aio.UnaryUnaryMultiCallable[_inspect_pb2.ExplainRequest, _inspect_pb2.ExplainReply]  # type: ignore[assignment]
-    """Who was waited for in the checkpoint that a round went into, and what was left out."""
+    """Explains which members the checkpoint of a round waited for, and which deltas it left out."""
 
 class InspectServicer(metaclass=_abc_1.ABCMeta):
-    """What a person or a program may ask a node about itself. Everything that `shoal status` shows
-    comes from here; reflection is on, so any gRPC client can ask too.
+    """Reports the state of a node. Everything that `shoal status` shows comes from this service. Server
+    reflection is enabled, so any gRPC client can call it.
     """
 
     @_abc_1.abstractmethod
@@ -77,6 +77,6 @@ class InspectServicer(metaclass=_abc_1.ABCMeta):
         request: _inspect_pb2.ExplainRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_inspect_pb2.ExplainReply, _abc.Awaitable[_inspect_pb2.ExplainReply]]:
-        """Who was waited for in the checkpoint that a round went into, and what was left out."""
+        """Explains which members the checkpoint of a round waited for, and which deltas it left out."""
 
 def add_InspectServicer_to_server(servicer: InspectServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

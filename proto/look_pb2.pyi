@@ -42,17 +42,17 @@ class LookReply(_message.Message):
     RECEIVED_US_FIELD_NUMBER: _builtins.int
     ANSWERED_US_FIELD_NUMBER: _builtins.int
     outcome: _builtins.str
-    """a word of node/network/tls_probe.py; at most 32 bytes"""
+    """an outcome from node/network/tls_probe.py; at most 32 bytes"""
     address: _builtins.str
-    """the one that the ledger has; empty: the caller is not listed"""
+    """the caller's address in the ledger; empty if it is not listed"""
     protocol: _builtins.int
     """PROTOCOL_VERSION of node/network/link_messages.py"""
     version: _builtins.str
-    """of Shoal, at most 64 bytes"""
+    """the Shoal version, at most 64 bytes"""
     received_us: _builtins.int
     """this node's clock when the call came in, microseconds since 1970"""
     answered_us: _builtins.int
-    """and when it was answered"""
+    """this node's clock when it answered"""
     def __init__(
         self,
         *,

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class LookStub:
-    """What members do for each other's operators (`shoal doctor`). Served on the members' port alone.
+    """Reachability checks for `shoal doctor`. Served only on the member port.
     """
 
     def __init__(self, channel):
@@ -43,13 +43,13 @@ class LookStub:
 
 
 class LookServicer:
-    """What members do for each other's operators (`shoal doctor`). Served on the members' port alone.
+    """Reachability checks for `shoal doctor`. Served only on the member port.
     """
 
     def Back(self, request, context):
-        """Whoever asks is looked at from here: does the address that the ledger has for it answer TLS
-        with its id? There is no field for an address, so that nobody can make a member connect
-        anywhere else.
+        """Connects to the caller's address in the ledger, and checks that it completes a TLS handshake
+        with the caller's id. The request has no address field, so a caller cannot make a member
+        connect anywhere else.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -72,7 +72,7 @@ def add_LookServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Look:
-    """What members do for each other's operators (`shoal doctor`). Served on the members' port alone.
+    """Reachability checks for `shoal doctor`. Served only on the member port.
     """
 
     @staticmethod

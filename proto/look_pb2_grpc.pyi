@@ -27,31 +27,31 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LookStub:
-    """What members do for each other's operators (`shoal doctor`). Served on the members' port alone."""
+    """Reachability checks for `shoal doctor`. Served only on the member port."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LookAsyncStub: ...
     Back: _grpc.UnaryUnaryMultiCallable[_look_pb2.LookRequest, _look_pb2.LookReply]
-    """Whoever asks is looked at from here: does the address that the ledger has for it answer TLS
-    with its id? There is no field for an address, so that nobody can make a member connect
-    anywhere else.
+    """Connects to the caller's address in the ledger, and checks that it completes a TLS handshake
+    with the caller's id. The request has no address field, so a caller cannot make a member
+    connect anywhere else.
     """
 
 @_typing.type_check_only
 class LookAsyncStub(LookStub):
-    """What members do for each other's operators (`shoal doctor`). Served on the members' port alone."""
+    """Reachability checks for `shoal doctor`. Served only on the member port."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Back: _aio.UnaryUnaryMultiCallable[_look_pb2.LookRequest, _look_pb2.LookReply]  # type: ignore[assignment]
-    """Whoever asks is looked at from here: does the address that the ledger has for it answer TLS
-    with its id? There is no field for an address, so that nobody can make a member connect
-    anywhere else.
+    """Connects to the caller's address in the ledger, and checks that it completes a TLS handshake
+    with the caller's id. The request has no address field, so a caller cannot make a member
+    connect anywhere else.
     """
 
 class LookServicer(metaclass=_abc_1.ABCMeta):
-    """What members do for each other's operators (`shoal doctor`). Served on the members' port alone."""
+    """Reachability checks for `shoal doctor`. Served only on the member port."""
 
     @_abc_1.abstractmethod
     def Back(
@@ -59,9 +59,9 @@ class LookServicer(metaclass=_abc_1.ABCMeta):
         request: _look_pb2.LookRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_look_pb2.LookReply, _abc.Awaitable[_look_pb2.LookReply]]:
-        """Whoever asks is looked at from here: does the address that the ledger has for it answer TLS
-        with its id? There is no field for an address, so that nobody can make a member connect
-        anywhere else.
+        """Connects to the caller's address in the ledger, and checks that it completes a TLS handshake
+        with the caller's id. The request has no address field, so a caller cannot make a member
+        connect anywhere else.
         """
 
 def add_LookServicer_to_server(servicer: LookServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -20,8 +20,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class LinkFrame(_message.Message):
-    """Either one of `kind`, or messages of consensus/pbft/messages.py, each verbatim: whatever is waiting for
-    a neighbour when its stream is free goes in one frame, at most 1024 of them and 2 MiB.
+    """Holds either one `kind`, or verbatim messages of consensus/pbft/messages.py. All consensus
+    messages that are queued for a neighbour go into one frame, up to 1024 messages and 2 MiB.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -83,7 +83,7 @@ class Hello(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     JOIN_ADDRESS_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
-    """PROTOCOL_VERSION of node/network/link_messages.py; unequal ends the link"""
+    """PROTOCOL_VERSION in node/network/link_messages.py; must match"""
     mesh_id: _builtins.bytes
     """32 bytes"""
     node_id: _builtins.bytes
@@ -93,7 +93,7 @@ class Hello(_message.Message):
     address: _builtins.str
     """where this node can be dialled, at most 255 bytes"""
     join_address: _builtins.str
-    """where newcomers can ask it, at most 255 bytes; empty: nowhere"""
+    """where new nodes can join, at most 255 bytes; empty if none"""
     def __init__(
         self,
         *,
@@ -121,7 +121,7 @@ class Proof(_message.Message):
     signature: _builtins.bytes
     """64 bytes over domain, mesh_id, both node ids, the other side's nonce"""
     boot: _builtins.bytes
-    """121 bytes, signed: which start of its key this process is"""
+    """121 bytes, signed: identifies this start of the node"""
     def __init__(
         self,
         *,
@@ -138,8 +138,8 @@ Global___Proof: _TypeAlias = Proof  # noqa: Y015
 
 @_typing.final
 class Liveness(_message.Message):
-    """Failure detection (gossip/liveness/messages.py says what each kind means). It shares nothing with
-    consensus: what it finds out is a hint.
+    """Failure detection; gossip/liveness/messages.py defines each kind. Its results are only hints, and
+    consensus does not use them.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -159,7 +159,7 @@ class Liveness(_message.Message):
     """64 bytes or empty"""
     @_builtins.property
     def alive(self) -> _containers.RepeatedCompositeFieldContainer[Global___AliveWord]:
-        """with suspicions at most 8"""
+        """at most 8 together with suspicions"""
 
     @_builtins.property
     def suspicions(self) -> _containers.RepeatedCompositeFieldContainer[Global___SuspicionWord]: ...
@@ -224,7 +224,7 @@ class SuspicionWord(_message.Message):
     incarnation: _builtins.int
     """the subject's"""
     word: _builtins.bytes
-    """the subject's signature under it, 64 bytes; empty for incarnation 0"""
+    """the subject's signature of it, 64 bytes; empty for incarnation 0"""
     signature: _builtins.bytes
     """64 bytes, the accuser's"""
     def __init__(
@@ -275,7 +275,7 @@ class DeltaReference(_message.Message):
     """32 bytes"""
     sequence: _builtins.int
     delta_id: _builtins.bytes
-    """32 bytes; empty in a FetchRequest where any will do"""
+    """32 bytes; in a FetchRequest, empty accepts any id"""
     def __init__(
         self,
         *,
@@ -386,7 +386,7 @@ class FetchRequest(_message.Message):
     delta_log: _builtins.int
     """height"""
     holdings: _builtins.int
-    """height: which pieces of it are held; 0: of the tokenizer"""
+    """height: which of its chunks are held; 0 for the tokenizer"""
     @_builtins.property
     def delta(self) -> Global___DeltaReference: ...
     @_builtins.property
@@ -395,7 +395,7 @@ class FetchRequest(_message.Message):
     def chunk(self) -> Global___ChunkReference: ...
     @_builtins.property
     def contacts(self) -> Global___Nothing:
-        """itself, and the members that it has links to now"""
+        """the receiver and the members that it is connected to"""
 
     @_builtins.property
     def epochs(self) -> Global___Nothing:
@@ -403,8 +403,8 @@ class FetchRequest(_message.Message):
 
     @_builtins.property
     def genesis_in_pieces(self) -> Global___Nothing:
-        """The genesis with a tokenizer that does not fit into one message: asked for when `genesis` is
-        answered by RESOURCE_EXHAUSTED. Each file comes as a list of pieces, chunks of height 0.
+        """Requests the genesis when `genesis` failed with RESOURCE_EXHAUSTED, because the tokenizer
+        does not fit into one message. Each file is then described as a list of chunks of height 0.
         """
 
     def __init__(
@@ -474,8 +474,8 @@ Global___Nothing: _TypeAlias = Nothing  # noqa: Y015
 
 @_typing.final
 class Chunk(_message.Message):
-    """One message of a stream. A description and a genesis come first, in a message of their own, and
-    data follows; holdings are one message.
+    """One message of a Fetch stream. A checkpoint or genesis header comes first, in its own message,
+    and the data follows. Holdings are a single message.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -514,8 +514,8 @@ Global___Chunk: _TypeAlias = Chunk  # noqa: Y015
 
 @_typing.final
 class CheckpointHeader(_message.Message):
-    """What a checkpoint is and how to check it, without its anchor. The data that follows are
-    `epochs_bytes` bytes: the chain of epochs that says who may sign this certificate.
+    """A checkpoint's description and certificate, without its anchor. It is followed by `epochs_bytes`
+    bytes of data: the chain of epochs that establishes who may sign the certificate.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -533,7 +533,7 @@ class CheckpointHeader(_message.Message):
     certificate: _builtins.bytes
     """Q commit signatures over it, verbatim; at most 64 KiB"""
     settled: _builtins.bytes
-    """which deltas of each member are in or out for good, verbatim; 1 MiB"""
+    """which deltas are finally applied or expired, verbatim; at most 1 MiB"""
     anchor_bytes: _builtins.int
     addresses: _builtins.bytes
     """32 bytes for each chunk of the anchor, in order; at most 1 MiB"""
@@ -670,7 +670,7 @@ class NamedFile(_message.Message):
     name: _builtins.str
     data: _builtins.bytes
     size: _builtins.int
-    """In place of the data, where the genesis was asked for in pieces.
+    """These replace `data` if the genesis was requested in pieces.
     at most 64 MiB
     """
     addresses: _builtins.bytes
@@ -793,9 +793,9 @@ class JoinReply(_message.Message):
     ACCEPTED_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     accepted: _builtins.bool
-    """handed to the validators; membership follows when it is ordered"""
+    """forwarded to the validators; takes effect once it is ordered"""
     reason: _builtins.str
-    """a word of consensus/ or of node/membership/submit_operation.py"""
+    """a reason code from consensus/ or node/membership/submit_operation.py"""
     def __init__(
         self,
         *,

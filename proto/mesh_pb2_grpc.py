@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class MeshStub:
-    """What members say to each other. Signed things (delta headers, votes, records) travel as the
-    exact bytes that were signed: protobuf is the envelope here, never the thing that is signed,
-    because its serialisation is not canonical.
+    """The protocol between members. Signed objects (delta headers, votes, records) are sent as the
+    exact bytes that were signed. Protobuf is only the envelope, because its serialisation is not
+    canonical.
     """
 
     def __init__(self, channel):
@@ -65,9 +65,9 @@ class MeshStub:
 
 
 class MeshServicer:
-    """What members say to each other. Signed things (delta headers, votes, records) travel as the
-    exact bytes that were signed: protobuf is the envelope here, never the thing that is signed,
-    because its serialisation is not canonical.
+    """The protocol between members. Signed objects (delta headers, votes, records) are sent as the
+    exact bytes that were signed. Protobuf is only the envelope, because its serialisation is not
+    canonical.
     """
 
     def Link(self, request_iterator, context):
@@ -80,30 +80,31 @@ class MeshServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Fetch(self, request, context):
-        """Bulk, on a stream of its own so that votes never queue behind it.
+        """Bulk transfers. They have their own stream, so votes never queue behind them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Join(self, request, context):
-        """An operation about membership for the validators: a node that is not a member asks to be one.
+        """Submits a membership operation to the validators, such as a new node's request to join.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Farewell(self, request, context):
-        """The caller is about to leave: others keep from now on what it would have to, and fetch it from
-        the caller while it is still there. Forgotten after two minutes.
+        """Announces that the caller is about to leave. The receiver takes over its part of the caller's
+        checkpoint chunks, and fetches them while the caller is still running. Expires after two
+        minutes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Recall(self, request, context):
-        """What the receiver holds that the caller's key has signed. A starting node asks before it signs
-        anything, since its own disk may have forgotten it.
+        """Returns the newest messages signed by the caller that the receiver holds. A starting node asks
+        for them before it signs anything, in case its own disk has lost them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -146,9 +147,9 @@ def add_MeshServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Mesh:
-    """What members say to each other. Signed things (delta headers, votes, records) travel as the
-    exact bytes that were signed: protobuf is the envelope here, never the thing that is signed,
-    because its serialisation is not canonical.
+    """The protocol between members. Signed objects (delta headers, votes, records) are sent as the
+    exact bytes that were signed. Protobuf is only the envelope, because its serialisation is not
+    canonical.
     """
 
     @staticmethod

@@ -27,9 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class MeshStub:
-    """What members say to each other. Signed things (delta headers, votes, records) travel as the
-    exact bytes that were signed: protobuf is the envelope here, never the thing that is signed,
-    because its serialisation is not canonical.
+    """The protocol between members. Signed objects (delta headers, votes, records) are sent as the
+    exact bytes that were signed. Protobuf is only the envelope, because its serialisation is not
+    canonical.
     """
 
     @_typing.overload
@@ -42,23 +42,24 @@ class MeshStub:
     ends the stream.
     """
     Fetch: _grpc.UnaryStreamMultiCallable[_mesh_pb2.FetchRequest, _mesh_pb2.Chunk]
-    """Bulk, on a stream of its own so that votes never queue behind it."""
+    """Bulk transfers. They have their own stream, so votes never queue behind them."""
     Join: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JoinRequest, _mesh_pb2.JoinReply]
-    """An operation about membership for the validators: a node that is not a member asks to be one."""
+    """Submits a membership operation to the validators, such as a new node's request to join."""
     Farewell: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.FarewellRequest, _mesh_pb2.FarewellReply]
-    """The caller is about to leave: others keep from now on what it would have to, and fetch it from
-    the caller while it is still there. Forgotten after two minutes.
+    """Announces that the caller is about to leave. The receiver takes over its part of the caller's
+    checkpoint chunks, and fetches them while the caller is still running. Expires after two
+    minutes.
     """
     Recall: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.RecallRequest, _mesh_pb2.RecallReply]
-    """What the receiver holds that the caller's key has signed. A starting node asks before it signs
-    anything, since its own disk may have forgotten it.
+    """Returns the newest messages signed by the caller that the receiver holds. A starting node asks
+    for them before it signs anything, in case its own disk has lost them.
     """
 
 @_typing.type_check_only
 class MeshAsyncStub(MeshStub):
-    """What members say to each other. Signed things (delta headers, votes, records) travel as the
-    exact bytes that were signed: protobuf is the envelope here, never the thing that is signed,
-    because its serialisation is not canonical.
+    """The protocol between members. Signed objects (delta headers, votes, records) are sent as the
+    exact bytes that were signed. Protobuf is only the envelope, because its serialisation is not
+    canonical.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -68,22 +69,23 @@ class MeshAsyncStub(MeshStub):
     ends the stream.
     """
     Fetch: _aio.UnaryStreamMultiCallable[_mesh_pb2.FetchRequest, _mesh_pb2.Chunk]  # type: ignore[assignment]
-    """Bulk, on a stream of its own so that votes never queue behind it."""
+    """Bulk transfers. They have their own stream, so votes never queue behind them."""
     Join: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JoinRequest, _mesh_pb2.JoinReply]  # type: ignore[assignment]
-    """An operation about membership for the validators: a node that is not a member asks to be one."""
+    """Submits a membership operation to the validators, such as a new node's request to join."""
     Farewell: _aio.UnaryUnaryMultiCallable[_mesh_pb2.FarewellRequest, _mesh_pb2.FarewellReply]  # type: ignore[assignment]
-    """The caller is about to leave: others keep from now on what it would have to, and fetch it from
-    the caller while it is still there. Forgotten after two minutes.
+    """Announces that the caller is about to leave. The receiver takes over its part of the caller's
+    checkpoint chunks, and fetches them while the caller is still running. Expires after two
+    minutes.
     """
     Recall: _aio.UnaryUnaryMultiCallable[_mesh_pb2.RecallRequest, _mesh_pb2.RecallReply]  # type: ignore[assignment]
-    """What the receiver holds that the caller's key has signed. A starting node asks before it signs
-    anything, since its own disk may have forgotten it.
+    """Returns the newest messages signed by the caller that the receiver holds. A starting node asks
+    for them before it signs anything, in case its own disk has lost them.
     """
 
 class MeshServicer(metaclass=_abc_1.ABCMeta):
-    """What members say to each other. Signed things (delta headers, votes, records) travel as the
-    exact bytes that were signed: protobuf is the envelope here, never the thing that is signed,
-    because its serialisation is not canonical.
+    """The protocol between members. Signed objects (delta headers, votes, records) are sent as the
+    exact bytes that were signed. Protobuf is only the envelope, because its serialisation is not
+    canonical.
     """
 
     @_abc_1.abstractmethod
@@ -103,7 +105,7 @@ class MeshServicer(metaclass=_abc_1.ABCMeta):
         request: _mesh_pb2.FetchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_mesh_pb2.Chunk], _abc.AsyncIterator[_mesh_pb2.Chunk]]:
-        """Bulk, on a stream of its own so that votes never queue behind it."""
+        """Bulk transfers. They have their own stream, so votes never queue behind them."""
 
     @_abc_1.abstractmethod
     def Join(
@@ -111,7 +113,7 @@ class MeshServicer(metaclass=_abc_1.ABCMeta):
         request: _mesh_pb2.JoinRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mesh_pb2.JoinReply, _abc.Awaitable[_mesh_pb2.JoinReply]]:
-        """An operation about membership for the validators: a node that is not a member asks to be one."""
+        """Submits a membership operation to the validators, such as a new node's request to join."""
 
     @_abc_1.abstractmethod
     def Farewell(
@@ -119,8 +121,9 @@ class MeshServicer(metaclass=_abc_1.ABCMeta):
         request: _mesh_pb2.FarewellRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mesh_pb2.FarewellReply, _abc.Awaitable[_mesh_pb2.FarewellReply]]:
-        """The caller is about to leave: others keep from now on what it would have to, and fetch it from
-        the caller while it is still there. Forgotten after two minutes.
+        """Announces that the caller is about to leave. The receiver takes over its part of the caller's
+        checkpoint chunks, and fetches them while the caller is still running. Expires after two
+        minutes.
         """
 
     @_abc_1.abstractmethod
@@ -129,8 +132,8 @@ class MeshServicer(metaclass=_abc_1.ABCMeta):
         request: _mesh_pb2.RecallRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mesh_pb2.RecallReply, _abc.Awaitable[_mesh_pb2.RecallReply]]:
-        """What the receiver holds that the caller's key has signed. A starting node asks before it signs
-        anything, since its own disk may have forgotten it.
+        """Returns the newest messages signed by the caller that the receiver holds. A starting node asks
+        for them before it signs anything, in case its own disk has lost them.
         """
 
 def add_MeshServicer_to_server(servicer: MeshServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -32,26 +32,26 @@ class GenerateRequest(_message.Message):
     MIN_P_FIELD_NUMBER: _builtins.int
     REPETITION_PENALTY_FIELD_NUMBER: _builtins.int
     prompt: _builtins.str
-    """at most 1 MiB with everything else"""
+    """the whole request is limited to 1 MiB"""
     tokens: _builtins.int
-    """What is not given below is as the model's own files say (generation_config.json), or else as said here.
-    how many to add, at most; 0: 16, or as many as there is room for
+    """Unset fields use the model's generation_config.json, or else the defaults given here.
+    maximum number of new tokens; 0 means 16, or as many as fit
     """
     temperature: _builtins.float
-    """0: always the likeliest token; not given: 1"""
+    """0 is greedy decoding; default 1"""
     top_p: _builtins.float
-    """only from the likeliest that together have this probability; not given: 1"""
+    """nucleus sampling threshold; default 1"""
     top_k: _builtins.int
-    """only from so many likeliest; 0, or not given: all"""
+    """sample from the k likeliest tokens; 0 or unset means all"""
     seed: _builtins.int
-    """equal requests with equal seeds give equal text; not given: drawn"""
+    """equal requests and seeds give equal text; default random"""
     min_p: _builtins.float
-    """only from those that have this share of the likeliest one's probability; not given: 0"""
+    """minimum probability relative to the likeliest token; default 0"""
     repetition_penalty: _builtins.float
-    """above 1, what is in the text already becomes less likely; not given: 1"""
+    """above 1, repeated tokens become less likely; default 1"""
     @_builtins.property
     def stop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """the text ends before the first of these; at most 4, of 256 characters"""
+        """stop sequences; at most 4, of up to 256 characters each"""
 
     def __init__(
         self,
@@ -111,23 +111,23 @@ class GenerateReply(_message.Message):
     MESH_FIELD_NUMBER: _builtins.int
     AVERAGED_FIELD_NUMBER: _builtins.int
     text: _builtins.str
-    """some more, maybe nothing"""
+    """the next piece of text, which may be empty"""
     tokens: _builtins.int
     """generated so far"""
     finish: _builtins.str
     """in the last reply: "stop", or "length"; else empty"""
     prompt_tokens: _builtins.int
     reused_tokens: _builtins.int
-    """of the prompt, those that an earlier text had too"""
+    """prompt tokens that were reused from the cache"""
     height: _builtins.int
-    """of the checkpoint; `shoal verify` proves it"""
+    """the height of the checkpoint"""
     root: _builtins.str
-    """its root, in hex"""
+    """the checkpoint's Merkle root, in hex"""
     mesh: _builtins.str
     """the mesh's id, in hex"""
     @_builtins.property
     def averaged(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """where the model is a mean of checkpoints: the heights of all of them"""
+        """for an averaged model, the heights of all its checkpoints"""
 
     def __init__(
         self,

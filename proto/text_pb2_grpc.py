@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class TextStub:
-    """Text from the newest certified checkpoint, served by `shoal serve --grpc`: in a process of its
-    own, because a node's own must have its interpreter to itself when it votes.
+    """Text generation from a certified checkpoint, served by `shoal serve --grpc`. It runs in a
+    separate process, so generation cannot delay a node's votes.
     """
 
     def __init__(self, channel):
@@ -44,13 +44,13 @@ class TextStub:
 
 
 class TextServicer:
-    """Text from the newest certified checkpoint, served by `shoal serve --grpc`: in a process of its
-    own, because a node's own must have its interpreter to itself when it votes.
+    """Text generation from a certified checkpoint, served by `shoal serve --grpc`. It runs in a
+    separate process, so generation cannot delay a node's votes.
     """
 
     def Generate(self, request, context):
-        """Goes on from a prompt, piece by piece as it comes about; the last reply says how it ended.
-        With an API key, metadata "authorization: Bearer KEY".
+        """Continues a prompt and streams the text. The last reply gives the finish reason. If the server
+        has an API key, send the metadata "authorization: Bearer KEY".
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -73,8 +73,8 @@ def add_TextServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Text:
-    """Text from the newest certified checkpoint, served by `shoal serve --grpc`: in a process of its
-    own, because a node's own must have its interpreter to itself when it votes.
+    """Text generation from a certified checkpoint, served by `shoal serve --grpc`. It runs in a
+    separate process, so generation cannot delay a node's votes.
     """
 
     @staticmethod

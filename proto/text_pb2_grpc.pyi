@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class TextStub:
-    """Text from the newest certified checkpoint, served by `shoal serve --grpc`: in a process of its
-    own, because a node's own must have its interpreter to itself when it votes.
+    """Text generation from a certified checkpoint, served by `shoal serve --grpc`. It runs in a
+    separate process, so generation cannot delay a node's votes.
     """
 
     @_typing.overload
@@ -36,25 +36,25 @@ class TextStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> TextAsyncStub: ...
     Generate: _grpc.UnaryStreamMultiCallable[_text_pb2.GenerateRequest, _text_pb2.GenerateReply]
-    """Goes on from a prompt, piece by piece as it comes about; the last reply says how it ended.
-    With an API key, metadata "authorization: Bearer KEY".
+    """Continues a prompt and streams the text. The last reply gives the finish reason. If the server
+    has an API key, send the metadata "authorization: Bearer KEY".
     """
 
 @_typing.type_check_only
 class TextAsyncStub(TextStub):
-    """Text from the newest certified checkpoint, served by `shoal serve --grpc`: in a process of its
-    own, because a node's own must have its interpreter to itself when it votes.
+    """Text generation from a certified checkpoint, served by `shoal serve --grpc`. It runs in a
+    separate process, so generation cannot delay a node's votes.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Generate: _aio.UnaryStreamMultiCallable[_text_pb2.GenerateRequest, _text_pb2.GenerateReply]  # type: ignore[assignment]
-    """Goes on from a prompt, piece by piece as it comes about; the last reply says how it ended.
-    With an API key, metadata "authorization: Bearer KEY".
+    """Continues a prompt and streams the text. The last reply gives the finish reason. If the server
+    has an API key, send the metadata "authorization: Bearer KEY".
     """
 
 class TextServicer(metaclass=_abc_1.ABCMeta):
-    """Text from the newest certified checkpoint, served by `shoal serve --grpc`: in a process of its
-    own, because a node's own must have its interpreter to itself when it votes.
+    """Text generation from a certified checkpoint, served by `shoal serve --grpc`. It runs in a
+    separate process, so generation cannot delay a node's votes.
     """
 
     @_abc_1.abstractmethod
@@ -63,8 +63,8 @@ class TextServicer(metaclass=_abc_1.ABCMeta):
         request: _text_pb2.GenerateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_text_pb2.GenerateReply], _abc.AsyncIterator[_text_pb2.GenerateReply]]:
-        """Goes on from a prompt, piece by piece as it comes about; the last reply says how it ended.
-        With an API key, metadata "authorization: Bearer KEY".
+        """Continues a prompt and streams the text. The last reply gives the finish reason. If the server
+        has an API key, send the metadata "authorization: Bearer KEY".
         """
 
 def add_TextServicer_to_server(servicer: TextServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

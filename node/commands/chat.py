@@ -1,4 +1,4 @@
-"""`shoal chat`: talk with the model on a terminal, or through a pipe."""
+"""`shoal chat`: chat with the model in a terminal or through a pipe."""
 
 import asyncio
 import secrets
@@ -22,23 +22,29 @@ NEW, QUIT = "/new", "/quit"
 
 
 def chat(
-    directory: Annotated[Path, typer.Argument(help="a node's directory, or a checkpoint")] = Path(),
+    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")] = Path(),
     base: Annotated[
         Path | None,
-        typer.Option(help="base model directory, for a checkpoint with adapters"),
+        typer.Option(help="Base model directory for a checkpoint of LoRA adapters."),
     ] = None,
     temperature: Annotated[
         float | None,
-        typer.Option(min=0.0, max=2.0, help="0: the likeliest answer; default: the model's own"),
+        typer.Option(
+            min=0.0,
+            max=2.0,
+            help="Sampling temperature; 0 is greedy decoding. Default: the model's own setting.",
+        ),
     ] = None,
     threads: Annotated[
-        int | None, typer.Option(min=1, max=1024, help="CPU threads; default: one for each core")
+        int | None,
+        typer.Option(min=1, max=1024, help="Number of CPU threads. Default: one for each core."),
     ] = None,
 ) -> None:
-    """Talk with the model that a mesh has trained.
+    """Chat with a trained model.
 
-    It remembers the conversation. /new begins another one, Ctrl-C ends an answer, and /quit or
-    Ctrl-D ends it all. Each line of a pipe is a question.
+    The conversation history is kept between questions. Type /new to start a new conversation, press
+    Ctrl-C to interrupt an answer, and type /quit or press Ctrl-D to exit. With piped input, each
+    line is one question.
 
     Example: shoal chat runs/mesh/node0
     """
@@ -57,7 +63,7 @@ def chat(
         configure_logging(level="warning", output_format="auto", node="chat")
         opener = _opener(directory, base, threads)
         served = CheckpointWatcher(directory, trust=None, open_text=opener, clock=time.time).look()
-    assert served is not None, "the first one is newer than none"
+    assert served is not None, "the first call always loads a checkpoint"
     thread = OneThread("generation")
     scheduler = Scheduler(
         ServerContext(
@@ -67,14 +73,14 @@ def chat(
             chance=lambda: secrets.randbits(63),
         )
     )
-    drawing = served.model.settings.of_talks
+    sampling = served.model.settings.of_talks
     if temperature is not None:
-        drawing = {"temperature": temperature}
+        sampling = {"temperature": temperature}
     if sys.stdin.isatty():
         about = f"checkpoint {served.origin.height} of mesh {served.origin.mesh[:12]}"
-        print(f"{about}; {NEW} begins again, {QUIT} ends", file=sys.stderr)
+        print(f"{about}; {NEW} starts a new conversation, {QUIT} exits", file=sys.stderr)
     try:
-        _talk(Conversation(scheduler, drawing))
+        _chat_loop(Conversation(scheduler, sampling))
     finally:
         if served.engine is not None:
             served.engine.retire()
@@ -82,7 +88,7 @@ def chat(
 
 
 def _opener(directory: Path, base: Path | None, threads: int) -> "Open":
-    """As `shoal serve` opens a checkpoint, or `shoal follow` where there is no torch."""
+    """Return the loader of `shoal serve`, or that of `shoal follow` if torch is missing."""
     from shoal.node.models.llama_engine import EngineSettings
 
     engine = EngineSettings(threads=threads)
@@ -98,12 +104,12 @@ def _opener(directory: Path, base: Path | None, threads: int) -> "Open":
     return TextOpener(base=own_base(directory, base), device=torch.device("cpu"), engine=engine)
 
 
-def _talk(conversation: "Conversation") -> None:
+def _chat_loop(conversation: "Conversation") -> None:
     from shoal.serving.errors import RequestError
 
     is_terminal = sys.stdin.isatty()
     if is_terminal:
-        # Lets `input` edit a line, and remember earlier ones.
+        # Gives `input` line editing and a history.
         with suppress(ImportError):
             import readline  # noqa: F401
     with asyncio.Runner() as runner:

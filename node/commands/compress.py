@@ -1,4 +1,4 @@
-"""`shoal compress`: a smaller model, measured."""
+"""`shoal compress`: make a model smaller and measure the effect on its loss."""
 
 import re
 from collections.abc import Callable
@@ -18,58 +18,79 @@ _SIZE = re.compile(rf"(\d+(?:\.\d+)?)\s*(x|{'|'.join(UNITS)})")
 
 def compress(
     directory: Annotated[
-        Path, typer.Argument(help="a checkpoint, a node's directory, or a model of transformers")
+        Path, typer.Argument(help="A checkpoint, a node directory or a transformers model.")
     ],
-    target: Annotated[Path, typer.Argument(help="the directory to create")],
+    target: Annotated[Path, typer.Argument(help="The output directory to create.")],
     to: Annotated[
         str | None,
-        typer.Option(help="how much smaller, like 6x, or a size, like 500kB; default: fewer bits"),
+        typer.Option(
+            help="Target size, as a ratio such as 6x or a file size such as 500kB. Default: "
+            "quantize only."
+        ),
     ] = None,
     quantize: Annotated[
         str | None,
-        typer.Option(help="f32, bf16, or a precision of `shoal export`; default: as --to needs it"),
+        typer.Option(
+            help="Precision: f32, bf16, q8_0, q4_1 or q4_0. Default: whatever --to requires."
+        ),
     ] = None,
     prune: Annotated[
         float,
-        typer.Option(min=0, max=0.99, help="share of the parameters to remove, by smaller sizes"),
+        typer.Option(
+            min=0, max=0.99, help="Fraction of the parameters to remove by structured pruning."
+        ),
     ] = 0.0,
     low_rank: Annotated[
         float,
-        typer.Option(min=0, max=0.99, help="share to remove, by low-rank factors"),
+        typer.Option(
+            min=0, max=0.99, help="Fraction of the parameters to remove by low-rank factorization."
+        ),
     ] = 0.0,
     zeros: Annotated[
-        float, typer.Option(min=0, max=0.99, help="share of the values to set to zero")
+        float, typer.Option(min=0, max=0.99, help="Fraction of the weights to set to zero.")
     ] = 0.0,
     data: Annotated[
         str | None,
-        typer.Option(help="text to learn from, as for `shoal init`; default: the node's own"),
+        typer.Option(
+            help="Text for distillation, in any format that `shoal init` accepts. Default: the "
+            "node's training data."
+        ),
     ] = None,
     steps: Annotated[
         int | None,
-        typer.Option(min=0, help="steps of distillation; default: as many as take two minutes"),
+        typer.Option(
+            min=0, help="Number of distillation steps. Default: as many as fit into two minutes."
+        ),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, help="seed for the order of the text")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="Random seed for the order of the data.")] = 0,
     base: Annotated[
-        Path | None, typer.Option(help="base model of adapters, which are merged with it")
+        Path | None,
+        typer.Option(help="Base model directory. LoRA adapters are merged into this model."),
     ] = None,
     device: Device = None,
     trust: Annotated[
-        str | None, typer.Option(metavar="MESH", help="mesh id in hex, or a genesis.json")
+        str | None,
+        typer.Option(
+            metavar="MESH",
+            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Make a model smaller, and measure what that costs.
+    """Compress a model and measure the effect on its loss.
 
-    It gets fewer bits, and smaller sizes where that is not enough; then it learns from its parent
-    on local text. Ctrl-C ends the learning, and what was learned is written. Without --to, options
-    like --prune are all that is done.
+    The model is quantized, and also pruned if that is needed to reach --to. It is then distilled
+    from the original model on local text. Ctrl-C stops the distillation early and saves the result.
+    Without --to, only the methods that you select, such as --prune, are applied.
 
     Example: shoal compress runs/mesh/node0 runs/small --to 6x
     """
     if prune and to is not None:
-        raise UserError("--to decides how much to prune; omit --prune")
+        raise UserError(
+            "--to and --prune cannot be combined, because --to determines how much to prune"
+        )
     # Read before torch is loaded, which takes seconds.
-    wanted_size = None if to is None else parse_size(to)
+    target_size = None if to is None else parse_size(to)
     with progress_bar("loading"):
         from shoal.node.models.compress import CompressOptions
         from shoal.node.models.compress import compress as make
@@ -79,7 +100,7 @@ def compress(
             directory,
             target,
             CompressOptions(
-                size=wanted_size,
+                size=target_size,
                 precision=quantize,
                 prune=prune,
                 low_rank=low_rank,
@@ -93,20 +114,25 @@ def compress(
             seed=seed,
         )
     before, after = made.facts["bytes"]["parent"], made.facts["bytes"]["here"]
-    loss, of_parent = (made.facts["held_out_loss"][name] for name in ("here", "parent"))
+    loss, original = (made.facts["held_out_loss"][name] for name in ("here", "parent"))
     lines = [
         f"{made.file}: {size(after)}, {before / after:.1f} times smaller",
-        f"held-out loss {loss:.3f} nats per token, its parent's is {of_parent:.3f}",
+        f"validation loss {loss:.3f} nats per token (original model: {original:.3f})",
         *made.facts["recipe"],
     ]
     answer({"directory": str(target), **made.facts}, lines, as_json=as_json)
 
 
 def parse_size(text: str) -> Callable[[int], float]:
-    """Parse 6x or 500kB to the bytes to reach, given those of the parent; raises UserError."""
+    """Parse "6x" or "500kB" into a function from the original size to the target size in bytes.
+
+    Raises UserError for anything else.
+    """
     found = _SIZE.fullmatch(text)
     if found is None or not float(found[1]):
-        raise UserError(f"--to {text}: write 6x for a sixth, or a size like 500kB or 90MB")
+        raise UserError(
+            f"--to {text}: expected a ratio such as 6x, or a size such as 500kB or 90MB"
+        )
     number = float(found[1])
     if found[2] == "x":
         return lambda parent: parent / number

@@ -1,4 +1,4 @@
-"""`shoal dashboard`: the mesh as a page in a browser."""
+"""`shoal dashboard`: a web page that shows the state of the mesh."""
 
 import asyncio
 import time
@@ -13,14 +13,21 @@ from shoal.node.common.addresses import DEFAULT_DASHBOARD, DEFAULT_INSPECT
 
 def dashboard(
     target: Target = DEFAULT_INSPECT,
-    listen: Annotated[str, typer.Option(help="loopback host:port of the page")] = DEFAULT_DASHBOARD,
+    listen: Annotated[
+        str, typer.Option(help="The loopback host:port on which to serve the page.")
+    ] = DEFAULT_DASHBOARD,
     beside: Annotated[
-        list[Path] | None, typer.Option(metavar="DIR", help="a node of another run, to compare")
+        list[Path] | None,
+        typer.Option(
+            metavar="DIR",
+            help="A node directory of another run, whose loss curve is shown for comparison.",
+        ),
     ] = None,
 ) -> None:
-    """See the model learn in a browser, and talk to it, until Ctrl-C.
+    """Monitor training and chat with the model in a browser.
 
-    With a node's directory it queries all members as that node; with an address, only that node.
+    Given a node directory, the dashboard uses that node's key to query all members. Given an
+    address, it queries only that node. It runs until Ctrl-C.
 
     Example: shoal dashboard runs/mesh/node0
     """

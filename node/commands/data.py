@@ -1,4 +1,4 @@
-"""`shoal data`: what a node would learn from."""
+"""`shoal data`: preview the training data."""
 
 import json
 from pathlib import Path
@@ -17,20 +17,30 @@ SHOWN_CHARACTERS = 2000
 
 
 def data(
-    source: Annotated[str, typer.Argument(metavar="PATH", help="as for --data of `shoal init`")],
+    source: Annotated[
+        str,
+        typer.Argument(
+            metavar="PATH", help="The data, in any format that `shoal init --data` accepts."
+        ),
+    ],
     model: Annotated[
-        Path | None, typer.Option(help="the model to tune: a directory or hub:NAME")
+        Path | None, typer.Option(help="The model to fine-tune: a directory or hub:NAME.")
     ] = None,
     sequence: Annotated[
-        int | None, typer.Option(min=1, help="tokens per sequence; default: that of `shoal init`")
+        int | None,
+        typer.Option(
+            min=1,
+            help="Sequence length in tokens. Default: the length that `shoal init` would choose.",
+        ),
     ] = None,
-    examples: Annotated[int, typer.Option(min=0, max=100, help="how many to show")] = 3,
-    task: Annotated[str | None, typer.Option(help="as for `shoal init`")] = None,
+    examples: Annotated[int, typer.Option(min=0, max=100, help="Number of examples to show.")] = 3,
+    task: Annotated[str | None, typer.Option(help="The task, as for `shoal init --task`.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show what a node would learn from: files, documents, tokens and examples.
+    """Preview training data: files, documents, tokens and examples.
 
-    Examples are as the model sees them; what it learns to write is in colour.
+    Examples are shown as the model receives them. The tokens that count towards the loss are
+    highlighted.
 
     Example: shoal data chats.jsonl --model models/smollm2
     """
@@ -57,8 +67,8 @@ def _coloured(example: "list[tuple[str, bool]]") -> "Text":
     from shoal.node.common.terminal import printable
 
     text = Text()
-    for part, is_learned in example:
-        text.append(printable(part), style="bold green" if is_learned else "")
+    for part, is_target in example:
+        text.append(printable(part), style="bold green" if is_target else "")
     if len(text) > SHOWN_CHARACTERS:
         left = len(text) - SHOWN_CHARACTERS
         text = text[:SHOWN_CHARACTERS]

@@ -1,4 +1,4 @@
-"""`shoal export`: a certified model as one file for other programs."""
+"""`shoal export`: convert a certified checkpoint for use in other programs."""
 
 from enum import StrEnum
 from pathlib import Path
@@ -22,40 +22,57 @@ class Precision(StrEnum):
 
 
 def export(
-    directory: Annotated[Path, typer.Argument(help="a checkpoint, or a node's directory")],
-    gguf: Annotated[Path | None, typer.Option(metavar="FILE", help="the file to create")] = None,
-    transformers: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="instead: a whole model for from_pretrained")
+    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
+    gguf: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write a GGUF file to this path.")
     ] = None,
-    quantize: Annotated[Precision, typer.Option(help="bits for each weight")] = Precision.F32,
+    transformers: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Write a complete model for from_pretrained to this directory, instead of a "
+            "GGUF file.",
+        ),
+    ] = None,
+    quantize: Annotated[Precision, typer.Option(help="Precision of the weights.")] = Precision.F32,
     base: Annotated[
-        Path | None, typer.Option(help="base model of adapters, which are merged with it")
+        Path | None,
+        typer.Option(help="Base model directory. LoRA adapters are merged into this model."),
     ] = None,
     adapters_alone: Annotated[
         bool,
         typer.Option(
-            "--adapters-alone", help="without their base, to load beside its own GGUF file"
+            "--adapters-alone",
+            help="Export only the LoRA adapters, to be loaded together with a GGUF file of the "
+            "base model.",
         ),
     ] = False,
     trust: Annotated[
-        str | None, typer.Option(metavar="MESH", help="mesh id in hex, or a genesis.json")
+        str | None,
+        typer.Option(
+            metavar="MESH",
+            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write a certified model as a GGUF file, for llama.cpp, Ollama and LM Studio.
+    """Export a checkpoint as a GGUF file or a transformers model.
 
-    The checkpoint is verified first. `shoal verify FILE --checkpoint DIR` proves later that the
-    file follows from it.
+    GGUF files work with llama.cpp, Ollama and LM Studio. The checkpoint is verified before it is
+    exported. To check later that a GGUF file was made from it, run `shoal verify FILE --checkpoint
+    DIR`.
 
     Example: shoal export runs/mesh/node0 --gguf model.gguf --quantize q8_0
     """
     if transformers is not None:
         if gguf or adapters_alone or quantize is not Precision.F32:
-            raise UserError("--transformers goes without --gguf, --quantize and --adapters-alone")
+            raise UserError(
+                "--transformers cannot be combined with --gguf, --quantize or --adapters-alone"
+            )
         _export_whole(directory, transformers, base, trust, as_json=as_json)
         return
     if gguf is None:
-        raise UserError("say what to write: --gguf FILE, or --transformers DIR")
+        raise UserError("no output was given; pass --gguf FILE or --transformers DIR")
     with progress_bar("loading"):
         from shoal.node.models import gguf_file
         from shoal.node.models.open_model import own_base

@@ -1,4 +1,4 @@
-"""`shoal follow`: the newest certified model on a machine that never trains."""
+"""`shoal follow`: keep the newest certified model on a machine that does not train."""
 
 import asyncio
 import time
@@ -16,33 +16,50 @@ from shoal.node.common.progress import progress_bar
 
 
 def follow(
-    directory: Annotated[Path, typer.Option("--dir", help="a new directory, or that of before")],
+    directory: Annotated[
+        Path,
+        typer.Option(
+            "--dir", help="Directory for the model. Pass an existing one to resume following."
+        ),
+    ],
     address: JoinPort = None,
     token: Annotated[
         str | None,
-        typer.Option(metavar="LINE", help="output of `shoal invite --role follower`"),
+        typer.Option(
+            metavar="LINE", help="The invitation printed by `shoal invite --role follower`."
+        ),
     ] = None,
     trust_id: TrustId = None,
     serves: Annotated[
-        bool, typer.Option("--serve/--no-serve", help="answer over OpenAI's API")
+        bool,
+        typer.Option("--serve/--no-serve", help="Serve the model over an OpenAI-compatible API."),
     ] = True,
-    listen: Annotated[str, typer.Option(help="host:port for HTTP")] = DEFAULT_SERVE,
+    listen: Annotated[
+        str, typer.Option(help="The host:port on which to serve HTTP.")
+    ] = DEFAULT_SERVE,
     api_key_file: Annotated[
-        Path | None, typer.Option(help="file with the API key in its first line")
+        Path | None,
+        typer.Option(help="A file whose first line is the API key that clients must send."),
     ] = None,
     base: Annotated[
-        Path | None, typer.Option(help="base model directory, for a mesh that trains adapters")
+        Path | None, typer.Option(help="Base model directory, if the mesh trains LoRA adapters.")
     ] = None,
-    quantize: Annotated[Precision, typer.Option(help="bits for each weight")] = Precision.F32,
-    threads: Annotated[int, typer.Option(min=1, max=1024, help="CPU threads")] = 1,
+    quantize: Annotated[Precision, typer.Option(help="Precision of the weights.")] = Precision.F32,
+    threads: Annotated[int, typer.Option(min=1, max=1024, help="Number of CPU threads.")] = 1,
     requests: Annotated[
-        int, typer.Option(min=1, max=1024, help="texts written at a time; more wait")
+        int,
+        typer.Option(
+            min=1,
+            max=1024,
+            help="Maximum number of concurrent requests. Further requests are queued.",
+        ),
     ] = 4,
 ) -> None:
-    """Keep a mesh's newest model on this machine, and answer from it, also without a network.
+    """Keep a local copy of a mesh's newest model and serve it.
 
-    Fetches one checkpoint, then only the signed changes, and compares each root that a quorum has
-    certified.
+    A follower does not train. It downloads one checkpoint and after that only the signed deltas,
+    and it checks each resulting model against the validators' certificate. It keeps serving while
+    the network is down.
 
     Example: shoal follow --token shoal1.AAAA... --dir model
     """

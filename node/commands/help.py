@@ -1,4 +1,4 @@
-"""`shoal --help`: the commands by what they are for, and advice for words that are none."""
+"""`shoal --help`: the commands grouped by purpose, and hints for commands that do not exist."""
 
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
@@ -10,7 +10,16 @@ from shoal.node.common.errors import UserError
 
 PURPOSES: Mapping[str, Sequence[str]] = {
     "Start": ("demo", "data", "init", "run", "join", "follow", "simulate"),
-    "Watch": ("status", "dashboard", "doctor", "runs", "peers", "checkpoints", "explain", "health"),
+    "Monitor": (
+        "status",
+        "dashboard",
+        "doctor",
+        "runs",
+        "peers",
+        "checkpoints",
+        "explain",
+        "health",
+    ),
     "Use the model": (
         "evaluate",
         "chat",
@@ -21,7 +30,7 @@ PURPOSES: Mapping[str, Sequence[str]] = {
         "average",
         "own",
     ),
-    "Members": (
+    "Membership": (
         "invite",
         "promote",
         "demote",
@@ -31,24 +40,24 @@ PURPOSES: Mapping[str, Sequence[str]] = {
         "parameters",
         "identity",
     ),
-    "Prove": ("verify", "audit"),
+    "Verify": ("verify", "audit"),
 }
-# Of the package shoal-follower, which has no torch.
+# The commands of the package shoal-follower, which does not include torch.
 OF_FOLLOWERS = ("follow", "chat", "verify")
-_TRAIN = "a node trains while it runs: `shoal run DIR`, after `shoal init` or `shoal join`"
+_TRAIN = "create a node with `shoal init` or `shoal join`, then train with `shoal run DIR`"
 ADVICE = {
-    "help": "`shoal --help` lists the commands, `shoal COMMAND --help` explains one",
-    "logs": "a node logs where it runs, a service to `journalctl --unit shoal@NAME`; `shoal runs "
-    "show DIR` says how its run went",
+    "help": "use `shoal --help` to list the commands, and `shoal COMMAND --help` for details",
+    "logs": "a node logs to its terminal. For a systemd service, use `journalctl --unit "
+    "shoal@NAME`. For a summary of a run, use `shoal runs show DIR`",
     "start": _TRAIN,
-    "stop": "Ctrl-C or SIGTERM ends `shoal run`, and `systemctl stop shoal@NAME` a service; `shoal "
-    "leave DIR` leaves the mesh for good",
+    "stop": "stop `shoal run` with Ctrl-C or SIGTERM, and a service with `systemctl stop "
+    "shoal@NAME`. To leave the mesh permanently, use `shoal leave DIR`",
     "train": _TRAIN,
 }
 
 
 def has_torch() -> bool:
-    """Whether this is all of Shoal, and not the package for followers."""
+    """Whether the full package is installed, rather than the one for followers."""
     return find_spec("torch") is not None
 
 
@@ -56,11 +65,11 @@ class Commands(TyperGroup):
     """The commands of `shoal`."""
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """The commands that work here, also for whoever completes a word."""
+        """Return the commands that work in this installation. Shell completion uses them too."""
         return super().list_commands(ctx) if has_torch() else [*OF_FOLLOWERS]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the commands under what they are for."""
+        """Write the commands, grouped by purpose."""
         known = self.list_commands(ctx)
         offered = [name for names in PURPOSES.values() for name in names if name in known]
         width = max(map(len, offered))
@@ -78,16 +87,18 @@ class Commands(TyperGroup):
                     formatter.write_dl(rows)
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
-        """Say where to start."""
-        first = "`shoal demo`, four nodes on this machine in a few minutes"
+        """Suggest a first command."""
+        first = "`shoal demo` trains four nodes on this machine in a few minutes"
         if not has_torch():
-            first = "`shoal follow --token LINE --dir DIR`, with the line of `shoal invite`"
+            first = (
+                "`shoal follow --token LINE --dir DIR`, where LINE is the output of `shoal invite`"
+            )
         formatter.write_paragraph()
         with formatter.indentation():
             formatter.write_text(f"Start here: {first}.")
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Find the command; raises UserError with advice for a word that people try."""
+        """Find the command; raises UserError with a hint for a common wrong guess."""
         if args[0] in ADVICE:
             raise UserError(f"there is no `shoal {args[0]}`: {ADVICE[args[0]]}")
         return super().resolve_command(ctx, args)

@@ -9,20 +9,23 @@ from shoal.node.commands.options import AsJson, answer
 from shoal.node.common.errors import UserError
 
 identity = typer.Typer(
-    help="Show a node's id; back up and restore its key.",
+    help="Show a node's id, or back up and restore its key.",
     rich_markup_mode=None,
 )
 
-Directory = Annotated[Path, typer.Argument(help="the node's directory")]
+Directory = Annotated[Path, typer.Argument(help="The node directory.")]
 Passphrase = Annotated[
     Path | None,
-    typer.Option("--passphrase-file", help="file with it in the first line; default: ask"),
+    typer.Option(
+        "--passphrase-file",
+        help="A file whose first line is the passphrase. Default: prompt for it.",
+    ),
 ]
 
 
 @identity.command()
 def show(directory: Directory, as_json: AsJson = False) -> None:
-    """Print a node's id and the address for joining nodes.
+    """Print a node's id and the address at which new nodes can join.
 
     Example: shoal identity show runs/mesh/node0
     """
@@ -44,7 +47,9 @@ def show(directory: Directory, as_json: AsJson = False) -> None:
 @identity.command()
 def export(
     directory: Directory,
-    target: Annotated[Path, typer.Argument(help="a new file, on another disk")],
+    target: Annotated[
+        Path, typer.Argument(help="The backup file to create, preferably on another disk.")
+    ],
     passphrase_file: Passphrase = None,
     as_json: AsJson = False,
 ) -> None:
@@ -56,30 +61,30 @@ def export(
 
     made = export_key(directory, target, _passphrase(passphrase_file, confirm=True))
     node_id = made.node_id.hex()
-    line = f"the key of {node_id} is in {target}, encrypted with the passphrase"
+    line = f"saved the key of {node_id} to {target}, encrypted with the passphrase"
     answer({"node_id": node_id, "file": str(target)}, [line], as_json=as_json)
 
 
 @identity.command("import")
-def bring_back(
-    source: Annotated[Path, typer.Argument(help="a file from `shoal identity export`")],
+def restore(
+    source: Annotated[Path, typer.Argument(help="A file written by `shoal identity export`.")],
     directory: Directory,
     passphrase_file: Passphrase = None,
     as_json: AsJson = False,
 ) -> None:
     """Restore a node's key from a backup.
 
-    The node only starts if the key's safety.db is there as well: a key must not vote without the
-    record of its votes.
+    The node also needs its safety.db, which records its earlier votes. Without that file it refuses
+    to start, because it could contradict one of those votes.
 
     Example: shoal identity import /media/stick/node0.pem runs/mesh/node0
     """
     from shoal.node.identity.key_backup import import_key
 
-    brought = import_key(source, directory, _passphrase(passphrase_file, confirm=False))
-    node_id = brought.node_id.hex()
+    restored = import_key(source, directory, _passphrase(passphrase_file, confirm=False))
+    node_id = restored.node_id.hex()
     facts = {"node_id": node_id, "directory": str(directory)}
-    answer(facts, [f"{directory} has the key of {node_id}"], as_json=as_json)
+    answer(facts, [f"restored the key of {node_id} to {directory}"], as_json=as_json)
 
 
 def _passphrase(file: Path | None, *, confirm: bool) -> str:

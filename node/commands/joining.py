@@ -40,22 +40,32 @@ class Role(StrEnum):
 
 
 def invite(
-    directory: Annotated[Path, typer.Argument(help="the directory of a running member")] = Path(),
-    role: Annotated[Role, typer.Option(help="train; also vote; or only follow the model")] = (
-        Role.MEMBER
-    ),
+    directory: Annotated[
+        Path, typer.Argument(help="The node directory of a running member.")
+    ] = Path(),
+    role: Annotated[
+        Role,
+        typer.Option(
+            help="A member trains, a validator also votes, and a follower only receives the model."
+        ),
+    ] = (Role.MEMBER),
     ttl: Annotated[
         str,
         typer.Option(
-            help="how long it is valid, like 30m or 7d; default: 24h, for a follower 365d"
+            help="How long the invitation is valid, such as 30m or 7d. Default: 24h, or 365d "
+            "for a follower."
         ),
     ] = "",
-    uses: Annotated[int, typer.Option(min=1, max=255, help="how many nodes can join with it")] = 1,
+    uses: Annotated[
+        int,
+        typer.Option(min=1, max=255, help="Number of nodes that can join with this invitation."),
+    ] = 1,
     as_json: AsJson = False,
 ) -> None:
-    """Print an invitation: one line with which a new node can join, or a machine can follow.
+    """Print an invitation for a new member or follower.
 
-    Send it over a private channel: whoever has it can use it.
+    The invitation is one line of text. Anyone who has it can use it, so send it over a private
+    channel.
 
     Example: shoal invite runs/mesh/node0 --role validator --ttl 1h
     """
@@ -74,45 +84,70 @@ def invite(
 
 def join(
     context: typer.Context,
-    directory: Annotated[Path, typer.Option("--dir", help="a new directory for this node")],
+    directory: Annotated[
+        Path, typer.Option("--dir", help="The directory to create for this node.")
+    ],
     address: JoinPort = None,
     token: Annotated[
         str | None,
-        typer.Option(metavar="LINE", help="output of `shoal invite`; default: the one in --dir"),
+        typer.Option(
+            metavar="LINE",
+            help="The invitation printed by `shoal invite`. Default: the invitation saved in "
+            "--dir.",
+        ),
     ] = None,
     trust_id: TrustId = None,
     first_use: Annotated[
-        bool, typer.Option("--insecure-first-use", help="trust whichever node answers, this once")
+        bool,
+        typer.Option(
+            "--insecure-first-use",
+            help="Do not check the identity of the node at ADDRESS on first contact.",
+        ),
     ] = False,
-    mesh: Annotated[str | None, typer.Option(help="expected mesh id, in hex")] = None,
+    mesh: Annotated[str | None, typer.Option(help="The expected mesh id, in hex.")] = None,
     data: Annotated[
         str | None,
-        typer.Option(help="text to learn from: a path, hub:NAME or builtin:I/N"),
+        typer.Option(
+            help="This node's training data: a file, a folder, hub:NAME, or builtin:I/N for "
+            "part I of N of the sample text."
+        ),
     ] = None,
     base: Annotated[
         Path | None,
-        typer.Option(help="base model if the mesh trains adapters: a directory or hub:NAME"),
+        typer.Option(
+            help="The base model, if the mesh trains LoRA adapters: a directory or hub:NAME."
+        ),
     ] = None,
     task: Annotated[
-        str | None, typer.Option(metavar="MODULE:CLASS", help="the task that the mesh trains")
+        str | None,
+        typer.Option(
+            metavar="MODULE:CLASS", help="The task class to import, if the mesh trains a user task."
+        ),
     ] = None,
-    listen: Annotated[str | None, typer.Option(help="host:port; default: a free port")] = None,
-    advertise: Annotated[str, typer.Option(help="host:port that other members dial")] = "",
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            help="The host:port on which to listen for other members. Default: a free port."
+        ),
+    ] = None,
+    advertise: Annotated[
+        str, typer.Option(help="The host:port at which other members can reach this node.")
+    ] = "",
     device: Device = None,
     preset: PresetFile = None,
-    start: Annotated[bool, typer.Option(help="run the node after joining")] = True,
+    start: Annotated[bool, typer.Option(help="Start the node after joining.")] = True,
     until_done: UntilDone = False,
     settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
 ) -> None:
-    """Join a running mesh with an invitation and train with it.
+    """Join a running mesh with an invitation and start training.
 
-    Fetches and verifies the newest checkpoint and the deltas after it, then trains.
+    The node first downloads and verifies the newest checkpoint and the deltas that came after it.
 
     Example: shoal join --token shoal1.AAAA... --dir runs/fifth --data my-texts/
     """
     from shoal.node.membership.whom_to_ask import invited_to
 
-    # First, since loading torch takes seconds.
+    # Check the invitation first, because loading torch takes seconds.
     asked = invited_to(
         address, directory, token=token, trust_id=trust_id, first_use=first_use, mesh_id=mesh
     )
@@ -123,8 +158,8 @@ def join(
     chosen = {"train.device": device, "train.base": base_setting(base), "train.task": task}
     flags = {**chosen, **parse_overrides(settings)}
     train = planned_settings(preset, flags).train
-    # It loads torch, which reads the number of threads and how they wait only then, and goes on
-    # loading while the genesis is fetched.
+    # The training process starts now, because torch reads its thread settings only on import. It
+    # continues to load while the genesis is fetched.
     with training_child(train) if start else nullcontext() as child:
         with progress_bar("loading"):
             from shoal.node.membership.create_node import join_and_configure
@@ -143,12 +178,15 @@ def join(
                         preset=preset,
                         flags=flags,
                     )
-            except MissingOptionsError as unsaid:
-                flags |= _answers(unsaid, context.obj)
+            except MissingOptionsError as missing:
+                flags |= _answers(missing, context.obj)
         where, contacts = loaded.node.advertised, loaded.node.contacts
-        print(f"ready: other members reach it at {where}", flush=True)
+        print(f"ready: other members can reach this node at {where}", flush=True)
         if is_loopback(where) and not all(is_loopback(split_peer(each)[1]) for each in contacts):
-            print("warning: only those on this machine; set --advertise", file=sys.stderr)
+            print(
+                "warning: only members on this machine can reach that address; set --advertise",
+                file=sys.stderr,
+            )
         print(f"start it again later with: shoal run {directory}", flush=True)
         if start:
             from shoal.node.daemon.daemon import run as run_daemon
@@ -156,27 +194,29 @@ def join(
             raise typer.Exit(run_daemon(loaded, child, until_done=until_done))
 
 
-def _answers(unsaid: "MissingOptionsError", words: Sequence[str]) -> dict[str, object]:
-    """Ask for the settings that a mesh needs; without a terminal, raise UserError with the command
-    that has them. words: those of this command."""
+def _answers(missing: "MissingOptionsError", arguments: Sequence[str]) -> dict[str, object]:
+    """Prompt for the settings that the mesh requires.
+
+    Without a terminal, raises UserError with the complete command, built from `arguments`.
+    """
     asked = {
-        "--base": ("that model: a directory or hub:NAME", "train.base", _own_model),
-        "--data": ("your text: a file, a directory or hub:NAME", "train.data", _own_text),
+        "--base": ("base model (a directory or hub:NAME)", "train.base", _read_base),
+        "--data": ("training data (a file, a folder or hub:NAME)", "train.data", _read_data),
     }
-    if not sys.stdin.isatty() or unsaid.options.keys() - asked.keys():
-        # The directory keeps the invitation.
-        kept = re.sub(r" --token(=| )\S+", "", f" {shlex.join(words)}")
-        more = " ".join(f"{option} {value or 'PATH'}" for option, value in unsaid.options.items())
-        raise UserError(f"{unsaid}; for this node: shoal{kept} {more}")
-    print(unsaid, file=sys.stderr)
+    if not sys.stdin.isatty() or missing.options.keys() - asked.keys():
+        # The invitation is already saved in the directory.
+        kept = re.sub(r" --token(=| )\S+", "", f" {shlex.join(arguments)}")
+        more = " ".join(f"{option} {value or 'PATH'}" for option, value in missing.options.items())
+        raise UserError(f"{missing}; run: shoal{kept} {more}")
+    print(missing, file=sys.stderr)
     answers: dict[str, object] = {}
-    for option, value in unsaid.options.items():
+    for option, value in missing.options.items():
         question, setting, read = asked[option]
         answers[setting] = typer.prompt(question, default=value or None, value_proc=read, err=True)
     return answers
 
 
-def _own_model(answer: str) -> str | None:
+def _read_base(answer: str) -> str | None:
     from shoal.node.settings.hub import base_setting
 
     try:
@@ -185,7 +225,7 @@ def _own_model(answer: str) -> str | None:
         raise typer.BadParameter(str(error)) from None
 
 
-def _own_text(answer: str) -> str:
+def _read_data(answer: str) -> str:
     from shoal.node.settings.data_sources import absolute_source
     from shoal.node.settings.hub import local_data
     from shoal.training.data import documents_of

@@ -62,13 +62,16 @@ _USAGE_ERROR = cast(type[Exception], typer.BadParameter.__mro__[1])
 app = typer.Typer(
     name="shoal",
     cls=Commands,
-    help="Train one language model together on many machines, with no server in the middle.",
+    help="Peer-to-peer federated learning for PyTorch. Train one model on many "
+    "machines without a central server.",
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 
-Listen = Annotated[str | None, typer.Option(help="host:port to serve on")]
+Listen = Annotated[
+    str | None, typer.Option(help="The host:port on which to listen for other members.")
+]
 
 
 def _print_version(wanted: bool) -> None:
@@ -86,23 +89,29 @@ def options(
         ),
     ] = False,
 ) -> None:
-    """Options before a command."""
+    """Handle the options that come before a command."""
 
 
 @app.command()
 def init(
-    directory: Annotated[Path, typer.Argument(help="directory for the nodes' directories")],
-    nodes: Annotated[int, typer.Option(min=1, max=31, help="founding members")] = 4,
+    directory: Annotated[
+        Path, typer.Argument(help="Directory in which the node directories are created.")
+    ],
+    nodes: Annotated[int, typer.Option(min=1, max=31, help="Number of initial members.")] = 4,
     host: Annotated[
         str | None,
         typer.Option(
-            help="host in their addresses, where {index} is the node's number; default: this "
-            "machine's address for one node, 127.0.0.1 for several"
+            help="Host name or IP address of the nodes; {index} stands for the node number. "
+            "Default: this machine's address for one node, and 127.0.0.1 for several."
         ),
     ] = None,
-    port: Annotated[int, typer.Option(min=1, max=65535, help="port of the first node")] = 7400,
+    port: Annotated[int, typer.Option(min=1, max=65535, help="Port of the first node.")] = 7400,
     data: Annotated[
-        str, typer.Option(help="builtin, or a path to text; {index} is the node's number")
+        str,
+        typer.Option(
+            help="Training data: a file, a folder, hub:NAME, or builtin for sample text. "
+            "{index} in a path stands for the node number."
+        ),
     ] = "builtin",
     partition: Annotated[
         str | None,
@@ -115,52 +124,70 @@ def init(
     model: Annotated[
         Path | None,
         typer.Option(
-            help="a transformers config.json, a pretrained model's directory, or hub:NAME"
+            help="A pretrained model (a directory or hub:NAME), or a transformers config.json "
+            "to train from scratch."
         ),
     ] = None,
     task: Annotated[
         str | None,
         typer.Option(
-            help="what --model learns where its data does not tell, such as text-classification; "
-            "or an installed task, or module:Class, with --model as its config"
+            help="A built-in task such as text-classification, needed only if it cannot be "
+            "detected from the data. For a user task, give its installed name or "
+            "module:Class, and pass its config file as --model."
         ),
     ] = None,
     labels: Annotated[
-        str, typer.Option(metavar="A,B,C", help="of a classifier; default: those in the data")
+        str,
+        typer.Option(
+            metavar="A,B,C",
+            help="The labels of a classifier. Default: the labels found in the data.",
+        ),
     ] = "",
     layers: Annotated[
         int | None,
-        typer.Option(min=0, help="how many last layers of a classifier and its like learn; 0: all"),
+        typer.Option(
+            min=0,
+            help="Number of top layers to fine-tune for a built-in task. 0 fine-tunes all layers.",
+        ),
     ] = None,
     language: Annotated[
-        str, typer.Option(help="of recordings, such as de; default: what the model hears")
+        str, typer.Option(help="Language code of the audio, such as de. Default: auto-detect.")
     ] = "",
     lora: Annotated[
-        bool, typer.Option("--lora", help="train small adapters of the model, not all of it")
+        bool, typer.Option("--lora", help="Train LoRA adapters instead of the full model.")
     ] = False,
     epochs: Annotated[
         float | None,
         typer.Option(
             min=0,
-            help="how often all text is learned until the run ends; 0: it has no end; default: as "
-            "suits the text for a pretrained model, 0 for a new one",
+            help="Number of passes over all members' data before the run ends. 0 trains until "
+            "you stop the nodes. Default: chosen from the data size for a pretrained "
+            "model, and 0 when training from scratch.",
         ),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, help="seed for the initial weights and batches")] = 0,
+    seed: Annotated[
+        int,
+        typer.Option(
+            min=0, help="Random seed for the initial weights, the batches and --partition."
+        ),
+    ] = 0,
     budget: Annotated[
         str | None,
-        typer.Option(help="what a member sends: bytes per parameter and round, or 20Mbit"),
+        typer.Option(
+            help="Bandwidth budget of each member: bytes per parameter per round, or a link "
+            "speed such as 20Mbit."
+        ),
     ] = None,
     preset: PresetFile = None,
     settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
-    """Create a mesh: one directory per node.
+    """Create a mesh, with one directory for each node.
 
-    Each node gets its own key and node.toml, and the same genesis, which defines the mesh.
+    Each node gets its own key, a node.toml with its settings, and a copy of the genesis file that
+    defines the mesh. Start each node with `shoal run`. To add nodes later, use `shoal invite`.
 
-    Example: shoal init runs/mesh --nodes 4, then shoal run runs/mesh/node0 and so on; later nodes
-    join with an invitation from shoal invite runs/mesh/node0.
+    Example: shoal init runs/mesh --nodes 4
     """
     flags = parse_overrides(settings)
     if epochs is not None:
@@ -200,15 +227,19 @@ def init(
 
 @app.command()
 def run(
-    directory: Annotated[Path | None, typer.Argument(help="a node's directory")] = None,
+    directory: Annotated[Path | None, typer.Argument(help="A node directory.")] = None,
     program: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="[-- PROGRAM]",
-            help="trains in place of the node: reads the file {weights} and writes {result}",
+            help="A command that does the training for this node. It must read the weights "
+            "from the file {weights} and write the trained weights to the file {result}.",
         ),
     ] = None,
-    config: Annotated[Path | None, typer.Option(help="its node.toml, if elsewhere")] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option(help="Path of the node's node.toml, as an alternative to DIRECTORY."),
+    ] = None,
     listen: Listen = None,
     device: Device = None,
     until_done: UntilDone = False,
@@ -228,11 +259,15 @@ def run(
     Example: shoal run runs/mesh/node0 --device cpu
     """
     if (directory is None) == (config is None):
-        raise UserError("name a node: `shoal run DIR` or `shoal run --config node.toml`")
+        raise UserError(
+            "no node was given, or more than one; use `shoal run DIR` or `shoal run "
+            "--config node.toml`"
+        )
     if program and not {"{weights}", "{result}"} <= {*program}:
         raise UserError(
-            "after a node's directory comes `-- PROGRAM`, with {weights} and {result} for the "
-            "files that it reads and writes; run one node at a time"
+            "`shoal run` starts one node, so the arguments after its directory are read "
+            "as a training command. That command must contain {weights} and {result}, the "
+            "files that it reads and writes"
         )
     overrides = {
         "node.listen": listen,
@@ -251,11 +286,11 @@ def run(
             # Loads torch, which takes seconds.
             from shoal.node.daemon.daemon import run as run_daemon
 
-            with _beside(loaded.node.directory, program) if program else nullcontext():
+            with _running_program(loaded.node.directory, program) if program else nullcontext():
                 raise typer.Exit(run_daemon(loaded, child, until_done=until_done, epochs=epochs))
 
 
-def _beside(directory: Path, program: Sequence[str]) -> AbstractContextManager[None]:
+def _running_program(directory: Path, program: Sequence[str]) -> AbstractContextManager[None]:
     from shoal.training.file_program import beside
 
     return beside(directory, program)
@@ -264,15 +299,21 @@ def _beside(directory: Path, program: Sequence[str]) -> AbstractContextManager[N
 @app.command()
 def status(
     address: Target = DEFAULT_INSPECT,
-    watch: Annotated[bool, typer.Option("--watch", help="refresh until Ctrl-C")] = False,
+    watch: Annotated[bool, typer.Option("--watch", help="Keep refreshing until Ctrl-C.")] = False,
     as_json: AsJson = False,
     member: Annotated[
-        Path | None, typer.Option("--as", help="query ID@host:port with the key in this directory")
+        Path | None,
+        typer.Option(
+            "--as",
+            help="Query another member, using the key of the node in this directory. Give the "
+            "address as ID@host:port.",
+        ),
     ] = None,
 ) -> None:
-    """Show the state of a node.
+    """Show the status of a running node.
 
-    Rounds, loss, checkpoints, peers, traffic, consensus view, and refused messages.
+    The output covers training progress, the mesh's validation metrics, checkpoints, peers, traffic,
+    the consensus state and rejected messages.
 
     Example: shoal status runs/mesh/node0 --watch
     """
@@ -315,61 +356,74 @@ def checkpoints(address: Target = DEFAULT_INSPECT, as_json: AsJson = False) -> N
 @app.command()
 def health(
     address: Target = DEFAULT_INSPECT,
-    service: Annotated[str, typer.Option(help="a gRPC service; empty: the whole node")] = "",
+    service: Annotated[
+        str, typer.Option(help="The gRPC service to check. Default: the whole node.")
+    ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """Exit with 0 if a node reports SERVING.
+    """Check whether a node is healthy.
 
-    Uses the standard gRPC health service, so other probes work too.
+    Exits with code 0 if the node reports SERVING. Nodes implement the standard gRPC health service,
+    so other health probes work too.
 
     Example: shoal health 127.0.0.1:7600
     """
     from shoal.node.telemetry.mesh_state import mesh_state
     from shoal.node.telemetry.status_client import check_health, fetch_status
 
-    said = asyncio.run(check_health(address, service=service))
-    facts: dict[str, object] = {"service": service, "status": said}
+    state = asyncio.run(check_health(address, service=service))
+    facts: dict[str, object] = {"service": service, "status": state}
     if as_json:
-        # Other servers have a health service too, and nothing else that a node answers.
+        # Any gRPC server may answer the health check, but only a node has a status.
         with suppress(errors.UnreachableError):
             facts["mesh_state"] = mesh_state(asyncio.run(fetch_status(address)))._asdict()
-    answer(facts, [said], as_json=as_json)
-    raise typer.Exit(errors.OK if said == "SERVING" else errors.UNREACHABLE)
+    answer(facts, [state], as_json=as_json)
+    raise typer.Exit(errors.OK if state == "SERVING" else errors.UNREACHABLE)
 
 
 @app.command()
 def generate(
-    directory: Annotated[Path, typer.Argument(help="a node's directory, or a checkpoint")],
-    prompt: Annotated[str, typer.Option(help="the question, or the text to continue")],
+    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
+    prompt: Annotated[str, typer.Option(help="The question to answer or the text to continue.")],
     base: Annotated[
         Path | None,
-        typer.Option(help="base model directory, for a checkpoint with adapters"),
+        typer.Option(help="Base model directory for a checkpoint of LoRA adapters."),
     ] = None,
     tokens: Annotated[
         int | None,
-        typer.Option(min=1, max=4096, help="tokens to generate; default: up to 200"),
+        typer.Option(
+            min=1,
+            max=4096,
+            help="Maximum number of tokens to generate. Default: 200, or fewer if the context "
+            "is full.",
+        ),
     ] = None,
     temperature: Annotated[
         float | None,
         typer.Option(
-            min=0.0, max=10.0, help="0: greedy; default: the model's own, or 0.8, to answer 0.3"
+            min=0.0,
+            max=10.0,
+            help="Sampling temperature; 0 is greedy decoding. Default: the model's own "
+            "setting, or else 0.3 for chat and 0.8 for plain text.",
         ),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, help="seed for sampling")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="Random seed for sampling.")] = 0,
     plain: Annotated[
-        bool, typer.Option("--plain", help="continue the prompt, also with a chat model")
+        bool,
+        typer.Option("--plain", help="Continue the prompt without applying the chat template."),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Have the model answer a question once, or continue a text.
+    """Generate text from a checkpoint.
 
-    A chat model answers, any other continues the prompt. `shoal chat` is a conversation.
+    A chat model answers the prompt, and any other model continues it. For a conversation, use
+    `shoal chat`.
 
     Example: shoal generate runs/mesh/node0 --prompt "The import statement"
     """
     from shoal.node.storage.checkpoint_dirs import reading
 
-    with reading(directory) as checkpoint, progress_bar("writing"):
+    with reading(directory) as checkpoint, progress_bar("generating"):
         from shoal.node.models.generate import continue_text
         from shoal.node.models.open_model import own_base
 
@@ -443,28 +497,33 @@ async def _watch(address: str, member: Path | None, *, as_json: bool) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit code and never prints a traceback."""
-    # The training process is forked before gRPC is used, so that need not prepare for (and warn
-    # about) forks. It reads this when it is imported.
+    # The training process is forked before gRPC is used, so gRPC needs no fork support and should
+    # not warn about it. gRPC reads this variable on import.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    # gRPC would print a line for every failed handshake of a stranger.
+    # Otherwise gRPC prints a line for every failed TLS handshake.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
-        given = list(sys.argv[1:] if arguments is None else arguments)
-        # `shoal join` repeats the words in what it advises.
-        result = app(args=given or ["--help"], prog_name="shoal", standalone_mode=False, obj=given)
+        command_line = list(sys.argv[1:] if arguments is None else arguments)
+        # `shoal join` needs the arguments to suggest a corrected command.
+        result = app(
+            args=command_line or ["--help"],
+            prog_name="shoal",
+            standalone_mode=False,
+            obj=command_line,
+        )
         return result if isinstance(result, int) else errors.OK
     except UserError as error:
-        return _complain(str(error), error.exit_code)
+        return _print_error(str(error), error.exit_code)
     except _USAGE_ERROR as error:
-        return _complain(_usage_message(error), errors.BAD_INPUT)
+        return _print_error(_usage_message(error), errors.BAD_INPUT)
     except (KeyboardInterrupt, typer.Abort, asyncio.CancelledError):
         return errors.INTERRUPTED
     except ModuleNotFoundError as error:
         if error.name is None or error.name.startswith("shoal"):
             return _explain_unexpected(error)
-        needs = f"this needs {error.name}, which is not installed here; "
-        needs += "`pip install .` in a clone of Shoal has it"
-        return _complain(needs, errors.BAD_INPUT)
+        needs = f"this command needs {error.name}, which is not installed here; "
+        needs += "run `pip install .` in a clone of Shoal"
+        return _print_error(needs, errors.BAD_INPUT)
     except BrokenPipeError:
         # The reader has gone (`shoal status | head`).
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -477,11 +536,11 @@ def _explain_unexpected(error: Exception) -> int:
     fault = disk_fault(error)
     training = sys.modules.get("shoal.training.errors")
     if training is not None and isinstance(error, training.TrainingError):
-        return _complain(str(error), errors.NO_SPACE if fault else errors.BAD_INPUT)
+        return _print_error(str(error), errors.NO_SPACE if fault else errors.BAD_INPUT)
     if fault:
-        return _complain(fault, errors.NO_SPACE)
+        return _print_error(fault, errors.NO_SPACE)
     if isinstance(error, OSError) and error.filename is not None:
-        return _complain(f"{error.filename}: {error.strerror}", errors.BAD_INPUT)
+        return _print_error(f"{error.filename}: {error.strerror}", errors.BAD_INPUT)
     text = "".join(traceback.format_exception(error))
     try:
         path = _write_traceback(text)
@@ -489,8 +548,8 @@ def _explain_unexpected(error: Exception) -> int:
         print(text, file=sys.stderr)
         path = "the lines above"
     name = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-    return _complain(
-        f"unexpected {name}; this is a bug in Shoal, the traceback is in {path}",
+    return _print_error(
+        f"unexpected {name}; this is a bug in Shoal, and the traceback is in {path}",
         errors.INTERNAL,
     )
 
@@ -508,10 +567,10 @@ def _usage_message(error: Any) -> str:
     command = context.command_path if context is not None else "shoal"
     if type(error).__name__ == "NoArgsIsHelpError":
         verbs = ", ".join(context.command.list_commands(context))
-        return f"`{command}` needs one of {verbs}; see `{command} --help`"
+        return f"`{command}` needs a subcommand: {verbs}; see `{command} --help`"
     return f"{error.format_message().rstrip('.')}; see `{command} --help`"
 
 
-def _complain(message: str, exit_code: int) -> int:
+def _print_error(message: str, exit_code: int) -> int:
     print(f"error: {' '.join(message.split())}", file=sys.stderr)
     return exit_code

@@ -12,39 +12,51 @@ from shoal.node.commands.options import AsJson, answer
 if TYPE_CHECKING:
     from shoal.consensus.ledger.invitations import Invitation
 
-Directory = Annotated[Path, typer.Argument(help="this node's directory")]
-MemberArgument = Annotated[str, typer.Argument(help="the other node's id, or its first digits")]
-Force = Annotated[bool, typer.Option("--force", help="even if the mesh then tolerates no failure")]
+Directory = Annotated[Path, typer.Argument(help="The directory of your running node.")]
+MemberArgument = Annotated[
+    str, typer.Argument(help="The other member's id, or its first four or more digits.")
+]
+Force = Annotated[
+    bool,
+    typer.Option(
+        "--force", help="Proceed even if the mesh can then no longer tolerate a faulty validator."
+    ),
+]
 
 
 def leave(
     directory: Directory,
     force: Force = False,
     handover: Annotated[
-        bool, typer.Option(help="first let other members copy what only this node keeps")
+        bool,
+        typer.Option(
+            help="Before leaving, let other members copy the checkpoint data that they need "
+            "from this node."
+        ),
     ] = True,
     limit: Annotated[
-        float, typer.Option(min=1, max=86_400, help="seconds to wait for the handover")
+        float,
+        typer.Option(min=1, max=86_400, help="Maximum number of seconds to wait for the handover."),
     ] = 600.0,
     as_json: AsJson = False,
 ) -> None:
-    """Leave the mesh for good.
+    """Leave the mesh permanently.
 
-    First, other members copy the chunks of old checkpoints that they take over. The running node
-    stops once it is no longer needed.
+    Other members first copy the chunks of old checkpoints that they take over from this node. The
+    node then stops by itself as soon as the mesh no longer needs it.
 
     Example: shoal leave runs/fifth
     """
     from shoal.node.membership import governance
     from shoal.node.replication.handover import Outstanding
 
-    told = 0
+    reported = 0
 
     def report(left: Outstanding) -> None:
-        nonlocal told
-        if left.pieces not in (0, told):
-            print(f"handing over: {left.pieces} pieces to go", file=sys.stderr, flush=True)
-        told = left.pieces
+        nonlocal reported
+        if left.pieces not in (0, reported):
+            print(f"handing over: {left.pieces} chunks left", file=sys.stderr, flush=True)
+        reported = left.pieces
 
     limit_s = limit if handover else 0.0
     _print_result(governance.leave(directory, force=force, limit_s=limit_s, report=report), as_json)
@@ -54,14 +66,18 @@ def promote(
     directory: Directory,
     member: Annotated[
         str | None,
-        typer.Argument(help="its id, or its first digits; default: as many as the mesh needs"),
+        typer.Argument(
+            help="The member's id, or its first four or more digits. Default: as many members "
+            "as the mesh needs."
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Approve, as a validator, that members become validators.
+    """Vote to promote a member to validator.
 
-    Without a MEMBER, as many as make a good number: three survive one crash, four also a liar.
-    Takes effect once a quorum of the validators has approved it.
+    Only validators can vote, and the change requires a quorum of them. Without MEMBER, the command
+    votes for as many members as it takes to improve fault tolerance: three validators tolerate one
+    crash, and four tolerate one Byzantine node.
 
     Example: shoal promote runs/mesh/node0
     """
@@ -78,9 +94,10 @@ def promote(
 def demote(
     directory: Directory, member: MemberArgument, force: Force = False, as_json: AsJson = False
 ) -> None:
-    """Approve, as a validator, that another one stops voting.
+    """Vote to revoke a validator's voting rights.
 
-    Takes effect once a quorum of the validators has approved it.
+    Only validators can vote, and the change requires a quorum of them. The demoted member continues
+    to train.
 
     Example: shoal demote runs/mesh/node0 3f2a
     """
@@ -93,9 +110,9 @@ def demote(
 def expel(
     directory: Directory, member: MemberArgument, force: Force = False, as_json: AsJson = False
 ) -> None:
-    """Approve, as a validator, that a member is expelled.
+    """Vote to expel a member from the mesh.
 
-    Takes effect once a quorum of the validators has approved it, and cannot be undone.
+    Only validators can vote, and the change requires a quorum of them. It cannot be undone.
 
     Example: shoal expel runs/mesh/node0 3f2a
     """
@@ -106,10 +123,11 @@ def expel(
 
 
 def replace(directory: Directory, member: MemberArgument, as_json: AsJson = False) -> None:
-    """Replace a member that is lost for good, like one whose disk has died.
+    """Replace a member that is permanently lost.
 
-    Expels it, and has another one vote in its place. If there is none, prints an invitation for a
-    new machine and waits for it. A quorum of the validators has to say it: the same command there.
+    Use this after a disk failure, for example. The command votes to expel the member and to promote
+    another one in its place. If no other member is available, it prints an invitation and waits for
+    a new node to join. A quorum of the validators must run the same command.
 
     Example: shoal replace runs/mesh/node0 7c1e
     """
@@ -131,13 +149,19 @@ def replace(directory: Directory, member: MemberArgument, as_json: AsJson = Fals
 def parameters(
     directory: Directory,
     settings: Annotated[
-        list[str], typer.Option("--set", metavar="KEY=VALUE", help="a new value to approve")
+        list[str],
+        typer.Option(
+            "--set",
+            metavar="KEY=VALUE",
+            help="Vote for this new value of a parameter. Can be repeated.",
+        ),
     ] = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
-    """Show the mesh's parameters; with --set, approve new values.
+    """Show the mesh parameters, or vote to change them.
 
-    They take effect at the next epoch after a quorum of the validators has approved them.
+    A change requires a quorum of the validators to vote for the same values. It takes effect with
+    the next validator epoch.
 
     Example: shoal parameters runs/mesh/node0 --set clip_factor=3 --set rounds_per_checkpoint=16
     """

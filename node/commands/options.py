@@ -1,4 +1,4 @@
-"""Options that several commands share, and how --set is read."""
+"""Options that several commands share, and the parser for --set."""
 
 import contextlib
 import json
@@ -13,27 +13,43 @@ import typer
 from shoal.node.common.errors import UserError
 
 Target = Annotated[
-    str, typer.Argument(help="a node's directory, or host:port of its Inspect service")
+    str, typer.Argument(help="A node directory, or the host:port of a node's Inspect service.")
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="print JSON")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Overrides = Annotated[
-    list[str], typer.Option("--set", metavar="KEY=VALUE", help="a setting, like train.batch=4")
+    list[str],
+    typer.Option(
+        "--set",
+        metavar="KEY=VALUE",
+        help="Override a setting, for example train.batch=4. Can be repeated.",
+    ),
 ]
 PresetFile = Annotated[
-    Path | None, typer.Option("--preset", help="a file to start from, or lan, local or wan")
+    Path | None,
+    typer.Option("--preset", help="A preset of settings: lan, local, wan, or a TOML file."),
 ]
 UntilDone = Annotated[
-    bool, typer.Option("--until-done", help="stop once all text has been learned, and say how well")
+    bool,
+    typer.Option(
+        "--until-done", help="Stop when training has finished, and print the validation metrics."
+    ),
 ]
-Device = Annotated[str | None, typer.Option(help="auto, cpu, cuda or cuda:N")]
+Device = Annotated[str | None, typer.Option(help="The device to use: auto, cpu, cuda or cuda:N.")]
 
 
 JoinPort = Annotated[
-    str | None, typer.Argument(help="host:port of a member's join port; default: the inviter's")
+    str | None,
+    typer.Argument(
+        help="The host:port of a member's join port. Default: the address in the invitation."
+    ),
 ]
 TrustId = Annotated[
     str | None,
-    typer.Option("--trust-id", metavar="ID", help="id of the node at ADDRESS, if another"),
+    typer.Option(
+        "--trust-id",
+        metavar="ID",
+        help="The id of the node at ADDRESS, if that node did not issue the invitation.",
+    ),
 ]
 
 
@@ -47,9 +63,14 @@ def parse_overrides(pairs: Sequence[str]) -> dict[str, object]:
         name, separator, text = pair.partition("=")
         section, dot, key = name.strip().partition(".")
         if section in {each.name for each in fields(MeshParameters)}:
-            raise UserError(f"--set {pair}: all members share it; for a new mesh: mesh.{pair}")
+            raise UserError(
+                f"--set {pair}: this is a mesh parameter, which all members share; "
+                f"when you create a mesh, pass --set mesh.{pair}"
+            )
         if not (separator and dot and section and key):
-            raise UserError(f"--set {pair}: write section.key=value, like --set train.batch=4")
+            raise UserError(
+                f"--set {pair}: expected section.key=value, for example --set train.batch=4"
+            )
         value: object = text
         with contextlib.suppress(tomllib.TOMLDecodeError):
             value = tomllib.loads(f"value = {text}")["value"]

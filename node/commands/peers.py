@@ -12,7 +12,7 @@ from shoal.node.common.errors import UserError
 
 
 def peers(target: Target = DEFAULT_INSPECT, as_json: AsJson = False) -> None:
-    """List a node's peers, their state and errors.
+    """List a node's peers with their state and latest errors.
 
     Example: shoal peers runs/mesh/node0
     """
@@ -33,11 +33,15 @@ def peers(target: Target = DEFAULT_INSPECT, as_json: AsJson = False) -> None:
 
 
 def explain(
-    number: Annotated[int, typer.Argument(metavar="ROUND", min=1, help="a round of any member")],
+    number: Annotated[
+        int, typer.Argument(metavar="ROUND", min=1, help="A round number of any member.")
+    ],
     target: Target = DEFAULT_INSPECT,
     as_json: AsJson = False,
 ) -> None:
-    """Show what a round's checkpoint waited for and left out.
+    """Explain the timing of the checkpoint that contains a round.
+
+    Shows which members the checkpoint waited for, and which deltas it left out.
 
     Example: shoal explain 17 runs/mesh/node0
     """
@@ -49,13 +53,13 @@ def explain(
     if not reply.known:
         if number > reply.newest_round > 0:
             raise UserError(
-                f"round {number} is in no checkpoint yet; the newest is of round "
+                f"round {number} is not in a checkpoint yet; the newest checkpoint is at round "
                 f"{reply.newest_round}"
             )
-        span = f"it knows rounds {reply.oldest_round} to {reply.newest_round}"
+        span = f"it has records of rounds {reply.oldest_round} to {reply.newest_round}"
         raise UserError(
-            f"the node at {target} knows nothing of round {number}; "
-            f"{span if reply.newest_round else 'it has seen no checkpoint yet'}"
+            f"the node at {target} has no record of round {number}; "
+            f"{span if reply.newest_round else 'it has not seen a checkpoint yet'}"
         )
     if as_json:
         print(json.dumps(as_plain(reply), indent=2, allow_nan=False))

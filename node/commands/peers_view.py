@@ -14,27 +14,28 @@ _STYLES = {"alive": "green", "suspect": "yellow", "dead": "bold red"}
 
 
 def life_table(peers: Sequence[PeerReply]) -> RenderableType:
-    """One row per member: alive, suspect or dead; the reasons below."""
+    """Return a table of each member's liveness, followed by the reasons for any suspicion."""
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
     for name in ("node", "state"):
         table.add_column(name)
-    for name in ("last message", "probe limit", "silent", "dead after"):
+    for name in ("last message", "probe timeout", "silent", "dead after"):
         table.add_column(name, justify="right")
     table.add_column("confirmed by")
     for peer in peers:
-        well = peer.liveness == "alive"
+        is_alive = peer.liveness == "alive"
         table.add_row(
             printable(peer.node_id[:8]),
             Text(printable(peer.liveness) or "unknown", style=_STYLES.get(peer.liveness, "dim")),
             "never" if peer.heard_seconds < 0 else f"{peer.heard_seconds:.1f} s ago",
             f"{peer.deadline_ms:.0f} ms",
-            "-" if well else f"{peer.silent_seconds:.1f} s",
+            "-" if is_alive else f"{peer.silent_seconds:.1f} s",
             f"{peer.timeout_seconds:.1f} s",
             printable(", ".join(each[:8] for each in peer.accusers)) or "-",
         )
     reasons = [f"{peer.node_id[:8]} {peer.liveness}: {peer.why}" for peer in peers if peer.why]
     reasons += [
-        f"{peer.node_id[:8]} does not answer at {peer.address}: reached through {peer.through[:8]}"
+        f"{peer.node_id[:8]} does not answer at {peer.address}, "
+        f"so it is reached through {peer.through[:8]}"
         for peer in peers
         if peer.through
     ]
@@ -44,8 +45,8 @@ def life_table(peers: Sequence[PeerReply]) -> RenderableType:
 
 
 def explain_view(reply: ExplainReply) -> RenderableType:
-    """Whose deltas were waited for, how long, and which were left out."""
-    parts: list[RenderableType] = [Text(printable(line)) for line in _story(reply)]
+    """Show whose deltas a checkpoint waited for and for how long, and which it left out."""
+    parts: list[RenderableType] = [Text(printable(line)) for line in _timeline(reply)]
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
     for name in ("node", "role"):
         table.add_column(name)
@@ -69,12 +70,12 @@ def explain_view(reply: ExplainReply) -> RenderableType:
     return Group(*parts, Text(), table)
 
 
-def _story(reply: ExplainReply) -> list[str]:
+def _timeline(reply: ExplainReply) -> list[str]:
     height = f"height {reply.height}"
     if reply.due_seconds < 0 and not reply.committed:
         return [
-            f"{height} is not due yet: a quorum of {reply.quorum} validators with "
-            f"{reply.rounds_wanted} deltas each is needed"
+            f"{height} is not due yet: it needs {reply.rounds_wanted} deltas from each of "
+            f"{reply.quorum} validators"
         ]
     lines = []
     if reply.due_seconds >= 0:

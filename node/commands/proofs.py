@@ -15,27 +15,37 @@ from shoal.node.common.progress import progress_bar, report_progress
 def verify(
     directory: Annotated[
         Path,
-        typer.Argument(help="a checkpoint, a node's directory, a .gguf file or a compressed model"),
+        typer.Argument(help="A checkpoint, a node directory, a .gguf file or a compressed model."),
     ],
     trust: Annotated[
-        str | None, typer.Option(metavar="MESH", help="mesh id in hex, or a genesis.json")
+        str | None,
+        typer.Option(
+            metavar="MESH",
+            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+        ),
     ] = None,
     checkpoint: Annotated[
-        Path | None, typer.Option(help="for the last two: the checkpoint that it was made of")
+        Path | None,
+        typer.Option(
+            help="For a .gguf file or a compressed model: the checkpoint that it was made from."
+        ),
     ] = None,
     base: Annotated[
-        Path | None, typer.Option(help="for a .gguf file: the base model of adapters")
+        Path | None,
+        typer.Option(help="For a .gguf file made from LoRA adapters: the base model directory."),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Verify a checkpoint from its directory alone, or a GGUF file from its checkpoint.
+    """Verify a checkpoint or an exported model offline.
 
-    Of a model that `shoal compress` wrote it names the recipe and the parent, and verifies the
-    parent.
+    A checkpoint is verified from its directory alone, without a network or a running node. A GGUF
+    file is verified against its checkpoint. For a model written by `shoal compress`, the command
+    prints the compression steps and verifies the original checkpoint.
 
-    Needs no network and no running node. Exit code 0: verified; 4: refused, with the reason; 2:
-    nothing to verify. Without --trust it accepts the genesis in the directory and prints the mesh
-    id for you to compare.
+    Without --trust, the command accepts the genesis file in the directory and prints the mesh id,
+    which you should compare with the one that you expect.
+
+    The exit code is 0 if verification succeeds, 4 if it fails, and 2 if there is nothing to verify.
 
     Example: shoal verify runs/mesh/node0/checkpoints/3 --trust runs/mesh/node0/genesis/genesis.json
     """
@@ -51,10 +61,10 @@ def verify(
     if (directory / FACTS).is_file():
         _verify_compressed(directory, checkpoint, mesh_id, as_json=as_json)
         return
-    of_node = (directory / "checkpoints").is_dir()
+    is_node = (directory / "checkpoints").is_dir()
     try:
         with (
-            reading(directory) if of_node else nullcontext(directory) as place,
+            reading(directory) if is_node else nullcontext(directory) as place,
             progress_bar("reading"),
         ):
             proof = verify_checkpoint(place, mesh_id, tell=report_progress)
@@ -71,9 +81,10 @@ def _verify_file(
 ) -> None:
     if checkpoint is None:
         raise UserError(
-            f"{file} proves nothing by itself; name the checkpoint it was made of: --checkpoint DIR"
+            f"{file} cannot be verified on its own; pass the checkpoint that it was made from "
+            "with --checkpoint DIR"
         )
-    with progress_bar("making it again"):
+    with progress_bar("repeating the export"):
         from shoal.node.models.gguf_file import matches
         from shoal.node.models.open_model import own_base
 
@@ -86,7 +97,7 @@ def _verify_file(
 def _verify_compressed(
     directory: Path, checkpoint: Path | None, trust: bytes | None, *, as_json: bool
 ) -> None:
-    """Print what a compressed model says of itself; raises UserError if nothing is proved."""
+    """Print a compressed model's provenance; raises UserError without a checkpoint to verify."""
     from shoal.node.verify.compressed import Compressed
     from shoal.node.verify.verify import verify_checkpoint
 
@@ -94,7 +105,7 @@ def _verify_compressed(
     if checkpoint is not None:
         if found.parent is not None and (checkpoint / "checkpoints").is_dir():
             checkpoint = checkpoint / "checkpoints" / str(found.parent["height"])
-        with progress_bar("reading its parent"):
+        with progress_bar("reading the original checkpoint"):
             proof = verify_checkpoint(checkpoint, trust, deltas=False, tell=report_progress)
         found.require_parent(
             mesh=proof.mesh_id, height=proof.record.height, root=proof.record.anchor_root
@@ -103,23 +114,26 @@ def _verify_compressed(
     answer(found.to_json(parent_proved=proved), found.lines(parent_proved=proved), as_json=as_json)
     if not proved:
         raise UserError(
-            f"{directory} proves nothing by itself; name the checkpoint it was made of: "
-            "--checkpoint DIR"
+            f"{directory} cannot be verified on its own; pass the checkpoint that it was made from "
+            "with --checkpoint DIR"
         )
 
 
 def audit(
-    directory: Annotated[Path, typer.Argument(help="a checkpoint, or a node's directory")],
+    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
     previous: Annotated[
-        Path | None, typer.Option(help="the checkpoint before it, if in another directory")
+        Path | None, typer.Option(help="The previous checkpoint, if it is in another directory.")
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Replay the signed deltas of checkpoints, by member.
+    """Reproduce checkpoints by replaying their signed deltas.
 
-    Starts from the previous checkpoint (height 1: the genesis), applies every delta of the cut and
-    compares the root with the certified one. Exit code 0: reproduced; 4: not reproduced, with the
-    reason; 2: required data was not kept.
+    The audit starts from the previous checkpoint, or from the initial weights for checkpoint 1. It
+    applies every delta, reports each member's contribution, and compares the resulting Merkle root
+    with the certified one.
+
+    The exit code is 0 if the checkpoints are reproduced, 4 if one is not, and 2 if the required
+    data is no longer stored.
 
     Example: shoal audit runs/mesh/node0
     """
@@ -137,26 +151,32 @@ def audit(
     if wrong := [each for each in audits if not each.reproduced]:
         first = wrong[0].problems[0]
         raise DamagedError(
-            f"checkpoint {wrong[0].height} does not follow from its deltas: "
+            f"checkpoint {wrong[0].height} cannot be reproduced from its deltas: "
             f"{first.reason}: {first.detail}"
         )
 
 
 def average(
-    directory: Annotated[Path, typer.Argument(help="a node's directory")],
-    target: Annotated[Path, typer.Argument(help="the directory to create")],
-    last: Annotated[int, typer.Option(min=2, max=1000, help="number of checkpoints, at most")] = 3,
+    directory: Annotated[Path, typer.Argument(help="A node directory.")],
+    target: Annotated[Path, typer.Argument(help="The output directory to create.")],
+    last: Annotated[
+        int, typer.Option(min=2, max=1000, help="Maximum number of checkpoints to average.")
+    ] = 3,
     trust: Annotated[
-        str | None, typer.Option(metavar="MESH", help="mesh id in hex, or a genesis.json")
+        str | None,
+        typer.Option(
+            metavar="MESH",
+            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Average the newest checkpoints; often better than each of them.
+    """Average the weights of the newest checkpoints.
 
-    Averaging reduces the noise of the last steps while the learning rate is high, but lags behind
-    if the model still improves much between checkpoints. Verifies every checkpoint first. The
-    result opens like a checkpoint, but has no certificate. A node keeps retention.keep_whole
-    checkpoints.
+    Averaging reduces noise while the learning rate is high, so the result is often better than any
+    single checkpoint. It can be worse if the model is still improving quickly. Each checkpoint is
+    verified first. The result loads like a checkpoint, but has no certificate. The setting
+    retention.keep_whole determines how many checkpoints a node has available.
 
     Example: shoal average runs/mesh/node0 runs/averaged
     """
@@ -174,15 +194,16 @@ def average(
 
 
 def own(
-    directory: Annotated[Path, typer.Argument(help="a node's directory")],
-    target: Annotated[Path, typer.Argument(help="the directory to create")],
+    directory: Annotated[Path, typer.Argument(help="A node directory.")],
+    target: Annotated[Path, typer.Argument(help="The output directory to create.")],
     as_json: AsJson = False,
 ) -> None:
-    """Export the model that this node has trained itself.
+    """Export this node's local model.
 
-    It is the mean of the node's weights over its last rounds (train.own_mean_rounds in node.toml),
-    including what it has not sent, and often better than the mesh's model if the budget is small.
-    It opens like a checkpoint, but has no signatures.
+    The local model is the average of the node's own weights over its last rounds (see
+    train.own_mean_rounds in node.toml). It includes updates that the node has not sent yet, so with
+    a small bandwidth budget it is often better than the shared model. It loads like a checkpoint,
+    but has no certificate.
 
     Example: shoal own runs/mesh/node0 runs/own
     """

@@ -12,12 +12,12 @@ import typer
 from shoal.node.commands.options import AsJson
 from shoal.node.common.errors import UserError
 
-AsCsv = Annotated[bool, typer.Option("--csv", help="print CSV")]
-RUN_HELP = "a node's directory (its newest run), DIR:NUMBER, or a file in DIR/runs"
+AsCsv = Annotated[bool, typer.Option("--csv", help="Print CSV.")]
+RUN_HELP = "A run: a node directory (for its newest run), DIR:NUMBER, or a file in DIR/runs."
 
 runs = typer.Typer(
     name="runs",
-    help="List nodes' runs, show one, compare several.",
+    help="List, show and compare recorded runs.",
     no_args_is_help=True,
 )
 
@@ -26,12 +26,14 @@ runs = typer.Typer(
 def list_runs(
     directories: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="DIR...", help="nodes' directories, or their parent"),
+        typer.Argument(
+            metavar="DIR...", help="Node directories, or the directory that contains them."
+        ),
     ] = None,
     as_json: AsJson = False,
     as_csv: AsCsv = False,
 ) -> None:
-    """List the runs of nodes, including current ones.
+    """List the finished and active runs of nodes.
 
     Example: shoal runs list runs/mesh
     """
@@ -49,11 +51,11 @@ def list_runs(
 def show(
     reference: Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)],
     as_json: AsJson = False,
-    as_csv: Annotated[bool, typer.Option("--csv", help="print CSV, one line per round")] = False,
+    as_csv: Annotated[
+        bool, typer.Option("--csv", help="Print CSV with one line for each round.")
+    ] = False,
 ) -> None:
-    """Show one run.
-
-    Duration, loss over time, checkpoints and settings.
+    """Show a run's duration, loss curve, checkpoints and settings.
 
     Example: shoal runs show runs/mesh/node0
     """
@@ -90,14 +92,15 @@ def compare(
 ) -> None:
     """Compare the settings and results of runs.
 
-    Losses are compared after the same number of tokens and at the same height.
+    Training losses are compared after the same amount of data, and validation losses at the same
+    checkpoint height.
 
     Example: shoal runs compare runs/mesh/node0:1 runs/mesh/node0:2
     """
     from shoal.node.telemetry.run_summary import comparison, differences, find_run
 
     if len(references) < 2:
-        raise UserError("name at least two runs: shoal runs compare RUN RUN...")
+        raise UserError("at least two runs are needed: shoal runs compare RUN RUN...")
     found = [find_run(reference) for reference in references]
     records = comparison(found)
     if as_json and not as_csv:

@@ -27,29 +27,29 @@ CHECKPOINTS_SHOWN = 8
 # Rows of `compare`: the key, and its label.
 ROWS = (
     ("ended", "ended"),
-    ("seconds", "took"),
+    ("seconds", "duration"),
     ("device", "device"),
     ("round", "last round"),
-    ("tokens", "tokens"),
+    ("tokens", "{unit}"),
     ("loss", "loss (last 5 rounds)"),
-    ("loss_at_common_tokens", "loss after {common_tokens:,} tokens"),
-    ("held_out_loss", "held-out loss"),
-    ("held_out_at_common_height", "held-out loss at height {common_height}"),
-    ("step_seconds", "seconds a step (median)"),
+    ("loss_at_common_tokens", "loss after {common_tokens:,} {unit}"),
+    ("held_out_loss", "validation loss"),
+    ("held_out_at_common_height", "validation loss at height {common_height}"),
+    ("step_seconds", "seconds per step (median)"),
     ("sent_bytes", "sent"),
-    ("sent_bytes_per_token", "bytes sent per token"),
+    ("sent_bytes_per_token", "bytes sent / {unit}"),
 )
 
 
 def runs_table(runs: Sequence[Run]) -> RenderableType:
-    """One line per run, in the order found. On a narrow screen the curve gives way."""
+    """Return a table with one line for each run. A narrow screen crops the loss curve."""
     grid = new_table(f"runs ({len(runs)})")
     grid.padding = (0, 1, 0, 0)
     grid.add_column("run", overflow="fold", min_width=12)
     grid.add_column("began", no_wrap=True)
-    grid.add_column("took", justify="right", no_wrap=True)
+    grid.add_column("duration", justify="right", no_wrap=True)
     grid.add_column("ended", overflow="fold", min_width=len("stopped"))
-    for name in ("round", "tokens", "loss", "held-out", "height"):
+    for name in ("round", _unit(runs), "loss", "val. loss", "height"):
         grid.add_column(name, justify="right", no_wrap=True)
     grid.add_column("loss over time", overflow="crop")
     for run in runs:
@@ -94,21 +94,21 @@ def comparison_view(runs: Sequence[Run]) -> RenderableType:
     grid.add_column()
     for record in records:
         grid.add_column(printable(record["run"]), justify="right", overflow="fold")
-    for key, words in ROWS:
+    for key, label in ROWS:
         values = [_value(key, record[key]) for record in records]
         if any(value != "-" for value in values):
-            grid.add_row(words.format(**records[0]), *values)
+            grid.add_row(label.format(**records[0], unit=_unit(runs)), *values)
     different = differences(runs)
-    given = (
-        new_table("different settings") if different else Text("nothing was configured differently")
+    settings = (
+        new_table("different settings") if different else Text("the runs have the same settings")
     )
-    if isinstance(given, Table):
-        given.add_column()
+    if isinstance(settings, Table):
+        settings.add_column()
         for record in records:
-            given.add_column(printable(record["run"]), justify="right", overflow="fold")
+            settings.add_column(printable(record["run"]), justify="right", overflow="fold")
         for name, values in different.items():
-            given.add_row(printable(name), *(printable(str(value)) for value in values))
-    return Group(grid, Text(), given, Text(), *_curves(runs))
+            settings.add_row(printable(name), *(printable(str(value)) for value in values))
+    return Group(grid, Text(), settings, Text(), *_curves(runs))
 
 
 def _curves(runs: Sequence[Run]) -> list[RenderableType]:
@@ -117,7 +117,9 @@ def _curves(runs: Sequence[Run]) -> list[RenderableType]:
         return []
     span = min(every), max(every)
     lines: list[RenderableType] = [
-        Text(f"loss, each over its own rounds, from {span[0]:.3f} to {span[1]:.3f}", style="bold")
+        Text(
+            f"training loss by round, on a scale from {span[0]:.3f} to {span[1]:.3f}", style="bold"
+        )
     ]
     for run in runs:
         (curve,) = chart(losses(run), width=COMPARED_WIDTH, height=1, span=span) or [""]
@@ -135,14 +137,14 @@ def _facts(run: Run, facts: dict[str, Any]) -> RenderableType:
     sent = ", ".join(f"{kind} {size(count)}" for kind, count in sorted(last.items()))
     rows = {
         "training": f"round {facts['round']}, {facts['deltas_made']} deltas, "
-        f"{facts['tokens']:,} tokens on {facts['device'] or 'no device'}, "
+        f"{facts['tokens']:,} {began.unit} on {facts['device'] or 'no device'}, "
         f"loss {_number(facts['loss_first'])} → {_number(facts['loss'])}, "
-        f"held-out {_number(facts['held_out_loss'])}",
-        "a round": _stages(run) or "none was finished",
+        f"validation loss {_number(facts['held_out_loss'])}",
+        "round time": _stages(run) or "no round has finished",
         "sent": sent or "nothing",
-        "settings": _changed(began.settings) or "all as they are by default",
+        "settings": _changed(began.settings) or "all defaults",
         "mesh": ", ".join(f"{name} {value:g}" for name, value in began.mesh.items()),
-        "with": f"{began.parameters:,} parameters, " + ", ".join(joined),
+        "environment": f"{began.parameters:,} parameters, " + ", ".join(joined),
     }
     for name, text in rows.items():
         grid.add_row(name, printable(text))
@@ -190,7 +192,7 @@ def _loss_chart(run: Run) -> RenderableType:
 def _checkpoints(run: Run) -> RenderableType:
     shown = run.checkpoints[-CHECKPOINTS_SHOWN:]
     grid = new_table(f"checkpoints (the last {len(shown)} of {len(run.checkpoints)} in this run)")
-    for name in ("height", "round", "signers", "deltas", "tokens", "held-out loss"):
+    for name in ("height", "round", "signers", "deltas", run.began.unit, "validation loss"):
         grid.add_column(name, justify="right")
     grid.add_column("root")
     grid.add_column("stages")
@@ -206,6 +208,10 @@ def _checkpoints(run: Run) -> RenderableType:
             printable(", ".join(f"{stage.name} {stage.seconds:.2f} s" for stage in row.stages)),
         )
     return grid
+
+
+def _unit(runs: Sequence[Run]) -> str:
+    return " or ".join(sorted({run.began.unit for run in runs}))
 
 
 def _ended(run: Run) -> Text:

@@ -20,7 +20,7 @@ KEY_CHARACTERS_MIN = 16
 
 
 class Engine(StrEnum):
-    """What writes the text."""
+    """The inference engine."""
 
     AUTO = "auto"
     LLAMA = "llama.cpp"
@@ -28,47 +28,71 @@ class Engine(StrEnum):
 
 
 def serve(
-    directory: Annotated[Path, typer.Argument(help="a node's directory, or a checkpoint")] = Path(),
-    listen: Annotated[str, typer.Option(help="host:port for HTTP")] = DEFAULT_SERVE,
-    grpc: Annotated[str, typer.Option(help='host:port for gRPC, shoal.v1.Text; "": none')] = "",
+    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")] = Path(),
+    listen: Annotated[
+        str, typer.Option(help="The host:port on which to serve HTTP.")
+    ] = DEFAULT_SERVE,
+    grpc: Annotated[
+        str, typer.Option(help="Also serve the gRPC service shoal.v1.Text on this host:port.")
+    ] = "",
     api_key_file: Annotated[
-        Path | None, typer.Option(help="file with the API key in its first line")
+        Path | None,
+        typer.Option(help="A file whose first line is the API key that clients must send."),
     ] = None,
     trust: Annotated[
-        str | None, typer.Option(metavar="MESH", help="mesh id in hex, or a genesis.json")
+        str | None,
+        typer.Option(
+            metavar="MESH",
+            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+        ),
     ] = None,
     base: Annotated[
         Path | None,
-        typer.Option(help="base model directory, for a checkpoint with adapters"),
+        typer.Option(help="Base model directory for a checkpoint of LoRA adapters."),
     ] = None,
     also: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME=DIR", help="serve another model beside it, to compare"),
+        typer.Option(
+            metavar="NAME=DIR",
+            help="Also serve the model in DIR under this name, for comparison. Can be repeated.",
+        ),
     ] = None,
     average: Annotated[
-        int, typer.Option(min=1, max=64, help="serve the mean of this many newest checkpoints")
+        int,
+        typer.Option(
+            min=1, max=64, help="Serve the average of this many of the newest checkpoints."
+        ),
     ] = 1,
     newest: Annotated[
-        bool, typer.Option("--newest", help="the newest checkpoint, even if it is not the best")
+        bool, typer.Option("--newest", help="Serve the newest checkpoint instead of the best one.")
     ] = False,
-    threads: Annotated[int, typer.Option(min=1, max=1024, help="CPU threads")] = 1,
+    threads: Annotated[int, typer.Option(min=1, max=1024, help="Number of CPU threads.")] = 1,
     requests: Annotated[
-        int, typer.Option(min=1, max=1024, help="texts written at a time; more wait")
+        int,
+        typer.Option(
+            min=1,
+            max=1024,
+            help="Maximum number of concurrent requests. Further requests are queued.",
+        ),
     ] = 16,
     engine: Annotated[
-        Engine, typer.Option(help="auto: llama.cpp where it can run the model")
+        Engine,
+        typer.Option(
+            help="The inference engine. auto uses llama.cpp on a CPU if it supports the model."
+        ),
     ] = Engine.AUTO,
     quantize: Annotated[
-        Precision | None, typer.Option(help="bits for each weight, with llama.cpp")
+        Precision | None, typer.Option(help="Precision of the weights. Requires llama.cpp.")
     ] = None,
     device: Device = "cpu",
 ) -> None:
-    """Serve a node's best checkpoint over OpenAI's API.
+    """Serve a node's best checkpoint over an OpenAI-compatible API.
 
-    Verifies it first, as well as each better one that appears in the directory, even while a node
-    trains there. The base URL for clients is http://ADDRESS/v1, the model is called shoal.
+    The checkpoint is verified before it is served. While the node trains, the server verifies and
+    switches to each better checkpoint. Clients use the base URL http://ADDRESS/v1 and the model
+    name shoal.
 
-    --also serves others beside it: an older checkpoint, the untuned one, what shoal compress made.
+    Use --also to compare it with an older checkpoint, the base model or a compressed model.
 
     Example: shoal serve runs/mesh/node0
     """
@@ -77,14 +101,14 @@ def serve(
     from shoal.training.process import limit_threads
 
     if quantize and engine is Engine.TORCH:
-        raise UserError("--quantize needs llama.cpp; leave out --engine torch")
+        raise UserError("--quantize requires llama.cpp; remove --engine torch")
     key = read_key(api_key_file, listen)
     if grpc:
         read_key(api_key_file, grpc, "--grpc")
     mesh_id = trusted_mesh(trust) if trust is not None else None
     if newest_checkpoint(directory) == directory and average > 1:
         raise UserError(
-            f"{directory} is one checkpoint; --average {average} needs a node's directory"
+            f"{directory} is a single checkpoint, but --average {average} needs a node directory"
         )
     limit_threads(threads)
     # These load torch, which reads the limit on threads.
@@ -105,7 +129,8 @@ def serve(
     if KIND in read_configuration(newest_checkpoint(directory)):
         if grpc or also or quantize or average > 1 or engine is Engine.LLAMA:
             raise UserError(
-                "--grpc, --also, --quantize, --average and llama.cpp are for language models"
+                "this checkpoint is not a language model, so --grpc, --also, --quantize, "
+                "--average and --engine llama.cpp do not apply"
             )
         opens = partial(serve_kind.open_predictor, own_base(directory, base), place)
         watcher = Watcher(directory, trust=mesh_id, opener=opens, newest=newest)
@@ -166,8 +191,8 @@ def read_key(path: Path | None, listen: str, option: str = "--listen") -> str:
     if path is None:
         if not loopback:
             raise UserError(
-                f"anyone who reaches {listen} could use the model; add --api-key-file FILE "
-                "(one line, like that of `openssl rand -hex 32`), or listen on 127.0.0.1"
+                f"anyone who can reach {listen} could use the model; listen on 127.0.0.1, or add "
+                "--api-key-file FILE with a key from `openssl rand -hex 32`"
             )
         return ""
     try:

@@ -31,8 +31,8 @@ _LAG_WARNING_MS = 100.0
 _STYLES = {"good": "green", "plain": "", "warn": "bold yellow", "bad": "bold red"}
 _BY = {
     "evidence": "proof of misbehaviour",
-    "people": "decision of a quorum",
-    "harm": "a quorum that measured harm to the model",
+    "people": "a vote of the validators",
+    "harm": "the validators, whose spot checks showed that it harmed the model",
 }
 
 
@@ -75,9 +75,9 @@ def _members_table(reply: StatusReply) -> list[RenderableType]:
 
 
 def examples_table(examples: Sequence[ExampleReply]) -> RenderableType:
-    """What the model answers to questions of this node's text that nobody trains on."""
-    table = new_table("questions that nobody trains on")
-    for name in ("question", "before", "now", "in the text"):
+    """Return a table of the model's answers to this node's validation questions."""
+    table = new_table("sample questions from the validation data")
+    for name in ("question", "before", "now", "reference"):
         table.add_column(name, overflow="ellipsis", no_wrap=True, ratio=1)
     for each in examples:
         texts = (each.question, each.before, each.now, each.wanted)
@@ -88,7 +88,7 @@ def examples_table(examples: Sequence[ExampleReply]) -> RenderableType:
 def checkpoints_table(
     checkpoints: Sequence[CheckpointReply], *, total: int, best: int = 0, unit: str = "tokens"
 ) -> RenderableType:
-    """One row per committed checkpoint, oldest first. best: the height of that one, 0 for none."""
+    """Return a table of checkpoints, oldest first. `best` is a height, or 0 for none."""
     if not checkpoints:
         return Text("no checkpoint has been committed yet", style="dim")
     shown = f"the last {len(checkpoints)} of {total}" if total > len(checkpoints) else str(total)
@@ -168,7 +168,7 @@ def _facts(reply: StatusReply) -> RenderableType:
     grid.add_row("consensus", _consensus_facts(reply))
     grid.add_row("event loop", _loop_facts(reply))
     if reply.carried_connections or reply.reached_through:
-        grid.add_row("connections", _carrying_facts(reply))
+        grid.add_row("connections", _relay_facts(reply))
     return grid
 
 
@@ -191,13 +191,13 @@ def _training_facts(reply: StatusReply) -> Text:
 
 
 def _privacy_facts(reply: StatusReply) -> str:
-    """What privacy has cost, and how long it lasts."""
+    """Return the privacy budget that is spent, and how many rounds remain."""
     privacy = reply.privacy
-    left = f"lasts {privacy.rounds_left} more rounds"
+    left = f"enough for {privacy.rounds_left} more rounds"
     if not privacy.rounds_left:
-        left = "no round is left: this node only follows"
+        left = "the budget is used up, so this node no longer trains"
     return (
-        f"epsilon {privacy.epsilon:.3g} of {privacy.epsilon_limit:g} spent for each record "
+        f"epsilon {privacy.epsilon:.3g} of {privacy.epsilon_limit:g} spent per record "
         f"(delta {privacy.delta:g}); {left}"
     )
 
@@ -215,7 +215,7 @@ def _gossip_facts(reply: StatusReply) -> str:
         f"{gossip.pending_deltas} deltas pending, {gossip.missing_deltas} missing, "
         f"{gossip.bits_per_kept_value:.2f} bits per kept value, "
         f"{gossip.compression_vs_fp32:.0f} times smaller than fp32\n"
-        f"gain {gossip.alpha:.3f}, weight {gossip.weight:.3f}, "
+        f"outer learning rate {gossip.alpha:.3f}, weight {gossip.weight:.3f}, "
         f"{gossip.kept_per_chunk} of 4096 values kept"
     )
 
@@ -231,14 +231,16 @@ def _consensus_facts(reply: StatusReply) -> Text:
         f", executed {consensus.last_executed} (stable from {consensus.low_watermark}), "
         f"{consensus.pending_operations} pending\n"
         f"{consensus.members} members, {consensus.validators} validators, quorum "
-        f"{consensus.quorum}, tolerates {consensus.byzantine_tolerance} faulty\n"
+        f"{consensus.quorum}, tolerates {consensus.byzantine_tolerance} Byzantine\n"
     )
     seen = voters(reply)
     text.append(seen.sentence, style="" if seen.spare > 0 else "yellow")
     if seen.spare < 0:
-        text.append("; what to do: shoal doctor DIR", style="yellow")
+        text.append("; run `shoal doctor DIR` for advice", style="yellow")
     elif advice := seen.advice():
-        text.append(f"; {len(seen.coming) + seen.votes} make it safer: {advice}", style="yellow")
+        text.append(
+            f"; {len(seen.coming) + seen.votes} validators would be safer: {advice}", style="yellow"
+        )
     return text
 
 
@@ -246,19 +248,19 @@ def _loop_facts(reply: StatusReply) -> Text:
     lag = reply.event_loop
     late = lag.lag_p99_ms > _LAG_WARNING_MS
     return Text(
-        f"late by {lag.lag_p50_ms:.1f} ms (half), {lag.lag_p99_ms:.1f} ms (99 %), "
-        f"{lag.lag_max_ms:.1f} ms (worst); memory {size(reply.resident_memory_bytes)}",
+        f"lag {lag.lag_p50_ms:.1f} ms (median), {lag.lag_p99_ms:.1f} ms (p99), "
+        f"{lag.lag_max_ms:.1f} ms (max); memory {size(reply.resident_memory_bytes)}",
         style="yellow" if late else "",
     )
 
 
-def _carrying_facts(reply: StatusReply) -> str:
+def _relay_facts(reply: StatusReply) -> str:
     facts = []
     if reply.reached_through:
         relays = ", ".join(printable(each[:8]) for each in reply.reached_through)
         facts.append(f"some members reach this node through {relays}")
     if reply.carried_connections:
-        facts.append(f"{reply.carried_connections} between other members go through this node")
+        facts.append(f"this node relays {reply.carried_connections} connections of other members")
     return "\n".join(facts)
 
 
@@ -292,7 +294,7 @@ def _harm_lines(reply: StatusReply) -> list[RenderableType]:
         f"evicted: {each.node_id[:8]}, by {_BY.get(each.why, each.why)}" for each in reply.evicted
     ]
     lines += [
-        f"spot checks: {peer.node_id[:8]} has harmed the model, strikes: {peer.strikes}"
+        f"spot checks: {peer.node_id[:8]} harmed the model, failed checks in a row: {peer.strikes}"
         for peer in reply.peers
         if peer.strikes
     ]

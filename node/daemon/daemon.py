@@ -67,8 +67,9 @@ log = structlog.get_logger()
 # The default of `train.rehearsal` in meshes that do not train in shuffled epochs.
 EARLIER_REHEARSAL = 0.2
 ENDLESS = (
-    "--until-done: this run has no end; found one with `shoal init --epochs N`, or stop this node "
-    "with Ctrl-C"
+    "--until-done needs a run with an end, but this mesh trains until it is "
+    "stopped. Start the node without it, or create a mesh with `shoal init "
+    "--epochs N`"
 )
 
 
@@ -79,10 +80,12 @@ def run(
     until_done: bool = False,
     epochs: float | None = None,
 ) -> int:
-    """Run a node until SIGINT or SIGTERM; returns the exit code. Raises UserError.
+    """Run a node until SIGINT or SIGTERM, and return the exit code. Raises UserError.
 
-    child: the training process; None for a node that does not train. until_done: also stop once the
-    run has reached its end. epochs: vote to change the length of the run to this.
+    Args:
+        child: The training process, or None for a node that does not train.
+        until_done: Also stop when the run has finished.
+        epochs: Vote to change the length of the run to this many epochs.
     """
     configure_logging(
         level=settings.log.level, output_format=settings.log.format, node=settings.node.name
@@ -104,7 +107,7 @@ class Opened:
     genesis: Genesis
     model: SharedModel
     database: Database
-    # What privacy has cost, as the training process last said.
+    # The privacy budget spent, as last reported by the training process.
     spent: Mapping[str, Any]
 
 
@@ -113,7 +116,7 @@ async def open_node(settings: Settings) -> Opened:
     directory = settings.node.directory
     identity = Identity.load(directory / "identity.key")
     genesis, genesis_anchor, tokenizer = load_genesis(directory / "genesis")
-    # Audits and followers read the newest checkpoint, and those that it follows from.
+    # Audits and followers need the newest checkpoint and those that it was computed from.
     settings = _keeping_whole(settings, 1 + len(genesis.rule.looks_back_to(COUNTER_MAX)))
     database = Database(directory / "safety.db")
     try:
@@ -180,7 +183,7 @@ def _first_ledger(genesis: Genesis) -> Ledger:
 
 
 def _keeping_whole(settings: Settings, least: int) -> Settings:
-    """Settings that keep at least so many of the newest checkpoints whole."""
+    """Return settings that keep at least `least` of the newest checkpoints complete."""
     kept = max(least, settings.retention.keep_whole)
     retention = settings.retention.model_copy(update={"keep_whole": kept})
     return settings.model_copy(update={"retention": retention})
@@ -252,8 +255,10 @@ def worker_configuration(
 ) -> Mapping[str, Any]:
     """Return the configuration of the training process; raises UserError.
 
-    spent: the steps that privacy has paid for (training/privacy/budget.py).
     Blocks while hub:NAME data is downloaded.
+
+    Args:
+        spent: The steps that count against the privacy budget (training/privacy/budget.py).
     """
     train, mesh = settings.train, genesis.parameters
     if train.program:
@@ -294,18 +299,18 @@ def worker_configuration(
 
 
 def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
-    """What the training process has to know if another program makes the steps
-    (training/program_session.py)."""
+    """Return the configuration for a user program (training/program_session.py)."""
     if genesis.budget is not None:
         raise UserError(
-            "this mesh promises differential privacy, and only Shoal's own steps clip each record "
-            "and count what is spent; set program = false under [train]"
+            "this mesh uses differential privacy, which a user program cannot provide: "
+            "only Shoal's own training clips each record's gradient and tracks the "
+            "budget. Set program = false under [train]"
         )
     train = settings.train
     return {
         "directory": str(settings.node.directory),
         "tensors": [[each.name, each.shape] for each in genesis.schema.tensors],
-        # Nobody here knows how much it has: as much as usual.
+        # The size of the program's data is unknown, so assume the median of the initial members.
         "shard_tokens": median_low(
             initial_member.shard_tokens for initial_member in genesis.initial_members
         ),
@@ -315,7 +320,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
 
 
 def place_of_residual(train: TrainSettings, genesis: Genesis) -> str:
-    """Return SessionConfig.residual: masked sums and a node's own weights need whole deltas."""
+    """Return SessionConfig.residual. Secure aggregation and local models need dense deltas."""
     needs_whole = not genesis.rule.is_sparse or train.own_mean_rounds or train.snapshot_rounds
     return "node" if needs_whole else "auto"
 
@@ -351,7 +356,7 @@ async def _serve(
             metrics=prometheus,
         )
         if trainer is not None:
-            # Voting does not wait for it: on a busy machine loading takes many seconds.
+            # Voting does not wait for the trainer, which can take many seconds to load.
             await trainer.start(configuration)
         work = asyncio.create_task(node.run(trainer), name="node")
         stop = asyncio.create_task(stopping.wait(), name="signals")

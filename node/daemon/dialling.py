@@ -1,4 +1,4 @@
-"""Whom to keep links to: the neighbours computed from the member list, and all validators.
+"""Keeps links to the neighbours computed from the member list, and to all validators.
 
 Dead neighbours are replaced by those that would be neighbours without them, which keeps the graph
 connected. The dead ones are still dialled, to notice their return.

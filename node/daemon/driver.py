@@ -1,7 +1,7 @@
-"""The one loop around a member: it feeds it events and carries out its effects (member/events.py).
+"""The event loop of a member: it feeds in events and executes their effects (member/events.py).
 
-Events of consensus wait while the disk is busy, and then share one transaction, which is durable
-before anything after it is sent. All others are handled at once.
+Consensus events wait while the disk is busy, and then share one transaction, which is durable
+before any later message is sent. All other events are handled immediately.
 """
 
 import asyncio
@@ -64,14 +64,14 @@ class Worker(Protocol):
     """The rest of a node."""
 
     async def perform(self, job: Job[Any], feed: Callable[[Event], None]) -> object:
-        """Do a job. feed: takes events meanwhile."""
+        """Run a job, which may report events to `feed` while it runs."""
 
     def notice(self, what: Notice | Decided) -> None:
-        """Take note of something; a decision is on the disk by then."""
+        """Handle a notice, or a decision that is already on disk."""
 
 
 class Driver:
-    """`step` is the member's."""
+    """Drives the member whose state machine is `step`."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class Driver:
         self._step, self._worker, self._database = step, worker, database
         self._links, self._meters, self._capture = links, meters, capture
         self._loop = asyncio.get_running_loop()
-        # What has happened before the start; None from then on.
+        # Events that arrived before the start; None once it has started.
         self._early: list[Event] | None = []
         self._inbox = deque[OfConsensus]()
         self._inbox_bytes = Counter[bytes]()
@@ -110,7 +110,7 @@ class Driver:
             self._early.append(event)
         elif not self._has_ended:
             effects = [*self._step(self._loop.time(), event)]
-            # First, since carrying out another one may cause the next event.
+            # Queue these first, because executing another effect may cause the next event.
             self._in_order.extend(each for each in effects if isinstance(each, InOrder))
             for each in effects:
                 if not isinstance(each, InOrder):
@@ -142,9 +142,9 @@ class Driver:
             case _:
                 raise PeerError("malformed-message", "a handshake frame after the handshake")
 
-    def _has_capacity(self, of_sender: int = 0) -> bool:
+    def _has_capacity(self, sender_bytes: int = 0) -> bool:
         """Messages are resent until answered, so a full inbox only costs time."""
-        if len(self._inbox) < INBOX_MAX and of_sender <= INBOX_BYTES_MAX:
+        if len(self._inbox) < INBOX_MAX and sender_bytes <= INBOX_BYTES_MAX:
             return True
         self._meters.rejected["inbox-full"] += 1
         return False
@@ -156,13 +156,13 @@ class Driver:
     # --- the loop -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Work until cancelled. Raises what ends the member."""
+        """Run until cancelled. Raises the error that stops the member."""
         try:
             applied = int.from_bytes(await self._database.get_meta(APPLIED) or b"", "big")
             early, self._early = self._early or [], None
             for event in (Started(applied), *early):
                 self.feed(event)
-            self._beside(self._tick())
+            self._spawn(self._tick())
             while self._error is None:
                 await self._work()
             raise self._error
@@ -191,8 +191,10 @@ class Driver:
                 await self._execute(effect)
 
     def _next_group(self) -> tuple[dict[str, bytes | None], list[InOrder]]:
-        """Rows for one transaction, and what waits for it. Rows after a decision go into the next,
-        so that they never run ahead of APPLIED."""
+        """Return the rows of one transaction and the effects that wait for it.
+
+        Rows after a decision go into the next transaction, so they never get ahead of APPLIED.
+        """
         rows: dict[str, bytes | None] = {}
         effects: list[InOrder] = []
         decides = False
@@ -226,7 +228,7 @@ class Driver:
             case SendMessage(peer, message):
                 self._links.send(peer, message)
             case Job():
-                self._beside(self._perform(effect))
+                self._spawn(self._perform(effect))
             case Blame(peer, reason):
                 self._links.blame(peer, reason)
             case Halt(error):
@@ -269,12 +271,12 @@ class Driver:
     async def _perform(self, job: Job[Any]) -> None:
         try:
             result = await self._worker.perform(job, self.feed)
-        except Exception as error:  # The procedure that asked knows what to expect.
+        except Exception as error:  # The procedure that started the job handles its errors.
             self.feed(Finished(job, error=error))
         else:
             self.feed(Finished(job, result))
 
-    def _beside(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
         self._jobs.add(task)
         task.add_done_callback(self._finished)

@@ -162,7 +162,9 @@ class MeshValidation:
         is_done = 0 < state.run_tokens() <= model.terms.tokens
         # A private run has no agreed end. Each member stops when its budget or rounds are used up.
         is_spent = not self._shares and state.facts.state == "finished"
-        if not (is_done or is_spent) or state.facts.state == "training" or model.index.pending():
+        # A user program may leave in the middle of a round.
+        is_training = state.facts.state == "training" and not state.awaits_program
+        if not (is_done or is_spent) or is_training or model.index.pending():
             return 0
         return model.height if self._directory(model.height).is_dir() else 0
 

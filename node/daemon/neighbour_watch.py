@@ -1,6 +1,7 @@
-"""Asks neighbours for their names, and says when one keeps other checkpoints than this node.
+"""Fetches the names of neighbours, and warns if their retention settings differ from this node's.
 
-Each counts on the others for their pieces of old ones, which then have fewer copies than it thinks.
+Members rely on each other to store chunks of old checkpoints. With different settings, those chunks
+have fewer copies than intended.
 """
 
 import asyncio
@@ -30,12 +31,12 @@ async def watch_neighbours(state: NodeState) -> None:
             with suppress(UnreachableError):
                 reply = await ask_status(links.channel(peer), peer.hex())
                 state.names[peer], theirs = clean(reply.node), reply.retention
-                # Older versions do not say it.
+                # Older versions do not report their retention settings.
                 if theirs and theirs != own:
                     found.append(
                         f"member {short(peer)} has {clean(theirs, SENTENCE_MAX)} under "
-                        f"[retention], this node {own}; make them the same, or old checkpoints "
-                        "have too few copies"
+                        f"[retention], but this node has {own}; use the same settings, or old "
+                        "checkpoints will have too few copies"
                     )
         if found and found[:1] != state.warnings:
             log.warning("retention.differs", why=found[0])

@@ -23,13 +23,13 @@ class PeerSelection:
         told: Collection[bytes],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """told: members named by the operator, or by the contact of the join."""
+        """`told` holds the members named by the operator or by the node that admitted this one."""
         self._replica = replica
         self._me = me
         self._told = told
         self._clock = clock
         self._last: set[bytes] = set()
-        self._heard_until: dict[bytes, float] = {}
+        self._accepted_until: dict[bytes, float] = {}
 
     def admitted(self) -> set[bytes]:
         """The members, and others whose messages are needed.
@@ -42,10 +42,12 @@ class PeerSelection:
         ledger, now = self._replica.ledger, self._clock()
         members = {*ledger.members, *self._replica.validators.keys}
         for peer in self._last - members:
-            self._heard_until[peer] = now + FAREWELL_S
+            self._accepted_until[peer] = now + FAREWELL_S
         self._last = members
-        self._heard_until = {p: until for p, until in self._heard_until.items() if now < until}
-        leaving = {peer for peer in self._heard_until if not ledger.is_evicted(peer)}
+        self._accepted_until = {
+            p: until for p, until in self._accepted_until.items() if now < until
+        }
+        leaving = {peer for peer in self._accepted_until if not ledger.is_evicted(peer)}
         newest = self._told if self._me not in ledger.members else ()
         return members.union(leaving, newest)
 

@@ -1,6 +1,6 @@
-"""What the model answers to this node's held-out questions: before the training, and since.
+"""The model's answers to sample questions from this node's validation data, over the run.
 
-People read it to see the model learn. It never leaves their machine.
+They show the user how training changes the model, and they never leave this machine.
 """
 
 from collections.abc import Awaitable, Callable
@@ -12,15 +12,15 @@ from pydantic import TypeAdapter
 from shoal.node.daemon.trainer import TrainerProcess
 
 SHOWN_CHARACTERS = 300
-# Where the database keeps them.
+# The database key of the answers.
 ANSWERS = "answers"
-# For each question.
+# The number of answers kept for each question.
 KEPT = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a checkpoint said; height 0 is the model before the training."""
+    """A checkpoint's answer. Height 0 is the model before training."""
 
     height: int
     text: str
@@ -28,7 +28,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """One question, the answer in the text, and those of the model."""
+    """A question with its reference answer and the model's answers."""
 
     question: str
     wanted: str
@@ -38,20 +38,21 @@ class Example:
 
 
 class Questions:
-    """Asks a model the questions of its training process."""
+    """Collects the model's answers to the questions that the training process selected."""
 
     def __init__(self, remember: Callable[[str, bytes], Awaitable[None]]) -> None:
         self._remember = remember
         self.examples: list[Example] = []
 
     def restore(self, stored: bytes | None) -> None:
-        """Take up what was answered before this start."""
+        """Load the answers that were stored before this start."""
         self.examples = _STORED.validate_json(stored or b"[]")
 
     async def ask(self, trainer: TrainerProcess, height: int, weights: Path | None) -> float:
-        """Note what a checkpoint answers; None: the model as it was before the training.
+        """Record a checkpoint's answers, or the current model's if `weights` is None.
 
-        Returns the seconds that training was paused."""
+        Returns the number of seconds for which training was paused.
+        """
         asked = [(_short(one), _short(other)) for one, other in trainer.ready.get("questions", ())]
         if not asked:
             return 0.0
@@ -70,7 +71,7 @@ _STORED = TypeAdapter(list[Example])
 
 
 def _example(question: str, wanted: str, earlier: list[Answer], new: Answer) -> Example:
-    """Only changes are kept, and of too many the first and the newest."""
+    """Add an answer if it has changed. A long history keeps the first and the newest answers."""
     first, *later = earlier if earlier and earlier[-1].text == new.text else [*earlier, new]
     before = "" if first.height else first.text
     return Example(question, wanted, before, new.text, [first, *later[1 - KEPT :]])

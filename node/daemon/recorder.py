@@ -71,7 +71,7 @@ class Lane:
             self._behind = True
 
     def end(self, row: RunEnded, until: float) -> None:
-        """Queue the last row, waiting for room if necessary. Blocks."""
+        """Queue the last row, waiting for space if necessary. Blocks."""
         with suppress(queue.Full):
             self._rows.put(row, timeout=max(0.0, until - time.monotonic()))
 
@@ -104,13 +104,13 @@ class Recorder:
         self,
         state: NodeState,
         trackers: Mapping[str, Tracker],
-        strangers: Collection[str] = (),
+        remote: Collection[str] = (),
     ) -> None:
-        """strangers: names of trackers that must not learn losses on private text."""
+        """`remote` names the trackers that must not receive losses on private data."""
         self._state = state
         self._deltas_made = 0
         self._lanes = [Lane(name, tracker) for name, tracker in trackers.items()]
-        self._strangers = strangers
+        self._remote = remote
 
     def tell(self, row: Row) -> None:
         """Pass a row on; returns at once, on the event loop."""
@@ -123,7 +123,7 @@ class Recorder:
                 device=self._state.device,
             )
         for lane in self._lanes:
-            if lane.name not in self._strangers:
+            if lane.name not in self._remote:
                 lane.put(row)
             elif not isinstance(row, Evaluated):
                 lane.put(replace(row, loss=None) if isinstance(row, RoundDone) else row)
@@ -148,7 +148,7 @@ async def recording(
     run = f"{boot:06}"
     began = run_began(state, run)
     store = RunStore(state.settings.node.directory, run)
-    recorder = Recorder(state, {"run store": store, **trackers}, _strangers(state))
+    recorder = Recorder(state, {"run store": store, **trackers}, _remote(state))
     recorder.tell(began)
     how = "stopped"
     try:
@@ -161,8 +161,8 @@ async def recording(
         await asyncio.to_thread(recorder.end, how)
 
 
-def _strangers(state: NodeState) -> set[str]:
-    """The trackers that send rows to other machines, if the mesh promises privacy."""
+def _remote(state: NodeState) -> set[str]:
+    """Return the trackers that send rows to other machines, if the mesh uses privacy."""
     if state.genesis.privacy is None:
         return set()
     return {"otel", "wandb"} if state.settings.tracking.wandb_online else {"otel"}
@@ -183,6 +183,7 @@ def run_began(state: NodeState, run: str) -> RunBegan:
         mesh_id=state.genesis.mesh_id.hex(),
         height=state.model.height,
         parameters=state.model.schema.layout.total,
+        unit=state.unit,
         versions={
             "shoal": __version__,
             "python": platform.python_version(),

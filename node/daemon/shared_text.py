@@ -1,7 +1,7 @@
-"""Which members share this node's text, and how much of it each of them has.
+"""Tracks which members share this node's dataset, and how much of it each one trains on.
 
-A document falls to one of those that are present (training/shared_text.py). As in the archive, that
-is no member that leaves or has been away for long: others stand in for it.
+Each document is assigned to one of the members that are present (training/shared_text.py). As in
+the archive, members that are leaving or have long been unreachable are skipped.
 """
 
 import asyncio
@@ -19,31 +19,33 @@ LOOK_S = 1.0
 
 
 def sharers(me: bytes, text_tokens: int, declared: Mapping[bytes, int]) -> set[bytes]:
-    """Return the members that share a text of so many tokens with this one, itself included.
+    """Return the members that share this node's dataset of `text_tokens` tokens, including itself.
 
-    declared: how much text each member has, by the ledger. That does not say which text; but those
-    that share one declare equal parts of it, or while somebody comes, those of a smaller mesh.
+    `declared` holds each member's data size from the ledger. It does not identify the dataset, but
+    members that share one declare equal parts of it. While a member is joining, they may still
+    declare the parts of a smaller mesh.
     """
     parts = {text_tokens // count for count in range(1, len(declared) + 2)}
     return {me, *(member for member, tokens in declared.items() if tokens in parts)}
 
 
 async def share_text(state: NodeState, trainer: TrainerProcess) -> None:
-    """Deal the text anew whenever somebody comes or goes, until cancelled.
+    """Reassign the documents whenever a member joins or leaves, until cancelled.
 
-    state: has the size of the whole text, and from now on that of this node's part.
+    `state.shard_tokens` starts as the size of the whole dataset, and becomes that of this node's
+    part.
     """
     me, text_tokens = state.node_id, state.shard_tokens
-    dealt = [me]
+    assigned = [me]
     while True:
         members = state.member.replica.ledger.members
         declared = {member: known.shard_tokens for member, known in members.items()}
         sharing = sharers(me, text_tokens, declared)
-        # A part of somebody who is away for a time is still theirs.
+        # A member that is only briefly unreachable keeps its part.
         state.shard_tokens = text_tokens // len(sharing)
         present = sharing.difference(state.member.liveness.lost, leaving(state.links), {me})
-        if (now := [me, *sorted(present)]) != dealt:
-            dealt = now
-            log.info("training.text-dealt", members=len(dealt))
-            trainer.share_text(dealt)
+        if (now := [me, *sorted(present)]) != assigned:
+            assigned = now
+            log.info("training.text-dealt", members=len(assigned))
+            trainer.share_text(assigned)
         await asyncio.sleep(LOOK_S)

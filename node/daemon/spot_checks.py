@@ -1,12 +1,12 @@
 """After each committed cut, measure whether one member's deltas made the model worse.
 
 gossip/weighting/spot_check.py selects the member and judges the result. The measurement runs in the
-training process, between two steps, on this node's held-out text. If this node votes, two such
-results in a row become its objection, an operation of the ledger (consensus/ledger/changes.py),
-which it repeats in each further term and epoch while the result stands.
+training process, between two steps, on this node's validation data. After two harmful results in a
+row, a validator submits an objection to the ledger (consensus/ledger/changes.py). It repeats the
+objection in each new term and epoch while the result stands.
 
-Only enabled by the mesh parameter evict_harmful. Cuts are skipped during a measurement, in the
-pause after it, and while this node is behind.
+Spot checks run only if the mesh parameter evict_harmful is set. Cuts are skipped during a
+measurement, in the pause after it, and while this node is behind.
 """
 
 import asyncio
@@ -65,25 +65,25 @@ class CutDelta(NamedTuple):
 
 
 def read(delta: Delta, schema: ModelSchema, settled: SettledState) -> CutDelta:
-    """settled: the state against which the cut was checked."""
+    """Decode a delta. `settled` is the state against which its cut was checked."""
     header, sparse, added = weigh(delta, settled, schema)
     return CutDelta(
         sparse, added, at_full_trust(added, settled.terms(header.height).trusted[header.sender])
     )
 
 
-def without(anchor: Anchor, said: Sequence[CutDelta]) -> Anchor:
+def without(anchor: Anchor, cut_deltas: Sequence[CutDelta]) -> Anchor:
     """The model after a cut, minus the exact contribution of some deltas."""
     rest = anchor.copy()
-    for each in said:
+    for each in cut_deltas:
         rest.undo(each.sparse, each.added)
     return rest
 
 
-def with_all_of(anchor: Anchor, said: Sequence[CutDelta]) -> Anchor:
+def with_all_of(anchor: Anchor, cut_deltas: Sequence[CutDelta]) -> Anchor:
     """A model plus these deltas at full trust."""
     whole = anchor.copy()
-    for each in said:
+    for each in cut_deltas:
         whole.apply(each.sparse, each.believed)
     return whole
 
@@ -119,16 +119,16 @@ class SpotChecks:
         return partial(self._check, trainer, NewestCut(found, before, before.after))
 
     async def _check(self, trainer: TrainerProcess, cut: NewestCut) -> None:
-        """Draw, measure, record, and object if necessary; raises TrainingFailed."""
+        """Select a member, measure its effect, and object if necessary; raises TrainingFailed."""
         trusted = cut.found.terms.trusted
-        said = {
+        senders = {
             entry.member: trusted[entry.member]
             for entry in cut.found.cut
             if entry.member in trusted
         }
-        if not said:
+        if not senders:
             return
-        member = draw(cut.found.record.digest, cut.found.height, said)
+        member = draw(cut.found.record.digest, cut.found.height, senders)
         if member != self._identity.node_id:
             own = [entry for entry in cut.found.cut if entry.member == member]
             compared = await self._compare(trainer, cut, own)
@@ -154,18 +154,18 @@ class SpotChecks:
             return found.losses
 
         schema, start = cut.after.schema, cut.before.anchor
-        said = await self._model.compute(
+        cut_deltas = await self._model.compute(
             lambda: [read(delta, schema, cut.before.settled) for delta in deltas]
         )
-        rest = await self._model.compute(lambda: without(cut.after, said))
+        rest = await self._model.compute(lambda: without(cut.after, cut_deltas))
         others = await losses(lambda: rest)
-        among = compare(await losses(lambda: with_all_of(rest, said)), others)
+        among = compare(await losses(lambda: with_all_of(rest, cut_deltas)), others)
         if among is None or not among.is_harmful:
             return among
         before = await losses(lambda: start)
         if not others_progressed(before, others):
             return HARMLESS
-        return compare(await losses(lambda: with_all_of(start, said)), before)
+        return compare(await losses(lambda: with_all_of(start, cut_deltas)), before)
 
     def _judge(self, member: bytes, compared: Comparison, height: int) -> None:
         self.strikes.judge(member, harmful=compared.is_harmful)

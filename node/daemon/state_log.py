@@ -14,12 +14,12 @@ LOOK_S, AGAIN_S = 5.0, 60.0
 
 
 async def log_state(status: Callable[[], StatusReply]) -> None:
-    """Say it when its tone changes, and other news once a minute, until cancelled."""
+    """Log the state whenever its tone changes, and otherwise at most once a minute."""
     loop = asyncio.get_running_loop()
-    said, said_at = MeshState(False, "", "plain"), loop.time()
+    logged, logged_at = MeshState(False, "", "plain"), loop.time()
     while True:
         await asyncio.sleep(LOOK_S)
         state = mesh_state(status())
-        if state.tone != said.tone or (state != said and loop.time() - said_at >= AGAIN_S):
+        if state.tone != logged.tone or (state != logged and loop.time() - logged_at >= AGAIN_S):
             log.info("mesh.state", what=state.sentence)
-            said, said_at = state, loop.time()
+            logged, logged_at = state, loop.time()

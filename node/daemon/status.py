@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from statistics import median
+from typing import Literal
 
 import psutil
 
@@ -93,7 +94,7 @@ class NodeState:
     links: Links
     model: SharedModel
     member: Member
-    # How many events of consensus wait for it.
+    # Returns the number of queued consensus events.
     inbox: Callable[[], int]
     best: BestCheckpoint
     questions: Questions
@@ -105,7 +106,7 @@ class NodeState:
     trainer: TrainerProcess | None = None
     shard_tokens: int = 0
     warnings: list[str] = field(default_factory=list)
-    # What members call themselves, of those that have been neighbours.
+    # The names of the members that have been neighbours.
     names: dict[bytes, str] = field(default_factory=dict)
     checkpoints: dict[int, CheckpointFacts] = field(default_factory=dict)
     # In event loop time; 0 if nothing was committed since this node started.
@@ -114,12 +115,17 @@ class NodeState:
     intervals: deque[float] = field(default_factory=lambda: deque(maxlen=INTERVALS_KEPT))
 
     def run_tokens(self) -> int:
-        """After how many tokens of the whole mesh the run ends; 0: never."""
+        """Return the length of the run in tokens of the whole mesh, or 0 if it has no end."""
         return run_tokens(self.model, self.member.replica)
 
     @property
+    def unit(self) -> Literal["tokens", "examples"]:
+        """What the mesh counts its training data in."""
+        return "tokens" if self.genesis.is_text else "examples"
+
+    @property
     def awaits_program(self) -> bool:
-        """Whether another program is to make the steps, and is not there."""
+        """Whether the node is waiting for a user program to connect."""
         return self.trainer is not None and self.trainer.awaits_program
 
     def remember(self, found: CertifiedCheckpoint, *, materialised: bool) -> None:
@@ -198,14 +204,13 @@ def status_reply(state: NodeState) -> StatusReply:
 
 
 def without_text(reply: StatusReply) -> StatusReply:
-    """Remove this node's text, which never leaves its machine."""
+    """Remove the sample questions, which never leave this machine."""
     del reply.examples[:]
     return reply
 
 
 def without_private_facts(reply: StatusReply) -> StatusReply:
-    """Remove what a mesh with privacy promises not to tell: losses on private text, its amount, and
-    how much this member would say."""
+    """Remove everything computed from private data: losses, metrics, data size and residual."""
     reply.ClearField("validation")
     reply.best_height = 0
     if reply.HasField("run"):
@@ -239,7 +244,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         max_rounds=settings.train.max_rounds,
         local_steps=mesh.local_steps,
         rounds_per_checkpoint=mesh.rounds_per_checkpoint,
-        # A program of one's own need not say it.
+        # A user program need not report its loss.
         loss=0.0 if math.isnan(facts.loss) else facts.loss,
         trend=None if trend is None else inspect_pb2.Trend(**trend._asdict()),
         tokens_per_second=facts.tokens_per_second,
@@ -249,7 +254,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         computing_share=min(1.0, facts.computing_seconds / elapsed) if elapsed else 0.0,
         residual_norm=facts.residual_norm,
         by_program=settings.train.program,
-        unit="tokens" if state.genesis.is_text else "examples",
+        unit=state.unit,
         metrics=[inspect_pb2.Metric(name=n, value=value) for n, value in facts.metrics.items()],
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
     )
@@ -262,16 +267,16 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
     now = asyncio.get_running_loop().time()
     tokens, left_s, rounds, soon_s = model.tokens, 0.0, facts.sequence, 0.0
     if state.trainer is not None and state.trainer.ready and facts.state == "training":
-        a_step = int(state.trainer.ready["step_tokens"]) * max(1, len(model.terms.members))
-        rounds += math.ceil(max(0, length - tokens) / (a_step * model.mesh_now.local_steps))
-        # Others are taken to be as far in their rounds as this node in its own.
-        tokens += a_step * state.trainer.steps_done
-        if (learned := tokens - facts.began_tokens) > 0:
-            a_token_s = (now - facts.began_at) / learned
-            left_s = a_token_s * max(0, length - tokens)
+        step_tokens = int(state.trainer.ready["step_tokens"]) * max(1, len(model.terms.members))
+        rounds += math.ceil(max(0, length - tokens) / (step_tokens * model.mesh_now.local_steps))
+        # Assume that the other members are as far into their rounds as this node.
+        tokens += step_tokens * state.trainer.steps_done
+        if (trained := tokens - facts.began_tokens) > 0:
+            seconds_per_token = (now - facts.began_at) / trained
+            left_s = seconds_per_token * max(0, length - tokens)
             waited_s = now - state.committed_at if state.committed_at else now - facts.began_at
             soon_s = seconds_to_checkpoint(
-                length, a_token_s, learned=tokens - model.terms.tokens, waited_s=waited_s
+                length, seconds_per_token, learned=tokens - model.terms.tokens, waited_s=waited_s
             )
     data_size = sum(each.shard_tokens for each in state.member.replica.ledger.members.values())
     return inspect_pb2.Run(

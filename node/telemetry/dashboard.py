@@ -32,27 +32,27 @@ async def _stream(
     watch: MeshWatch, ending: Callable[[], bool], *, has_model: bool
 ) -> AsyncIterator[str]:
     """Server-sent events: the current state of the mesh, and entries new to this reader."""
-    entries, told = watch.past(), watch.journal.count
+    entries, sent = watch.past(), watch.journal.count
     while not ending():
         data = {"mesh": watch.snapshot, "entries": entries, "has_model": has_model}
         yield f"data: {json.dumps(data, allow_nan=False)}\n\n"
         await watch.ticked.wait()
-        entries, told = watch.journal.since(told), watch.journal.count
+        entries, sent = watch.journal.since(sent), watch.journal.count
 
 
 def make_app(
-    watch: MeshWatch, ending: Callable[[], bool], of_model: Sequence[BaseRoute]
+    watch: MeshWatch, ending: Callable[[], bool], model_routes: Sequence[BaseRoute]
 ) -> Starlette:
     """Return the ASGI application; its streams end once `ending` is true."""
 
     async def events(_: Request) -> Response:
-        stream = _stream(watch, ending, has_model=bool(of_model))
+        stream = _stream(watch, ending, has_model=bool(model_routes))
         return StreamingResponse(stream, media_type="text/event-stream")
 
     return Starlette(
         routes=[
             Route("/events", events),
-            *of_model,
+            *model_routes,
             Mount("/", page_files(PAGE)),
         ],
         middleware=[
@@ -63,15 +63,21 @@ def make_app(
 
 
 async def serve(
-    watch: MeshWatch, listen: str, ready: Callable[[str], None], of_model: Sequence[BaseRoute] = ()
+    watch: MeshWatch,
+    listen: str,
+    ready: Callable[[str], None],
+    model_routes: Sequence[BaseRoute] = (),
 ) -> None:
-    """Serve the page until SIGINT or SIGTERM; `ready` gets its address. Raises UserError.
+    """Serve the page until SIGINT or SIGTERM; raises UserError.
 
-    of_model: what talks to the model and exports it (models/dashboard_routes.py)."""
+    Args:
+        ready: Is called with the address of the page.
+        model_routes: The routes for chat and export (models/dashboard_routes.py).
+    """
     listener = _bind(listen)
     host, port = listener.getsockname()[:2]
     server: uvicorn.Server
-    app = make_app(watch, lambda: server.should_exit, of_model)
+    app = make_app(watch, lambda: server.should_exit, model_routes)
     server = uvicorn.Server(
         uvicorn.Config(
             app,
@@ -101,8 +107,8 @@ def _bind(listen: str) -> socket.socket:
         raise UserError(f"--listen: {error}") from None
     if not is_loopback(listen):
         raise UserError(
-            f"--listen {listen} can be reached from other machines, so anyone could read it; use "
-            "127.0.0.1, and from another machine: ssh -L 7800:127.0.0.1:7800 this machine"
+            f"--listen {listen} is reachable from other machines, but the dashboard has no login. "
+            "Listen on 127.0.0.1, and connect remotely with `ssh -L 7800:127.0.0.1:7800 HOST`"
         )
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -1,6 +1,6 @@
-"""The losses of a mesh, as the dashboard draws them.
+"""The loss curves that the dashboard draws.
 
-Nodes record theirs (run_store.py), so a dashboard that is opened after a night shows that night.
+Nodes record their losses (run_store.py), so a dashboard that is opened later shows the whole run.
 """
 
 from collections import defaultdict
@@ -14,17 +14,22 @@ from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import CONFIG_NAME
 from shoal.node.telemetry.run_store import Run, read_run, runs_of, superfluous
 
-# The shared model's, on held-out text; the other curves are named by their nodes' ids.
+# The name of the shared model's validation curve. The other curves are named by node id.
 SHARED = "shared"
-# Before the directory of another run.
+# The prefix of another run's curve, followed by its directory.
 OTHER = "run:"
-# More than a screen has columns. page/chart.js keeps as many.
+# More points than a screen has columns. page/chart.js uses the same limit.
 POINTS_MAX = 1024
 
 
 class Point(NamedTuple):
-    """A loss. at: in seconds since 1970, 0 if unknown. tokens: learned by all members until then.
-    height: of the checkpoint, on the shared model's curve."""
+    """One point of a loss curve.
+
+    Attributes:
+        at: Seconds since 1970, or 0 if unknown.
+        tokens: How much all members together had trained on by then.
+        height: The checkpoint's height, on the shared model's curve.
+    """
 
     curve: str
     round: int
@@ -34,7 +39,7 @@ class Point(NamedTuple):
     height: int = 0
 
     def as_entry(self) -> dict[str, Any]:
-        """As the page is told it."""
+        """Return the point in the format of the page."""
         return {"loss": self[:3], "at": self.at, "tokens": self.tokens, "height": self.height}
 
 
@@ -45,7 +50,10 @@ class LossCurves:
         self._curves: defaultdict[str, dict[int, Point]] = defaultdict(dict)
 
     def add(self, point: Point) -> Point | None:
-        """Set the loss at a round, which stays where it was first seen; returns it if new."""
+        """Set the loss of a round, keeping the position where it was first seen.
+
+        Returns the point if it is new or has changed.
+        """
         curve = self._curves[point.curve]
         known = curve.get(point.round)
         if known is not None and known.at:
@@ -64,7 +72,7 @@ class LossCurves:
 
 
 def recorded_losses(directory: Path) -> LossCurves:
-    """What a node has recorded, and those nodes of its mesh whose directories lie beside it."""
+    """Return the losses recorded by a node and by the nodes of its mesh in sibling directories."""
     curves = LossCurves()
     mesh_id = next((run.began.mesh_id for run in _runs(directory, newest_first=True)), None)
     places: dict[int, Point] = {}
@@ -95,13 +103,13 @@ def other_run(directory: Path) -> list[Point]:
     found = [p._replace(curve=name) for p in recorded_losses(directory) if p.curve == SHARED]
     if not found:
         raise UserError(
-            f"{directory} has no held-out losses; name the directory of a node that ran"
+            f"{directory} has no recorded validation losses; pass a node that has trained"
         )
     return found
 
 
 def _runs(directory: Path, *, newest_first: bool = False) -> Iterator[Run]:
-    """The runs that can be read, one at a time: all of them may be large."""
+    """Yield the readable runs one at a time, because together they may be large."""
     for path in sorted(runs_of(directory), reverse=newest_first):
         with suppress(UserError):
             yield read_run(path)

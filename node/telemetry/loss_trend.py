@@ -1,4 +1,4 @@
-"""Where a node's training loss is going. Pure."""
+"""The trend of a node's training loss. Pure."""
 
 from collections import deque
 from math import isfinite
@@ -6,12 +6,12 @@ from statistics import fmean
 from typing import NamedTuple
 
 WINDOW_S = 600.0
-# However slow and however fast rounds are.
+# Bounds on the number of rounds in the window, whatever their duration.
 FEWEST, MOST = 4, 4096
 
 
 class Trend(NamedTuple):
-    """Mean losses of the last and the first quarter of so many seconds."""
+    """The mean losses in the last and the first quarter of a window of `seconds`."""
 
     now: float
     earlier: float
@@ -32,7 +32,7 @@ class RecentLosses:
             self._rounds.popleft()
 
     def trend(self) -> Trend | None:
-        """None while there are too few."""
+        """Return the trend, or None while there are too few rounds."""
         if len(self._rounds) < FEWEST:
             return None
         times, losses = zip(*self._rounds, strict=True)

@@ -1,8 +1,9 @@
 """Polls the nodes of a mesh for the dashboard, and keeps their replies.
 
-The node named by the operator comes first, followed by the members it knows if possible: members
-answer members, so a node's directory gives access to the whole mesh, an address only to that node.
-The list of members comes from the named node alone, since another one could invent some.
+The node that the operator named is polled first, and then the members that it knows. Members answer
+only other members, so a node directory gives access to the whole mesh, while an address gives
+access to that node alone. The member list comes only from the named node, because other nodes could
+invent members.
 """
 
 import asyncio
@@ -23,20 +24,22 @@ from shoal.node.telemetry.mesh_view import Answer, Snapshot, clean, news, snapsh
 from shoal.node.telemetry.status_client import StatusReply, watch_status
 
 TICK_S = 0.5
-# The stream of a machine that was switched off never ends by itself.
+# A stream from a machine that was switched off never ends by itself.
 SILENCE_S = 5.0
 RETRY_S = 1.0
 MEMBERS_MAX = 128
-# Losses and events that readers may still have to be told.
+# The number of losses and events kept for clients that have not received them yet.
 ENTRIES_MAX = 20_000
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The address to query and, to reach the other nodes, the directory whose key to use.
+    """The node to query.
 
-    node_id: required id in hex; "" accepts any node.
-    records: the directory whose runs tell what was before.
+    Attributes:
+        member: The node directory whose key is used to query the other members.
+        node_id: The required id in hex, or "" to accept any node.
+        records: The directory with the node's recorded runs.
     """
 
     address: str
@@ -55,7 +58,9 @@ def find_target(text: str) -> Target:
         directory = inside[0] if inside else directory
     address = load_settings(directory).node.inspect_listen
     if not address:
-        raise UserError(f'{directory} has inspect = "off" under [node]: it has no status')
+        raise UserError(
+            f'{directory} has inspect = "off" under [node], so its status cannot be queried'
+        )
     key = directory / KEY_NAME
     if not os.access(key, os.R_OK):
         return Target(address, records=directory)
@@ -86,9 +91,9 @@ class MeshWatch:
     def __init__(
         self, target: Target, wall_clock: Callable[[], float], beside: Iterable[Point] = ()
     ) -> None:
-        """wall_clock: seconds since 1970, for the events. beside: losses of other runs."""
+        """`wall_clock` gives events their time. `beside` holds the losses of other runs."""
         self.journal = Journal()
-        self.snapshot: Snapshot = {"trouble": f"asking {target.address}"}
+        self.snapshot: Snapshot = {"trouble": f"connecting to {target.address}"}
         self.ticked = asyncio.Event()
         self._target = target
         self._home = target.node_id
@@ -105,22 +110,22 @@ class MeshWatch:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._ask_home(self._target.address))
             if self._target.records is not None:
-                group.create_task(self._recall(self._target.records))
+                group.create_task(self._load_recorded(self._target.records))
             while True:
                 if self._target.member is not None:
                     for node in sorted(self._addresses.keys() - self._asked):
                         self._asked.add(node)
                         group.create_task(self._ask_member(node, self._target.member))
-                self._look()
+                self._refresh()
                 await asyncio.sleep(TICK_S)
 
     def past(self) -> list[dict[str, Any]]:
-        """What a new reader is told first: all curves, and the events."""
+        """Return all curves and events, which a new client receives first."""
         losses = [point.as_entry() for point in self._losses]
         return [*losses, *(entry for entry in self.journal.since(0) if "text" in entry)]
 
-    async def _recall(self, directory: Path) -> None:
-        """Add what was recorded before this began."""
+    async def _load_recorded(self, directory: Path) -> None:
+        """Add the losses that were recorded before the dashboard started."""
         for point in await asyncio.to_thread(recorded_losses, directory):
             self._note(point)
 
@@ -135,14 +140,14 @@ class MeshWatch:
             await self._follow(node, watch_status(place, member=member))
         self._asked.discard(node)
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         """Update the state, and record what is new in it."""
         ids = sorted({self._home, *self._addresses} - {""})
         after = snapshot(ids, self._answers, self._home)
         if "trouble" in after:
-            after["trouble"] = f"nobody answers; is a node running at {self._target.address}?"
+            after["trouble"] = f"No node answers at {self._target.address}. Is it running?"
             if self._target.records is not None:
-                after["trouble"] += f" `shoal runs show {self._target.records}` shows its last run"
+                after["trouble"] += f" `shoal runs show {self._target.records}` shows its last run."
         for tone, text in news(self.snapshot, after):
             self.journal.add(at=self._wall_clock(), tone=tone, text=text)
         if "trouble" not in after:
@@ -162,25 +167,25 @@ class MeshWatch:
             while True:
                 async with asyncio.timeout(SILENCE_S):
                     reply = await anext(replies)
-                speaker = clean(reply.node_id)
+                sender = clean(reply.node_id)
                 # Ignore a node that answers under another's id.
-                if node in ("", speaker):
-                    node = speaker
-                    self._heard(node, reply)
+                if node in ("", sender):
+                    node = sender
+                    self._on_reply(node, reply)
         except (UserError, TimeoutError):
             if node in self._answers:
                 self._answers[node] = Answer(self._answers[node].reply, fresh=False)
         await asyncio.sleep(RETRY_S)
 
-    def _heard(self, node: str, reply: StatusReply) -> None:
+    def _on_reply(self, node: str, reply: StatusReply) -> None:
         self._home = self._home or node
         if node == self._home:
-            self._learn(reply)
+            self._update_members(reply)
         elif node not in self._addresses:
             return
         self._answers[node] = Answer(reply, fresh=True)
 
-    def _learn(self, reply: StatusReply) -> None:
+    def _update_members(self, reply: StatusReply) -> None:
         """Update the list of members from the named node."""
         known = {clean(peer.node_id): peer.address for peer in reply.peers if peer.liveness}
         if not known and reply.consensus.members > 1:
@@ -197,7 +202,7 @@ def _losses(mesh: Snapshot, now: float) -> Iterable[Point]:
         at = now if member["trains"] else 0.0
         yield Point(member["id"], member["round"], member["loss"], at, member["mesh_tokens"])
     yield Point(SHARED, 0, mesh["loss_before"])
-    # Of two in one round, the newer.
+    # If two checkpoints have the same round, use the newer one.
     for each in {c["round"]: c for c in reversed(mesh["checkpoints"]) if c["loss"]}.values():
         is_dated = each["height"] == mesh["height"] and mesh["committed_s"] >= 0
         at = now - mesh["committed_s"] if is_dated else 0.0

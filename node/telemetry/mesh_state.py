@@ -1,6 +1,6 @@
-"""One sentence on the state of the mesh: how it learns, or why it does not. Pure.
+"""Summarises the state of the mesh in one sentence: its progress, or why it is stalled. Pure.
 
-It is judged from one node's status, so it is what that node can see.
+The summary is based on one node's status, so it covers only what that node can see.
 """
 
 from collections.abc import Mapping
@@ -13,20 +13,25 @@ from shoal.node.telemetry.learning_state import best_state, is_untrained, learni
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply, as_plain
 from shoal.node.telemetry.voters import voters
 
-# A checkpoint is late after this many of the usual intervals, and never before so many seconds.
+# A checkpoint is overdue after this many typical intervals, but never before LATE_S seconds.
 LATE_INTERVALS = 5
 LATE_S = 60.0
 AWAY_NAMED = 2
 
 
 def is_late(silent_s: float, usual_s: float) -> bool:
-    """Whether a checkpoint is overdue; usual_s: between the last ones, 0 if unknown."""
+    """Whether a checkpoint is overdue. `usual_s` is the typical interval, or 0 if unknown."""
     return silent_s > max(LATE_S, LATE_INTERVALS * usual_s)
 
 
 class MeshState(NamedTuple):
-    """committing: whether checkpoints come as they should. tone: warn if they do although something
-    is wrong, plain if it is too early to tell."""
+    """The state of the mesh.
+
+    Attributes:
+        committing: Whether checkpoints are being committed on time.
+        tone: "warn" if they are but something else is wrong, and "plain" if it is too early to
+            tell.
+    """
 
     committing: bool
     sentence: str
@@ -34,10 +39,10 @@ class MeshState(NamedTuple):
 
 
 def mesh_state(reply: StatusReply, names: Mapping[str, str] | None = None) -> MeshState:
-    """Judge the mesh by a node's status. names: of members by id, besides those that it knows."""
+    """Assess the mesh from a node's status. `names` gives further member names by id."""
     consensus, training = reply.consensus, reply.training
     if reply.role == "joining":
-        joining = f"joining for {duration(reply.uptime_seconds)}: no member yet"
+        joining = f"joining for {duration(reply.uptime_seconds)}: not a member yet"
         return MeshState(False, joining, "bad" if is_late(reply.uptime_seconds, 0) else "plain")
     learning, best = learning_state(reply), best_state(reply)
     if reply.run.done and not reply.gossip.pending_deltas:
@@ -49,33 +54,33 @@ def mesh_state(reply: StatusReply, names: Mapping[str, str] | None = None) -> Me
         return MeshState(False, f"{last}: {seen.sentence}", "bad")
     if why := why_late(reply):
         return MeshState(False, f"{last}: {why}", "bad")
-    away, loss = _away(reply, names or {}), loss_state(reply)
-    is_ill = bool(away) or training.state.startswith("failed")
+    away, loss = _members_down(reply, names or {}), loss_state(reply)
+    has_problem = bool(away) or training.state.startswith("failed")
     if not committed:
         sentence = _joined(f"starting: {last}", loss, learning, away)
-        return MeshState(False, sentence, "warn" if is_ill else "plain")
+        return MeshState(False, sentence, "warn" if has_problem else "plain")
     newest = max(reply.checkpoints, key=lambda each: each.height, default=CheckpointReply())
     checkpoint = f"checkpoint {newest.height} was committed {duration(silent_s)} ago"
     if is_untrained(newest) and reply.run.length:
-        checkpoint = f"checkpoint {newest.height} is the model as it was, nothing is learned yet"
+        checkpoint = f"checkpoint {newest.height} still has the initial weights"
     if training.state == "training":
-        # Where a run ends, when the next checkpoint comes says more than when the last one did.
+        # In a run with an end, the time of the next checkpoint is more useful than the last.
         if learning and best:
             checkpoint = ""
-        of_model = _joined(checkpoint, best if reply.best_height < newest.height else "")
-        sentence = f"learning: {_joined(loss, learning, of_model)}"
+        model_state = _joined(checkpoint, best if reply.best_height < newest.height else "")
+        sentence = f"training: {_joined(loss, learning, model_state)}"
     else:
         own = f"this node: {training.state or 'does not train'}"
         sentence = _joined(checkpoint, own, learning, best)
-    return MeshState(True, _joined(sentence, away), "warn" if is_ill else "good")
+    return MeshState(True, _joined(sentence, away), "warn" if has_problem else "good")
 
 
 def _joined(*parts: str) -> str:
     return "; ".join(filter(None, parts))
 
 
-def _away(reply: StatusReply, names: Mapping[str, str]) -> str:
-    """Who is dead, and whether the mesh can do without more; "" if nobody is."""
+def _members_down(reply: StatusReply, names: Mapping[str, str]) -> str:
+    """Return which members are down and whether the quorum is at risk, or "" if none is."""
     gone = sorted(
         names.get(peer.node_id) or peer.name or peer.node_id[:8]
         for peer in reply.peers
@@ -84,10 +89,10 @@ def _away(reply: StatusReply, names: Mapping[str, str]) -> str:
     if not gone:
         return ""
     who = " and ".join(gone) if len(gone) <= AWAY_NAMED else f"{len(gone)} members"
-    said, seen = f"{who} {'is' if len(gone) == 1 else 'are'} away", voters(reply)
+    down, seen = f"{who} {'is' if len(gone) == 1 else 'are'} down", voters(reply)
     if seen.silent and not seen.spare:
-        return f"{said}, one more validator and no checkpoint can be made"
-    return said
+        return f"{down}; if one more validator fails, checkpoints will stop"
+    return down
 
 
 def why_late(reply: StatusReply) -> str:
@@ -97,26 +102,29 @@ def why_late(reply: StatusReply) -> str:
     committed = consensus.commit_seconds >= 0
     silent_s = consensus.commit_seconds if committed else reply.uptime_seconds
     is_done = (training.state == "finished" or reply.run.done) and not pending
-    # In a run that ends the clock asks for one, however quickly the last ones came.
+    # A run with an end may wait CHECKPOINT_S for a checkpoint, however short the last intervals
+    # were.
     is_early = reply.run.length and silent_s <= CHECKPOINT_S + LATE_S
     if is_done or is_early or not is_late(silent_s, consensus.commit_interval_seconds):
         return ""
     if not consensus.view_active:
         return f"the validators are changing their leader (view {consensus.view})"
     if pending:
-        if waits := _what_it_takes(reply):
-            # The first one takes as long as it takes.
+        if waits := _waiting_for(reply):
+            # The first checkpoint has no typical interval to compare with.
             return waits if committed else ""
-        return f"{pending} deltas wait, and {consensus.validators} validators do not agree on them"
+        return (
+            f"{pending} deltas are pending, but the {consensus.validators} validators cannot agree"
+        )
     if training.state.startswith("failed"):
-        return f"no deltas came, and training here {training.state}"
+        return f"no deltas have arrived, and training on this node {training.state}"
     if not training.round and training.state == "training":
         step = f"step {training.round_steps + 1} of {training.local_steps}"
-        return f"the first round is being computed, {step} here"
-    return "no member sends deltas"
+        return f"this node is still in its first round, at {step}"
+    return "no member is sending deltas"
 
 
-def _what_it_takes(reply: StatusReply) -> str:
+def _waiting_for(reply: StatusReply) -> str:
     """What the next checkpoint waits for; "" if one is due."""
     own = reply.gossip.pending_deltas - sum(peer.pending_deltas for peer in reply.peers)
     of_validators = [peer.pending_deltas for peer in reply.peers if peer.validator]
@@ -128,8 +136,8 @@ def _what_it_takes(reply: StatusReply) -> str:
         return ""
     ready = sum(pending >= rounds for pending in of_validators)
     return (
-        f"it waits until {quorum} of {reply.consensus.validators} validators have made {rounds} "
-        f"rounds, now {ready}"
+        f"waiting for {quorum} of {reply.consensus.validators} validators to complete {rounds} "
+        f"rounds ({ready} so far)"
     )
 
 

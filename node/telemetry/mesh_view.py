@@ -1,8 +1,8 @@
 """Combines the status of several nodes into one view of the mesh. Pure.
 
-Nodes may disagree about each other. A member is shown as dead if most of the nodes that answer and
-know it say so, and as suspect if any of them doubts. The height is the one that most of them have.
-The last status of a node that no longer answers is shown, but does not count.
+Nodes may disagree about each other. A member is shown as dead if most of the responding nodes that
+know it report it dead, and as suspect if any of them suspects it. The height is the newest one that
+most of them have. The last status of a node that no longer responds is shown, but not counted.
 """
 
 from collections import Counter
@@ -34,7 +34,7 @@ CHECKPOINTS_SHOWN = 20
 CROWD = 20
 WORD_MAX = 64
 SENTENCE_MAX = 200
-# Of the mesh's state, and of answers.
+# The maximum length of the mesh's state and of the model's answers.
 TEXT_MAX = 400
 
 EXAMPLE = ("question", "before", "now", "wanted")
@@ -44,7 +44,7 @@ Snapshot = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A node's newest reply; fresh: it still answers."""
+    """A node's newest reply. `fresh` is set while the node still responds."""
 
     reply: StatusReply
     fresh: bool
@@ -60,40 +60,43 @@ def _finite(value: float) -> float:
 
 
 def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") -> Snapshot:
-    """The view as JSON; `answers` by id, of all nodes that have ever answered.
+    """Return the view as JSON.
 
-    home: the node that is the source of single values like the epoch, as long as it answers.
-    Byte counts are sums over the nodes that answer, the shared model's loss is their mean.
+    Byte counts are sums over the responding nodes, and the shared model's loss is their mean.
+
+    Args:
+        answers: The last reply of each node that has ever responded, by id.
+        home: The node that single values such as the epoch are taken from, while it responds.
     """
     fresh = {node: answer.reply for node, answer in answers.items() if answer.fresh}
     if not fresh:
         return {"trouble": "no node answers"}
     replies = [fresh[node] for node in sorted(fresh, key=lambda node: (node != home, node))]
-    told_by, height = replies[0], _height(replies)
+    source, height = replies[0], _height(replies)
     checkpoints = list(_checkpoints(replies, height))
-    state = mesh_state(told_by, {node: clean(each.reply.node) for node, each in answers.items()})
+    state = mesh_state(source, {node: clean(each.reply.node) for node, each in answers.items()})
     seen = _opinions(ids, fresh)
     before = [loss for each in replies if (loss := _finite(each.run.loss_before))]
     return {
-        "id": clean(told_by.mesh_id),
-        "version": clean(told_by.version),
-        "parameters": told_by.training.parameters,
-        "rounds_per_checkpoint": max(1, told_by.training.rounds_per_checkpoint),
-        "epoch": told_by.consensus.epoch,
-        "view": told_by.consensus.view,
-        "view_active": told_by.consensus.view_active,
-        "validators": told_by.consensus.validators,
-        "quorum": told_by.consensus.quorum,
+        "id": clean(source.mesh_id),
+        "version": clean(source.version),
+        "parameters": source.training.parameters,
+        "rounds_per_checkpoint": max(1, source.training.rounds_per_checkpoint),
+        "epoch": source.consensus.epoch,
+        "view": source.consensus.view,
+        "view_active": source.consensus.view_active,
+        "validators": source.consensus.validators,
+        "quorum": source.consensus.quorum,
         "height": height,
         "state": state._replace(sentence=clean(state.sentence, TEXT_MAX))._asdict(),
-        "tokens": _tokens(told_by),
-        "length": told_by.run.length,
-        "done": told_by.run.done,
+        "tokens": _tokens(source),
+        "length": source.run.length,
+        "done": source.run.done,
         "loss_before": fmean(before) if before else 0.0,
-        "unit": unit_of(told_by),
-        "validation": _validation(told_by),
+        "unit": unit_of(source),
+        "validation": _validation(source),
         "privacy": _privacy(replies),
-        "committed_s": _finite(told_by.consensus.commit_seconds),
+        "committed_s": _finite(source.consensus.commit_seconds),
         "loss": next((each["loss"] for each in checkpoints if each["loss"]), 0.0),
         "answering": len(fresh),
         "members": sorted(
@@ -103,11 +106,11 @@ def snapshot(ids: Sequence[str], answers: Mapping[str, Answer], home: str = "") 
         "links": list(_links(ids, seen)),
         "bytes": list(_bytes(replies)),
         "checkpoints": checkpoints,
-        "best": told_by.best_height,
+        "best": source.best_height,
         "examples": [
             {name: clean(getattr(each, name), TEXT_MAX) for name in EXAMPLE}
-            | {"answers": [(said.height, clean(said.text, TEXT_MAX)) for said in each.answers]}
-            for each in told_by.examples
+            | {"answers": [(one.height, clean(one.text, TEXT_MAX)) for one in each.answers]}
+            for each in source.examples
         ],
     }
 
@@ -125,12 +128,12 @@ def _opinions(
 
 
 def _tokens(reply: StatusReply) -> int:
-    """What all members have learned; older versions say it of checkpoints alone."""
+    """Return how much all members have trained on. Older versions count only checkpoints."""
     return reply.gossip.tokens or max((each.tokens for each in reply.checkpoints), default=0)
 
 
 def verdict(opinions: Sequence[str], *, answers: bool) -> str:
-    """alive, suspect, dead, or unknown without any opinion; the module describes the rule."""
+    """Return "alive", "suspect", "dead" or "unknown", by the rule in the module docstring."""
     known = Counter(each for each in opinions if each)
     if not known:
         return "alive" if answers else "unknown"
@@ -140,29 +143,30 @@ def verdict(opinions: Sequence[str], *, answers: bool) -> str:
 
 
 def _member(
-    node: str, said: Mapping[str, PeerReply], answer: Answer | None, mesh_height: int
+    node: str, reports: Mapping[str, PeerReply], answer: Answer | None, mesh_height: int
 ) -> Snapshot:
     reply = answer.reply if answer is not None else StatusReply()
     fresh = answer is not None and answer.fresh
     trains = fresh and reply.training.state == "training"
-    state = verdict([peer.liveness for peer in said.values()], answers=fresh)
+    state = verdict([peer.liveness for peer in reports.values()], answers=fresh)
     own = [each.height for each in reply.checkpoints if each.materialised]
-    height = max([*own, *(peer.committed_height for peer in said.values())], default=0)
+    height = max([*own, *(peer.committed_height for peer in reports.values())], default=0)
     behind = mesh_height - height if state == "alive" else 0
-    newest = max([reply.training.round, *(peer.last_sequence for peer in said.values())])
+    newest = max([reply.training.round, *(peer.last_sequence for peer in reports.values())])
     elsewhere = sum(peer.pending_deltas for peer in reply.peers)
     kept = max(0, reply.gossip.pending_deltas - elsewhere) if fresh else 0
-    validator = reply.role == "validator" if fresh else any(p.validator for p in said.values())
+    validator = reply.role == "validator" if fresh else any(p.validator for p in reports.values())
     return {
         "id": node,
-        "name": clean(reply.node or max((p.name for p in said.values()), default="")) or node[:8],
+        "name": clean(reply.node or max((p.name for p in reports.values()), default=""))
+        or node[:8],
         "role": "validator" if validator else clean(reply.role) or "member",
         "answers": fresh,
         "state": state,
         "shown": "behind" if behind >= BEHIND_HEIGHTS else state,
         "words": _words(state, behind),
         "through": [clean(each) for each in reply.reached_through] if fresh else [],
-        "why": "" if state == "alive" else _why(state, said.values()),
+        "why": "" if state == "alive" else _why(state, reports.values()),
         "height": height,
         "round": reply.training.round,
         "loss": _finite(reply.training.loss),
@@ -176,8 +180,8 @@ def _member(
         "sent": sum(reply.sent_bytes.values()),
         "received": sum(reply.received_bytes.values()),
         "newest": newest,
-        "held_by": sum(p.last_sequence >= newest for p in said.values()) + fresh,
-        "pending": max([kept, *(p.pending_deltas for p in said.values())]),
+        "held_by": sum(p.last_sequence >= newest for p in reports.values()) + fresh,
+        "pending": max([kept, *(p.pending_deltas for p in reports.values())]),
     }
 
 
@@ -198,7 +202,7 @@ def _validation(reply: StatusReply) -> Snapshot | None:
 
 
 def _privacy(replies: Sequence[StatusReply]) -> Snapshot | None:
-    """What privacy has cost the member that spent most, of those that answer."""
+    """Return the highest privacy spending among the responding members."""
     found = [reply.privacy for reply in replies if reply.HasField("privacy")]
     if not found:
         return None
@@ -209,9 +213,9 @@ def _privacy(replies: Sequence[StatusReply]) -> Snapshot | None:
     }
 
 
-def _why(state: str, said: Iterable[PeerReply]) -> str:
+def _why(state: str, reports: Iterable[PeerReply]) -> str:
     """The reasons given by the nodes that report this state."""
-    return clean(next((p.why for p in said if p.liveness == state and p.why), ""), SENTENCE_MAX)
+    return clean(next((p.why for p in reports if p.liveness == state and p.why), ""), SENTENCE_MAX)
 
 
 def _words(state: str, behind: int) -> str:
@@ -221,12 +225,12 @@ def _words(state: str, behind: int) -> str:
 
 
 def _links(ids: Sequence[str], seen: Mapping[str, Mapping[str, PeerReply]]) -> Iterator[Snapshot]:
-    """Pairs of which at least one side answers and knows the other; in a crowd, linked ones."""
+    """Yield the pairs in which one side reports on the other. A large mesh has only live links."""
     for a, b in combinations(ids, 2):
         ends = [seen[a].get(b), seen[b].get(a)]
-        said = [peer.state for peer in ends if peer is not None]
-        if "connected" in said or (said and len(ids) <= CROWD):
-            yield {"a": a, "b": b, "up": "connected" in said}
+        reports = [peer.state for peer in ends if peer is not None]
+        if "connected" in reports or (reports and len(ids) <= CROWD):
+            yield {"a": a, "b": b, "up": "connected" in reports}
 
 
 def _bytes(replies: Sequence[StatusReply]) -> Iterator[Snapshot]:
@@ -254,17 +258,17 @@ def _checkpoints(replies: Sequence[StatusReply], newest: int) -> Iterator[Snapsh
                 by_height.setdefault(each.height, []).append(each)
     for height in sorted(by_height, reverse=True)[:CHECKPOINTS_SHOWN]:
         found = by_height[height]
-        told = found[0]
+        first = found[0]
         losses = [loss for each in found if (loss := _finite(each.held_out_loss))]
         yield {
             "height": height,
-            "round": told.round,
-            "root": clean(told.root),
+            "round": first.round,
+            "root": clean(first.root),
             "roots": len({each.root for each in found}),
-            "signatures": told.signatures,
-            "signers": [clean(signer) for signer in told.signers],
-            "tokens": told.tokens,
-            "deltas": told.deltas,
+            "signatures": first.signatures,
+            "signers": [clean(signer) for signer in first.signers],
+            "tokens": first.tokens,
+            "deltas": first.deltas,
             "loss": fmean(losses) if losses else 0.0,
         }
 

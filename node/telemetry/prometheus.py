@@ -48,19 +48,19 @@ NUMBERS: tuple[tuple[Kind, str, str, Callable[[StatusReply], float | None]], ...
     (
         GAUGE,
         "shoal_training_loss",
-        "Mean training loss of the last round, nats per token.",
+        "Mean training loss of the last round (nats per token for a language model).",
         lambda r: r.training.loss or None,
     ),
     (
         GAUGE,
         "shoal_held_out_loss",
-        "Loss of the newest evaluated checkpoint on held-out text, nats per token.",
+        "Loss of the newest evaluated checkpoint on this node's validation sample.",
         _held_out_loss,
     ),
     (
         GAUGE,
         "shoal_privacy_epsilon",
-        "What training has cost the privacy of each of this node's records; an upper bound.",
+        "Upper bound on the epsilon that this node has spent per record.",
         lambda r: r.privacy.epsilon if r.HasField("privacy") else None,
     ),
     (
@@ -77,7 +77,12 @@ NUMBERS: tuple[tuple[Kind, str, str, Callable[[StatusReply], float | None]], ...
     ),
     (COUNTER, "shoal_rounds_total", "Rounds published.", lambda r: r.training.round),
     (COUNTER, "shoal_steps_total", "Optimizer steps.", lambda r: r.training.steps),
-    (COUNTER, "shoal_tokens_total", "Tokens trained on.", lambda r: r.training.tokens),
+    (
+        COUNTER,
+        "shoal_tokens_total",
+        "Tokens trained on, or examples if the model is not a language model.",
+        lambda r: r.training.tokens,
+    ),
     (
         GAUGE,
         "shoal_computing_ratio",
@@ -91,7 +96,7 @@ NUMBERS: tuple[tuple[Kind, str, str, Callable[[StatusReply], float | None]], ...
         "Seconds since the last committed checkpoint.",
         lambda r: None if r.consensus.commit_seconds < 0 else r.consensus.commit_seconds,
     ),
-    (GAUGE, "shoal_consensus_epoch", "Epoch in force.", lambda r: r.consensus.epoch),
+    (GAUGE, "shoal_consensus_epoch", "Current validator epoch.", lambda r: r.consensus.epoch),
     (GAUGE, "shoal_consensus_view", "PBFT view.", lambda r: r.consensus.view),
     (
         GAUGE,
@@ -104,7 +109,7 @@ NUMBERS: tuple[tuple[Kind, str, str, Callable[[StatusReply], float | None]], ...
     (
         GAUGE,
         "shoal_carried_connections",
-        "Connections between other members that go through this node.",
+        "Connections that this node relays for other members.",
         lambda r: r.carried_connections,
     ),
     (
@@ -119,7 +124,7 @@ LABELLED: tuple[tuple[Kind, str, str, str, Callable[[StatusReply], Mapping[str, 
     (
         COUNTER,
         "shoal_deltas_total",
-        "Deltas published by this node (ever); applied, or too late for any cut (since its start).",
+        "Deltas published by this node in total, and deltas applied or expired since its start.",
         "event",
         lambda r: {
             "published": r.training.round,
@@ -143,7 +148,7 @@ LABELLED: tuple[tuple[Kind, str, str, str, Callable[[StatusReply], Mapping[str, 
     (
         GAUGE,
         "shoal_queue_length",
-        "Waiting messages, operations, deltas for a cut, missing deltas, and fetches.",
+        "Length of the queues of messages, operations, pending and missing deltas, and fetches.",
         "queue",
         lambda r: {
             "inbox": r.consensus.inbox,
@@ -170,9 +175,9 @@ def families(reply: StatusReply) -> Iterator[Metric]:
             "version": reply.version,
         },
     )
-    # The sentence is for people who read this; as a label it would begin a new series each time.
+    # The sentence goes into the help text. As a label it would start a new series at every change.
     committing, sentence, _ = mesh_state(reply)
-    meaning = f"1 while checkpoints come as they should. Now: {printable(sentence)}"
+    meaning = f"1 while checkpoints are committed on time. Current state: {printable(sentence)}"
     yield GaugeMetricFamily("shoal_committing", meaning, value=float(committing))
     for kind, name, text, number in NUMBERS:
         family = kind(name, text, labels=())
@@ -228,5 +233,5 @@ def serve_metrics(address: str, status: Callable[[], StatusReply]) -> MetricsSer
     except (OSError, OverflowError):
         raise UserError(
             f"cannot listen on {address}: the port is in use or the address is not this "
-            "machine's; stop the other process or set another metrics under [node]"
+            "machine's; stop the other process or change `metrics` under [node]"
         ) from None

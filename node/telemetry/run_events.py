@@ -69,6 +69,8 @@ class RunBegan:
     # By dotted name, like {"train.batch": 8}; contains no secrets, since those are in files.
     settings: dict[str, Any]
     mesh: dict[str, float]
+    # What the fields named "tokens" count in this run.
+    unit: Literal["tokens", "examples"] = "tokens"
     kind: Literal["run"] = "run"
 
 
@@ -86,11 +88,11 @@ class RoundDone:
     seconds: Seconds
     delta_bytes: int
     stages: list[Stage]
-    # Learned by all members so far; 0 in rows of older versions.
+    # The total of all members so far; 0 in rows of older versions.
     mesh_tokens: int = 0
-    # What privacy has cost so far; None in a mesh without.
+    # The privacy budget spent so far; None without differential privacy.
     epsilon: float | None = None
-    # What a program measured besides its loss.
+    # A user program's metrics other than the loss.
     metrics: dict[str, float] = field(default_factory=dict)
     # Completed by the recorder: by kind, since the start of the run.
     sent_bytes: dict[str, int] = field(default_factory=dict)
@@ -101,9 +103,11 @@ class RoundDone:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointDone:
-    """A certified height that this node has rebuilt and stored; signers by 16 digits of their id.
+    """A certified checkpoint that this node has rebuilt and stored.
 
-    tokens: trained on by all members so far.
+    Attributes:
+        signers: The first 16 digits of each signer's id.
+        tokens: How much all members together have trained on so far.
     """
 
     time_s: Time
@@ -121,12 +125,12 @@ class CheckpointDone:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluated:
-    """A checkpoint's loss on this node's held-out text, measured some time after it."""
+    """A checkpoint's loss on this node's validation sample."""
 
     time_s: Time
     height: int
     held_out_loss: Loss
-    # What a task or a program measured besides.
+    # A task's or user program's metrics other than the loss.
     metrics: dict[str, float] = field(default_factory=dict)
     kind: Literal["evaluation"] = "evaluation"
 
@@ -150,8 +154,7 @@ def loss_or_none(value: float) -> float | None:
 
 
 def other_metrics(values: Mapping[str, float]) -> dict[str, float]:
-    """What is kept and shown of a program's numbers besides its loss, by names that every tracker
-    takes."""
+    """Return the first metrics other than the loss, under names that every tracker accepts."""
     kept = [(name, value) for name, value in values.items() if name != "loss"][:METRICS_MAX]
     return {re.sub(r"[^\w/-]", "_", name[:METRIC_NAME_MAX]): value for name, value in kept}
 
@@ -164,7 +167,7 @@ class Tracker(Protocol):
 
 
 class Rows:
-    """Passes each row on to everybody who reads along."""
+    """Passes each row to all subscribers."""
 
     def __init__(self) -> None:
         self.readers: list[Callable[[Row], None]] = []

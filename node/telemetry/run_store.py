@@ -113,7 +113,7 @@ class RunStore:
 
 
 def thinned(rows: list[Row]) -> list[Row]:
-    """Remove the superfluous rounds and heights, these with all their rows."""
+    """Remove the rounds and heights that `superfluous` selects, with all their rows."""
     rounds = superfluous(row.round for row in rows if isinstance(row, RoundDone))
     heights = superfluous(row.height for row in rows if isinstance(row, CheckpointDone | Evaluated))
     return [
@@ -125,10 +125,10 @@ def thinned(rows: list[Row]) -> list[Row]:
 
 
 def superfluous(numbers: Iterable[int]) -> set[int]:
-    """Which rounds or heights a history that is too long can do without.
+    """Return the rounds or heights to drop from a history that has become too long.
 
-    The newest quarter stays, and at least the first of the others. At most half of these are left,
-    evenly spaced, however often it is done.
+    The newest quarter and the very first number are kept. Of the others at most half remain, and
+    they stay evenly spaced when this is repeated.
     """
     known = sorted(set(numbers))
     older = known[: len(known) * 3 // 4]
@@ -188,14 +188,14 @@ def read_run(path: Path) -> Run:
     """Read a run, which may be active; raises UserError if the file is not a run."""
     try:
         if path.stat().st_size > FILE_BYTES_MAX:
-            raise UserError(f"{path}: larger than 64 MiB, so it is not a run of a node")
+            raise UserError(f"{path}: larger than 64 MiB, so it is not a run file")
         # Checked first: if the run ends while the file is read, its last row will be included.
         locked = _is_locked(path)
         rows = list(rows_of(path))
     except OSError as error:
         raise UserError(f"{path}: {error.strerror}; `shoal runs list DIR` lists the runs") from None
     if not rows or not isinstance(rows[0], RunBegan):
-        raise UserError(f"{path} is not a run of a node; `shoal runs list DIR` lists the runs")
+        raise UserError(f"{path} is not a run file; `shoal runs list DIR` lists the runs")
     run = Run(path, rows[0])
     for row in rows:
         run.last_s = row.time_s

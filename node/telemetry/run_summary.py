@@ -23,7 +23,9 @@ def runs_under(directories: Sequence[Path]) -> list[Run]:
     found: list[Run] = []
     for directory in directories:
         if not directory.is_dir():
-            raise UserError(f"{directory} is not a directory; name a node's, like runs/mesh/node0")
+            raise UserError(
+                f"{directory} is not a directory; pass a node directory such as runs/mesh/node0"
+            )
         inside = sorted(each.parent for each in directory.glob(f"*/{FOLDER}"))
         paths = runs_of(directory) or [path for node in inside for path in runs_of(node)]
         if not paths:
@@ -46,8 +48,8 @@ def find_run(reference: str) -> Run:
         runs = [each for each in runs if each.stem.lstrip("0") == number.lstrip("0")]
     if not runs:
         raise UserError(
-            f"there is no run {reference}; name a node's directory (its newest run), DIR:NUMBER, "
-            f"or a file in DIR/{FOLDER}: `shoal runs list DIR` lists them"
+            f"there is no run {reference}; pass a node directory, DIR:NUMBER "
+            f"or a file in DIR/{FOLDER}. `shoal runs list DIR` lists the runs"
         )
     return read_run(runs[-1])
 
@@ -124,9 +126,11 @@ def configuration(run: Run) -> dict[str, Any]:
 
 def differences(runs: Sequence[Run]) -> dict[str, list[Any]]:
     """Settings that differ between the runs: by name, one value per run."""
-    given = [configuration(run) for run in runs]
-    names = sorted({name for each in given for name in each if not name.startswith(PLACES)})
-    columns = {name: [each.get(name) for each in given] for name in names}
+    configurations = [configuration(run) for run in runs]
+    names = sorted(
+        {name for each in configurations for name in each if not name.startswith(PLACES)}
+    )
+    columns = {name: [each.get(name) for each in configurations] for name in names}
     return {name: values for name, values in columns.items() if any(v != values[0] for v in values)}
 
 
@@ -170,10 +174,13 @@ def chart(
 
 
 def loss_table(run: str | Path) -> list[dict[str, Any]]:
-    """Return the losses of a run, a row for each round: `pandas.DataFrame` takes them.
+    """Return the losses of a run with one row for each round, suitable for `pandas.DataFrame`.
 
-    run: a node's directory for its newest run, DIR:NUMBER, or a file in DIR/runs. held_out_loss is
-    that of the checkpoint that the round began with; None until it is measured.
+    `held_out_loss` is the validation loss of the checkpoint that the round started from, or None if
+    that checkpoint has not been evaluated.
+
+    Args:
+        run: A node directory (for its newest run), DIR:NUMBER, or a file in DIR/runs.
     """
     found = find_run(str(run))
     return [

@@ -1,6 +1,6 @@
-"""Client of the services Inspect and Health.
+"""Client for the gRPC services Inspect and Health.
 
-Every call has a deadline, and errors become one line that says what to do next.
+Every call has a deadline, and each failure becomes a one-line error that says what to do.
 """
 
 import math
@@ -85,10 +85,12 @@ _CHANNEL_OPTIONS = [
 
 
 def open_channel(address: str, member: Path | None = None) -> grpc.aio.Channel:
-    """Open a channel to a node's Inspect service: host:port, or the node's directory.
+    """Open a channel to a node's Inspect service; raises UserError if the address is invalid.
 
-    member: directory of a node whose key to use; the address is then ID@host:port of the other
-    node's members' port. Raises UserError if the address is invalid.
+    Args:
+        address: A host:port, or a node directory.
+        member: The node directory whose key to use. The address must then be ID@host:port of the
+            other node's member port.
     """
     if member is not None:
         return _as_member(address, member)
@@ -99,8 +101,8 @@ def open_channel(address: str, member: Path | None = None) -> grpc.aio.Channel:
     except ValueError as error:
         if "/" in address or ":" not in address:
             raise UserError(
-                f"there is no directory {address}; name a node's directory, or host:port of its "
-                "Inspect service, like 127.0.0.1:7600"
+                f"there is no directory {address}; pass a node directory, or the host:port of a "
+                "node's Inspect service, such as 127.0.0.1:7600"
             ) from None
         raise UserError(str(error)) from None
     return grpc.aio.insecure_channel(address, options=_CHANNEL_OPTIONS)
@@ -108,7 +110,7 @@ def open_channel(address: str, member: Path | None = None) -> grpc.aio.Channel:
 
 @asynccontextmanager
 async def _own_channel(address: str, deadline_s: float) -> AsyncIterator[grpc.aio.Channel]:
-    """A channel to the node at an address; if a directory is named, its own node must answer."""
+    """Open a channel to a node. For a directory, check that its own node answers."""
     async with open_channel(address) as channel:
         if _is_directory(address):
             await ask_status(channel, address, deadline_s=deadline_s)
@@ -185,7 +187,7 @@ def _require_own(address: str, reply: StatusReply) -> None:
     try:
         own = Identity.load(directory / "identity.key").node_id.hex()
     except UserError:
-        return  # Somebody else's key, which this user cannot read.
+        return  # The key belongs to another user, so the id cannot be checked.
     if reply.node_id != own:
         where = load_settings(directory).node.inspect_listen
         raise UnreachableError(
@@ -232,11 +234,11 @@ def explain_failure(
     """Turn a failed call into one line: what happened and what to try."""
     code = error.code()
     if code is grpc.StatusCode.UNAVAILABLE and (why := last_refusal(Path(address))):
-        return UnreachableError(f"no node answers at {address}; it ended with: {why}")
+        return UnreachableError(f"no node answers at {address}; it stopped with this error: {why}")
     if code is grpc.StatusCode.UNAVAILABLE:
         return UnreachableError(
             f"no node answers at {address}; start one with `shoal run DIR`, "
-            "or name its directory or the inspect address that it printed at its start"
+            "or pass the directory or Inspect address of a running node"
         )
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return UnreachableError(

@@ -31,7 +31,7 @@ PROTOCOLS = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"
 FLUSH_MS = 3000
 
 
-def wanted() -> bool:
+def is_enabled() -> bool:
     """Whether the environment names an OTLP exporter for traces."""
     if os.environ.get("OTEL_SDK_DISABLED", "").strip().lower() == "true":
         return False
@@ -44,13 +44,13 @@ def open_traces() -> "Traces | None":
 
     The variables may be meant for other programs, so a missing library does not stop the node.
     """
-    if not wanted():
+    if not is_enabled():
         return None
     try:
         return Traces(_exporter())
     except ImportError as error:
         why = f"OTEL_* variables enable traces, but {error.name} is not installed"
-        log.warning("traces.off", why=f"{why}; pip install '.[otel]' in a clone of Shoal")
+        log.warning("traces.off", why=f"{why}; run `pip install '.[otel]'` in a clone of Shoal")
         return None
 
 
@@ -129,9 +129,9 @@ class Traces:
         }
         self._mesh_id = row.mesh_id
         self._ids = _Ids()
-        complaints = logging.getLogger("opentelemetry")
-        complaints.handlers = [_FirstOnly()]
-        complaints.propagate = False
+        library_log = logging.getLogger("opentelemetry")
+        library_log.handlers = [_FirstOnly()]
+        library_log.propagate = False
         # No flush at exit, which would wait for a collector that does not answer.
         self._provider = TracerProvider(
             resource=Resource.create(facts), id_generator=self._ids, shutdown_on_exit=False
@@ -160,11 +160,11 @@ class Traces:
 class _FirstOnly(logging.Handler):
     """Logs the first failure to reach a collector, not every retry."""
 
-    said = False
+    has_logged = False
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not self.said:
-            self.said = True
+        if not self.has_logged:
+            self.has_logged = True
             log.warning("traces.failing", why=one_line(record.getMessage())[:300])
 
 

@@ -41,8 +41,8 @@ def open_trackers(settings: Settings) -> dict[str, Tracker]:
             trackers[name] = TRACKERS[name](directory / name, settings)
         except ImportError as error:
             raise UserError(
-                f"[tracking] trackers names {name}, but {error.name or error} is not installed; "
-                f"pip install '.[{name}]' in a clone of Shoal, or remove {name}"
+                f"[tracking] trackers includes {name}, but {error.name or error} is not installed; "
+                f"run `pip install '.[{name}]'` in a clone of Shoal, or remove {name}"
             ) from None
     if (traces := open_traces()) is not None:
         trackers["otel"] = traces

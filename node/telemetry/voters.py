@@ -1,6 +1,7 @@
-"""How many voters a mesh may still lose, and who should become one. Pure.
+"""How many validators a mesh can still lose, and which members should be promoted. Pure.
 
-Two voters are worse than one, since both are needed. Three survive one crash, four also a liar.
+Two validators are worse than one, because both are needed. Three tolerate one crash, and four
+tolerate one Byzantine node.
 """
 
 from collections.abc import Collection
@@ -8,14 +9,21 @@ from dataclasses import dataclass
 
 from shoal.node.telemetry.status_client import PeerReply, StatusReply
 
-# Numbers of voters after which only a much larger one survives more.
+# The validator counts that are worth reaching. The counts between them tolerate little more.
 GOOD_NUMBERS = (1, 3, 4, 7)
 
 
 @dataclass(frozen=True, slots=True)
 class Voters:
-    """votes: how many there are; answering: of them; quorum: who must; silent: ids of the others;
-    willing: ids of members that answer and may become voters."""
+    """The validators as one node sees them.
+
+    Attributes:
+        votes: The number of validators.
+        answering: How many of them respond.
+        quorum: How many of them are needed.
+        silent: The ids of those that do not respond.
+        willing: The ids of responding members that may become validators.
+    """
 
     votes: int
     answering: int
@@ -25,35 +33,34 @@ class Voters:
 
     @property
     def spare(self) -> int:
-        """How many more may be lost before nothing is committed; negative: too many are."""
+        """How many more validators can fail before commits stop; negative if they have stopped."""
         return self.answering - self.quorum
 
     @property
     def coming(self) -> tuple[str, ...]:
-        """The members that should become voters now; all of them are needed for a good number."""
+        """The members to promote in order to reach the next of GOOD_NUMBERS."""
         total = self.votes + len(self.willing)
         wanted = max(each for each in GOOD_NUMBERS if each <= max(1, total))
         return self.willing[: max(0, wanted - self.votes)]
 
     @property
     def sentence(self) -> str:
-        """How many may still be lost, in words."""
+        """How many more validators can fail, as a sentence."""
         if self.spare < 0:
             return f"{self.answering} of {self.votes} validators answer, {self.quorum} are needed"
         if self.spare:
-            return f"{self.spare} more of {self.votes} validators may be lost"
+            return f"the mesh can lose {self.spare} more of its {self.votes} validators"
         if self.votes == 1:
-            return "if the only validator is lost, so is the mesh"
-        return f"no validator may be lost: {self.quorum} are needed"
+            return "the mesh cannot continue if its only validator is lost"
+        return f"the mesh cannot lose a validator, because {self.quorum} are needed"
 
     def advice(self, directory: str = "DIR") -> str:
-        """The command that makes the mesh survive more, "" if that takes more members."""
+        """Return the command that improves fault tolerance, or "" if that needs more members."""
         return f"shoal promote {directory}" if self.coming else ""
 
 
 def voters(reply: StatusReply, unheard: Collection[str] = ()) -> Voters:
-    """Count the voters as one node sees them. unheard: ids of those that have not answered since,
-    by their first digits."""
+    """Count the validators in a status. `unheard` has short ids to treat as not responding."""
     others = [peer for peer in reply.peers if peer.validator]
     silent = tuple(
         peer.node_id for peer in others if not answers(peer) or peer.node_id[:8] in unheard

@@ -15,7 +15,7 @@ from testing.processes import SLOW, SLOW_STEPS, Process, run_node, status, wait_
 from tests.integration.watched import Watched
 from tests.node.chat_model import MODEL, chat_files
 from tests.node.example_runs import keep, whole_run
-from tests.node.fake_node import example_reply, fake_node
+from tests.node.fake_node import example_reply, example_validation, fake_node
 from tests.node.serving_fixtures import certify
 from tests.node.telemetry.test_dashboard import dashboard
 
@@ -68,7 +68,7 @@ def _one_is_killed(victim: Process, page: Page) -> None:
     dead = page.locator("#graph .member.dead")
     expect(dead.locator(".name")).to_have_text("node3", timeout=60_000)
     assert time.monotonic() - since < RED_S
-    expect(page.locator("#state.warn")).to_contain_text("node3 is away, one more validator")
+    expect(page.locator("#state.warn")).to_contain_text("node3 is down; if one more validator")
     assert time.monotonic() - since < YELLOW_S
     colour = "node => getComputedStyle(node.querySelector('path')).stroke"
     red, green, blue = numbers_of(str(dead.evaluate(colour)))
@@ -93,6 +93,9 @@ def test_what_a_peer_calls_itself_is_shown_and_never_run(browser: Browser) -> No
     reply.checkpoints[-1].root = EVIL
     reply.checkpoints[-1].signers.append(EVIL)
     reply.peers[1].name = f"{EVIL}!"
+    reply.training.unit = "examples"
+    reply.validation.MergeFrom(example_validation())
+    reply.validation.by_member[1].name = EVIL
     example = reply.examples.add(question=EVIL, wanted=EVIL, now=EVIL)
     for height, text in ((0, "at first"), (2, EVIL)):
         example.answers.add(height=height, text=text)
@@ -102,7 +105,12 @@ def test_what_a_peer_calls_itself_is_shown_and_never_run(browser: Browser) -> No
         expect(page.locator("#members tbody th").filter(has_text=EVIL)).to_have_count(2)
         expect(page.get_by_role("listitem", name=EVIL)).to_have_count(2)
         expect(page.locator("#questions tbody tr > *")).to_have_text([EVIL, "at first", EVIL, EVIL])
-        page.get_by_label("earlier").select_option("2")
+        expect(page.locator("#tiles")).to_contain_text("Validation accuracy0.75")
+        expect(page.locator("#validated")).to_contain_text("400 validation examples from 2 of 4")
+        cells = page.locator("#by-member tbody tr").first.locator("> *")
+        expect(cells).to_have_text([EVIL, "100", "0.6", "0.8"])
+        expect(page.locator("#members thead")).to_contain_text("examples/s")
+        page.get_by_label("earlier answers").select_option("2")
         expect(page.locator("#questions tbody tr > *")).to_have_text([EVIL] * 4)
         page.get_by_text("Details").click()
         expect(page.locator("#traffic")).to_contain_text(EVIL)

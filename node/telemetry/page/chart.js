@@ -1,5 +1,5 @@
-// The history of the loss: a line for each node's training, one for the shared model on held-out
-// text, and one for that of each other run. It can be pointed at and zoomed, also by keyboard.
+// The loss chart: each node's training loss, and the validation loss of the shared model and of
+// other runs. It supports hovering and zooming, by mouse or keyboard.
 
 import { byId, count, duration, html, keyed, loss, say, set, svg } from "./dom.js";
 
@@ -10,10 +10,11 @@ const POINTS_MAX = 1024;
 const HEIGHT = 320;
 const EDGE = { left: 46, right: 20, top: 10, bottom: 26 };
 const COLOURS = 6;
-// With more, members' lines are one grey band; with more checkpoints, only the best has a dot.
+// Above these counts, members' lines merge into one grey band, and only the best checkpoint gets a
+// dot.
 const NAMED_MAX = 12;
 const DOTS_MAX = 40;
-// Nothing is drawn across a gap of so many usual steps: nobody knows what was there.
+// A line is interrupted at a gap of this many typical steps, because there is no data.
 const GAP = 8;
 const DRAG_MIN = 8;
 const UNITS = {
@@ -45,7 +46,7 @@ export function addLoss({ loss: [id, round, value], at, tokens, height }) {
   if (values.size > POINTS_MAX) thinOut(values);
 }
 
-// The newest quarter stays, the others become half as many, evenly spaced.
+// Keep the newest quarter and an evenly spaced half of the rest.
 function thinOut(values) {
   const rounds = [...values.keys()].sort((a, b) => a - b);
   const older = rounds.slice(0, (rounds.length * 3) / 4);
@@ -76,7 +77,7 @@ function line(points) {
 }
 
 function look(id) {
-  if (id === SHARED) return { kind: "shared", name: "shared model, held-out text", order: 2 };
+  if (id === SHARED) return { kind: "shared", name: "shared model, validation", order: 2 };
   const place = [...series.keys()].filter((each) => each !== SHARED).indexOf(id);
   if (id.startsWith(OTHER)) return { kind: `other s${place % COLOURS}`, name: id.slice(OTHER.length), order: 1 };
   const name = mesh.members.find((member) => member.id === id)?.name ?? id.slice(0, 8);
@@ -120,7 +121,7 @@ export function drawLoss(now = mesh) {
   valueAt = (column) => first + ((column - EDGE.left) / wide) * (last - first);
   for (const point of all) Object.assign(point, { x: x(point[axis]), y: y(point.value) });
   set(chart, { viewBox: `0 0 ${width} ${HEIGHT}`, height: HEIGHT });
-  // An inner picture cuts off what a zoom leaves outside.
+  // A nested SVG element clips what lies outside the zoomed range.
   set(plot, { x: EDGE.left, width: wide, height: bottom, viewBox: `${EDGE.left} 0 ${wide} ${bottom}` });
 
   tickMarks(across, ticks(low, high, 6), exact, (tick) => ({
@@ -155,8 +156,8 @@ function pointAt(point) {
   pointed = point;
   set(ring, point ? { cx: point.x, cy: point.y, r: 8 } : { r: 0 });
   if (!point) return say(byId("pointed"), "");
-  const checkpoint = point.height ? `checkpoint ${point.height}` : "before the training";
-  const when = [`round ${point.round}`, `${count(point.tokens)} tokens`];
+  const checkpoint = point.height ? `checkpoint ${point.height}` : "before training";
+  const when = [`round ${point.round}`, `${count(point.tokens)} ${mesh.unit ?? "tokens"}`];
   if (point.seconds !== null) when.push(`after ${duration(point.seconds)}`);
   const who = point.id === SHARED ? checkpoint : look(point.id).name;
   return say(byId("pointed"), `${who}: ${loss(point.value)} (${when.join(", ")})`);
@@ -193,7 +194,7 @@ chart.addEventListener("lostpointercapture", () => {
   draggedFrom = null;
   set(band, { width: 0 });
 });
-// A finger leaves as soon as it is lifted.
+// A touch pointer leaves as soon as the finger is lifted.
 chart.addEventListener("pointerleave", (event) => event.pointerType === "mouse" && pointAt(null));
 chart.addEventListener("keydown", (event) => {
   const way = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
@@ -209,8 +210,8 @@ function range(values, share) {
   // Not Math.min(...values): thousands of arguments are too many for some browsers.
   const low = values.reduce((one, other) => Math.min(one, other));
   const high = values.reduce((one, other) => Math.max(one, other));
-  const room = (high - low) * share;
-  return high > low ? [low - room, high + room] : [low - 0.5, high + 0.5];
+  const margin = (high - low) * share;
+  return high > low ? [low - margin, high + margin] : [low - 0.5, high + 0.5];
 }
 
 function tickMarks(group, marks, words, place, label) {

@@ -1,12 +1,12 @@
-// The mesh as a picture: a circle of members, and the links between them. What a colour says, a
-// shape and a word say too.
+// Draws the mesh as a circle of members and their links. Each state has a shape and a label as well
+// as a colour.
 
 import { byId, html, keyed, say, set, svg } from "./dom.js";
 
 const HEIGHT = 400;
 const NAME_SHOWN = 18;
-// With more members than this, names would lie on each other, and only those that are not well have
-// a focus stop. The table has all.
+// Above this many members, names would overlap and are hidden, and only unhealthy members can be
+// focused. The table still lists them all.
 const CROWD = 20;
 const SHAPES = {
   alive: (r) => circle(r),
@@ -85,7 +85,7 @@ export function drawGraph(mesh) {
 
 function drawLegend() {
   const words = {
-    alive: "alive, with its height",
+    alive: "alive (shows its checkpoint)",
     behind: "behind",
     suspect: "suspect",
     dead: "dead",
@@ -93,10 +93,10 @@ function drawLegend() {
   };
   keyed(byId("graph-legend"), Object.keys(words), (name) => name, (name) => {
     const entry = html("li");
-    const picture = svg("svg", { viewBox: "-14 -14 28 28", "aria-hidden": "true" });
-    picture.append(svg("path", { d: SHAPES[name](9) }));
-    set(picture, { class: `member votes ${name}` });
-    entry.append(picture, words[name]);
+    const icon = svg("svg", { viewBox: "-14 -14 28 28", "aria-hidden": "true" });
+    icon.append(svg("path", { d: SHAPES[name](9) }));
+    set(icon, { class: `member votes ${name}` });
+    entry.append(icon, words[name]);
     return entry;
   }, () => {});
 }

@@ -8,7 +8,7 @@ import "./model.js";
 const NEWS_MAX = 50;
 const NEIGHBOURS_NAMED = 8;
 const WORST_FIRST = ["dead", "suspect", "unknown", "behind", "alive"];
-const TONES = { good: "live", plain: "starting", warn: "needs a look", bad: "no new checkpoints" };
+const TONES = { good: "live", plain: "starting", warn: "needs attention", bad: "no new checkpoints" };
 let news = [];
 let latest;
 
@@ -26,7 +26,8 @@ for (const control of ["find", "order", "earlier"]) {
 }
 byId("details").addEventListener("toggle", () => latest && draw(latest));
 
-// The short word is read aloud when it changes, the sentence with its seconds is not.
+// Screen readers announce changes of the short status, but not of the sentence, which changes every
+// second.
 function line(kind, text, sentence = "") {
   byId("line").className = `pill ${kind}`;
   say(byId("line"), text);
@@ -48,7 +49,7 @@ function show({ mesh, entries, has_model: hasModel }) {
   // The history and the model are on the disk, also when no node runs.
   document.body.classList.toggle("unheard", Boolean(mesh.trouble) && !latest);
   if (mesh.trouble) {
-    // Nodes may end with their run.
+    // Nodes may stop when their run has finished.
     if (!latest?.done) line("bad", "no node answers", mesh.trouble);
     drawLoss(latest ?? { members: [] });
     return;
@@ -76,22 +77,22 @@ function drawGlance(mesh) {
   const age = mesh.committed_s < 0 ? "" : `${duration(mesh.committed_s)} ago`;
   const rate = sum(mesh.members, "tokens_per_second");
   const speed = rate && `${count(rate)} a second`;
-  const said = (...parts) => parts.filter(Boolean).join("; ");
+  const joined = (...parts) => parts.filter(Boolean).join("; ");
   const before = mesh.loss_before && `${loss(mesh.loss_before)} before training`;
   const tiles = [
     mesh.length
-      ? ["Progress", `${Math.min(100, Math.floor((100 * mesh.tokens) / mesh.length))} %`, said(`of ${count(mesh.length)} ${mesh.unit}`, speed)]
-      : ["Progress", count(mesh.tokens), said(mesh.unit, speed)],
+      ? ["Progress", `${Math.min(100, Math.floor((100 * mesh.tokens) / mesh.length))} %`, joined(`of ${count(mesh.length)} ${mesh.unit}`, speed)]
+      : ["Progress", count(mesh.tokens), joined(mesh.unit, speed)],
     mesh.validation
-      ? [`Validation ${mesh.validation.name}`, mesh.validation.value, said(mesh.validation.scope, mesh.validation.name === "loss" && before)]
-      : ["Validation loss", loss(mesh.loss), said(measured && `checkpoint ${measured.height}`, before)],
-    ["Checkpoint", mesh.height || "–", said(age, mesh.best && `the best is ${mesh.best}`)],
-    ["Members alive", `${alive} of ${mesh.members.length}`, "as the others see them", alive < mesh.members.length && mesh.state.tone],
+      ? [`Validation ${mesh.validation.name}`, mesh.validation.value, joined(mesh.validation.scope, mesh.validation.name === "loss" && before)]
+      : ["Validation loss", loss(mesh.loss), joined(measured && `checkpoint ${measured.height}`, before)],
+    ["Checkpoint", mesh.height || "–", joined(age, mesh.best && `best: ${mesh.best}`)],
+    ["Members alive", `${alive} of ${mesh.members.length}`, "as reported by their peers", alive < mesh.members.length && mesh.state.tone],
   ];
   if (mesh.privacy) {
     const { epsilon, limit, rounds_left: left } = mesh.privacy;
-    const meaning = `epsilon, lasts ${left} more rounds`;
-    tiles.push(["Privacy spent", `${epsilon.toFixed(2)} of ${limit}`, meaning, !left && "bad"]);
+    const meaning = `epsilon; enough for ${left} more rounds`;
+    tiles.push(["Privacy budget spent", `${epsilon.toFixed(2)} of ${limit}`, meaning, !left && "bad"]);
   }
   drawTiles(byId("tiles"), tiles);
 }
@@ -117,8 +118,8 @@ function drawProtocol(mesh) {
   const view = `${mesh.epoch}, ${mesh.view}${mesh.view_active ? "" : " (changing)"}`;
   drawTiles(byId("protocol"), [
     ["Quorum", `${mesh.quorum} of ${mesh.validators}`, "validators that must sign"],
-    ["Epoch, view", view, "changes of members, of the leader"],
-    ["Sent so far", size(sum(mesh.bytes, "sent")), "by all that answer"],
+    ["Epoch, view", view, "count membership changes and leader changes"],
+    ["Sent so far", size(sum(mesh.bytes, "sent")), "by all responding nodes"],
   ]);
 }
 
@@ -187,8 +188,8 @@ function drawLinks(mesh) {
 
 function drawFlight(mesh) {
   const wanted = mesh.rounds_per_checkpoint;
-  say(byId("flight-title"), `Deltas in flight, to checkpoint ${mesh.height + 1}`);
-  say(byId("waiting"), `waiting for it, due from ${wanted}`);
+  say(byId("flight-title"), `Deltas pending for checkpoint ${mesh.height + 1}`);
+  say(byId("waiting"), `pending (${wanted} needed)`);
   rows(byId("flight"), mesh.members, (member) => member.id, (member) => [
     member.name,
     { text: member.newest || "–", kind: "n" },
@@ -232,10 +233,10 @@ function drawQuestions(mesh) {
   byId("questions").hidden = !mesh.examples.length;
   const heights = [...new Set(mesh.examples.flatMap((each) => each.answers.map(([height]) => height)))];
   keyed(byId("earlier"), heights.sort((a, b) => a - b), (height) => height, (height) =>
-    new Option(height ? `checkpoint ${height}` : "before the training", height), () => {});
-  // Not every checkpoint is asked.
+    new Option(height ? `checkpoint ${height}` : "before training", height), () => {});
+  // Not every checkpoint answers the questions.
   say(byId("latest"), heights.at(-1) ? `checkpoint ${heights.at(-1)}` : "now");
-  // Only answers that differ from the one before are told.
+  // The server sends only answers that differ from the previous one.
   const earlier = (each) => each.answers.findLast(([height]) => height <= Number(byId("earlier").value));
   rows(byId("questions"), mesh.examples, (each) => each.question, (each) => [
     each.question,

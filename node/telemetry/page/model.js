@@ -1,4 +1,4 @@
-// The node's model on the dashboard: it is loaded, and exported, when somebody asks for that.
+// Chat and export on the dashboard. The model is loaded only when the user asks for it.
 
 import { call, openChat } from "./chat.js";
 import { byId, say } from "./dom.js";
@@ -13,7 +13,7 @@ function onClick(button, meanwhile, work) {
   });
 }
 
-const answered = ({ height }) => say(byId("chat-title"), `Talk to checkpoint ${height}`);
+const answered = ({ height }) => say(byId("chat-title"), `Chat with checkpoint ${height}`);
 
 onClick(byId("open"), "Verifying and loading …", async () => {
   const model = await openChat({ answered });

@@ -60,8 +60,8 @@ def test_a_language_model_is_scored_on_each_token(tmp_path, capsys):
     model.save_pretrained(place)
     (data := tmp_path / "test.txt").write_text("my red tent the blue kayak")
     result = evaluated(capsys, place, data)
-    tokens = torch.tensor([[2, *map(WORDS.index, data.read_text().split()), 3]])
-    assert (result["count"], result["unit"], result["sequence"]) == (7, "tokens", 32)
+    tokens = torch.tensor([[*map(WORDS.index, data.read_text().split())]])
+    assert (result["count"], result["unit"], result["sequence"]) == (5, "tokens", 32)
     assert result["metrics"]["loss"] == pytest.approx(
         model(tokens, labels=tokens).loss.item(), 1e-4
     )

@@ -28,7 +28,7 @@ def test_a_follower_sees_what_works_without_torch(
     assert main.main(["--help"]) == OK
     text = capsys.readouterr().out
     assert "  follow " in text and "Start here: `shoal follow" in text
-    assert "  init " not in text and "Members" not in text
+    assert "  init " not in text and "Membership" not in text
 
 
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch, capsys: Printed) -> None:

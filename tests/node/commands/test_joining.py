@@ -35,5 +35,5 @@ def test_what_is_missing_is_refused_with_the_command_that_has_it(token: list[str
     )
     with pytest.raises(UserError) as refused:
         joining._answers(unsaid, ["join", *token, "--dir", "my node"])
-    command = str(refused.value).partition("for this node: ")[2]
+    command = str(refused.value).partition("; run: ")[2]
     assert command == "shoal join --dir 'my node' --base hub:me/model --data PATH"

@@ -128,7 +128,7 @@ def test_explain_as_words_and_as_json(shoal: Shoal) -> None:
         assert json.loads(shoal("explain", "17", address, "--json").out)["height"] == 3
         unknown = shoal("explain", "999", address)
         assert unknown.code == BAD_INPUT
-        assert "knows nothing of round 999; it has seen no" in unknown.complaint()
+        assert "has no record of round 999; it has not seen" in unknown.complaint()
 
 
 def test_health_is_its_exit_code(shoal: Shoal) -> None:
@@ -162,11 +162,11 @@ def test_a_server_that_is_not_a_node_is_named_as_such(shoal: Shoal) -> None:
     [
         (["status", "nowhere"], "there is no directory nowhere"),
         (["status", "nowhere:x"], "use host:port"),
-        (["runs"], "`shoal runs` needs one of list, show, compare"),
+        (["runs"], "`shoal runs` needs a subcommand: list, show, compare"),
         (["statu"], "Did you mean 'status'?"),
         (["status", "--jsn"], "No such option"),
         (["checkpoints", "a:1", "b:2"], "unexpected extra argument"),
-        (["run"], "name a node"),
+        (["run"], "no node was given"),
         (["run", "/nonexistent/node"], "shoal init"),
         (["run", "x", "--set", "batch"], "section.key=value"),
         (["generate", "/nonexistent", "--prompt", "x"], "contains no checkpoint"),
@@ -180,7 +180,7 @@ def test_a_server_that_is_not_a_node_is_named_as_such(shoal: Shoal) -> None:
             ["init", "somewhere", "--preset", "wam"],
             "--preset wam: no such file; the built-in presets are lan, local",
         ),
-        (["init", "somewhere", "--set", "local_steps=3"], "for a new mesh: mesh.local_steps=3"),
+        (["init", "somewhere", "--set", "local_steps=3"], "pass --set mesh.local_steps=3"),
         (["init", "somewhere", "--set", "mesh.local_step=3"], "did you mean local_steps?"),
         (["run", "--config", "/dev/null", "--set", "mesh.local_steps=3"], "shoal parameters DIR"),
         (["verify", "/nonexistent"], "not a directory"),

@@ -75,7 +75,7 @@ def test_compare_meets_where_both_have_been_and_says_what_was_different(
     assert second["loss"] < second["loss_at_common_tokens"], "it went on from there"
     assert (second["common_height"], second["held_out_at_common_height"]) == (2, 2.0)
     table = printed(capsys, "compare", *two)
-    assert "loss after 8,000 tokens" in table and "held-out loss at height 2" in table
+    assert "loss after 8,000 tokens" in table and "validation loss at height 2" in table
     assert "train.batch" in table
     (one, other) = csv.DictReader(io.StringIO(printed(capsys, "compare", *two, "--csv")))
     assert (one["round"], other["round"]) == ("8", "12")
@@ -88,8 +88,8 @@ def test_compare_meets_where_both_have_been_and_says_what_was_different(
         (("list", "MESH/empty"), "has no runs yet"),
         (("show", "MESH/node0:7"), "there is no run"),
         (("show", "MESH/empty"), "there is no run"),
-        (("show", "MESH/text"), "is not a run of a node"),
-        (("compare", "MESH/node0"), "name at least two runs"),
+        (("show", "MESH/text"), "is not a run file"),
+        (("compare", "MESH/node0"), "at least two runs"),
         (("list", "MESH", "--json", "--csv"), "not both"),
         (("show", "MESH/node0", "--json", "--csv"), "not both"),
     ],

@@ -13,7 +13,7 @@ from shoal.node.common.terminal import duration, size
 from shoal.node.telemetry.run_store import read_run
 from shoal.node.telemetry.status_client import as_plain
 from tests.node.example_runs import keep, whole_run
-from tests.node.fake_node import example_checkpoint, example_reply
+from tests.node.fake_node import example_checkpoint, example_reply, example_validation
 
 
 def text_of(view: RenderableType) -> str:
@@ -24,6 +24,17 @@ def text_of(view: RenderableType) -> str:
 
 def row_of(text: str, start: str) -> str:
     return next(line for line in text.splitlines() if line.strip().startswith(start))
+
+
+def test_a_classifier_counts_examples_and_shows_the_metrics_of_the_mesh() -> None:
+    reply = example_reply()
+    reply.training.unit = "examples"
+    reply.validation.MergeFrom(example_validation())
+    reply.validation.by_member[1].name = "[/bold]"
+    text = text_of(status_view(reply))
+    assert "accuracy 0.75, loss 0.5 for checkpoint 2 on 400 validation examples from 2 of 4" in text
+    assert row_of(text, "[/bold]").split() == ["[/bold]", "100", "0.6", "0.8"]
+    assert "examples/s" in text and "tokens" not in text
 
 
 def test_status_shows_every_part_of_the_reply() -> None:
@@ -41,7 +52,7 @@ def test_status_shows_every_part_of_the_reply() -> None:
         "connection refused",
         "bad-signature 2, stale 1",
         "1.2 MB",
-        "3.5 ms (99 %)",
+        "3.5 ms (p99)",
         "350.0 MB",
     ):
         assert part in text
@@ -70,9 +81,9 @@ def test_who_is_out_and_by_whose_word_is_told_apart() -> None:
     reply.peers[1].strikes = 1
     text = text_of(status_view(reply))
     assert "evicted: 33333333, by proof of misbehaviour" in text
-    assert "evicted: 44444444, by decision of a quorum" in text
-    assert "evicted: 55555555, by a quorum that measured harm to the model" in text
-    assert "spot checks: 22222222 has harmed the model, strikes: 1" in text
+    assert "evicted: 44444444, by a vote of the validators" in text
+    assert "evicted: 55555555, by the validators, whose spot checks showed that it harmed" in text
+    assert "spot checks: 22222222 harmed the model, failed checks in a row: 1" in text
 
 
 def test_a_failed_training_shows_its_reason() -> None:
@@ -192,7 +203,7 @@ def test_names_and_dates_stay_whole_on_a_screen_of_100_columns(tmp_path) -> None
 
 def test_what_the_model_has_learned_to_answer_is_seen() -> None:
     reply = example_reply()
-    assert "nobody trains on" not in text_of(status_view(reply))
+    assert "sample questions" not in text_of(status_view(reply))
     said = {"question": "Where is\x1b[2J it?", "before": "I am an AI.", "now": "In the yard."}
     reply.examples.add(**said, wanted="It is in the yard.")
     text = text_of(status_view(reply))

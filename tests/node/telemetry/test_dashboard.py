@@ -108,7 +108,7 @@ def test_the_page_stands_on_its_own_files_and_never_makes_markup_of_text() -> No
 @pytest.mark.parametrize(
     ("listen", "expected"),
     [
-        ("0.0.0.0:7800", "anyone could read it"),
+        ("0.0.0.0:7800", "the dashboard has no login"),
         ("7800", "use host:port"),
     ],
 )

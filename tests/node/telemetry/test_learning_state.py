@@ -56,9 +56,7 @@ def test_a_checkpoint_without_any_learned_delta_is_the_model_as_it_was() -> None
     reply = in_a_run()
     del reply.checkpoints[:]
     reply.checkpoints.append(example_checkpoint(1, tokens=0))
-    assert (
-        "checkpoint 1 is the model as it was, nothing is learned yet" in mesh_state(reply).sentence
-    )
+    assert "checkpoint 1 still has the initial weights" in mesh_state(reply).sentence
 
 
 @pytest.mark.parametrize(
@@ -89,7 +87,7 @@ def test_the_trend_is_of_the_last_ten_minutes_and_not_of_noise(an_hour, told):
         losses.add(second, 2 + an_hour * second / 3600 + 0.3 * (-1) ** second)
     trend = reply.training.trend
     trend.now, trend.earlier, trend.seconds = losses.trend()
-    assert mesh_state(reply).sentence.startswith(f"learning: loss {told} 10 minutes; round 18")
+    assert mesh_state(reply).sentence.startswith(f"training: loss {told} 10 minutes; round 18")
     assert "loss" not in mesh_state(without_private_facts(reply)).sentence
 
 

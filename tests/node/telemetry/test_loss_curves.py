@@ -59,10 +59,10 @@ def test_all_runs_of_the_mesh_on_this_disk_are_told(tmp_path: Path) -> None:
 async def test_a_reader_who_comes_after_the_night_sees_it(tmp_path: Path) -> None:
     first, *_ = nodes_of_two_meshes(tmp_path)
     watch = MeshWatch(Target("127.0.0.1:1", records=first), wall_clock=lambda: 1e9)
-    await watch._recall(first)
+    await watch._load_recorded(first)
     told = [entry["loss"] for entry in watch.past() if "loss" in entry]
     assert ("ab" * 32, 1, 5.0) in told and len(told) == 15
     # A reader who is there already hears of it too, and once.
     assert [tuple(entry["loss"]) for entry in watch.journal.since(0)] == told
-    await watch._recall(first)
+    await watch._load_recorded(first)
     assert watch.journal.count == len(told)

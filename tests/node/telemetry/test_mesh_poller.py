@@ -79,5 +79,5 @@ async def hear(watch: MeshWatch, node: str, reply: StatusReply) -> None:
 
 
 def look(watch: MeshWatch) -> list[dict[str, Any]]:
-    watch._look()
+    watch._refresh()
     return members(watch)

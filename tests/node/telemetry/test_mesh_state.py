@@ -36,7 +36,7 @@ def seen(
 @pytest.mark.parametrize(
     ("given", "committing", "sentence"),
     [
-        ({}, True, "learning: checkpoint 41 was committed 12 s ago"),
+        ({}, True, "training: checkpoint 41 was committed 12 s ago"),
         (
             {"alive": 2, "silent_s": 245.0},
             False,
@@ -45,29 +45,29 @@ def seen(
         (
             {"silent_s": 90.0, "usual_s": 30.0},
             True,
-            "learning: checkpoint 41 was committed 1 min 30 s ago",
+            "training: checkpoint 41 was committed 1 min 30 s ago",
         ),
         (
             {"silent_s": 200.0, "usual_s": 30.0},
             False,
-            "no checkpoint for 3 min 20 s: no member sends deltas",
+            "no checkpoint for 3 min 20 s: no member is sending deltas",
         ),
         (
             {"silent_s": 200.0, "round": 0},
             False,
-            "no checkpoint for 3 min 20 s: the first round is being computed, step 3 of 5 here",
+            "no checkpoint for 3 min 20 s: this node is still in its first round, at step 3 of 5",
         ),
         (
             {"silent_s": 200.0, "pending": 9},
             False,
-            "no checkpoint for 3 min 20 s: 9 deltas wait, and 4 validators do not agree on them",
+            "no checkpoint for 3 min 20 s: 9 deltas are pending, but the 4 validators cannot agree",
         ),
         # Which is nobody's fault.
         (
             {"silent_s": 200.0, "pending": 9, "rounds": 8},
             False,
-            "no checkpoint for 3 min 20 s: it waits until 3 of 4 validators have made 8 rounds, "
-            "now 1",
+            "no checkpoint for 3 min 20 s: waiting for 3 of 4 validators to complete 8 rounds "
+            "(1 so far)",
         ),
         (
             {"silent_s": -1.0, "up_s": 200.0, "pending": 9, "rounds": 1000},
@@ -90,7 +90,7 @@ def seen(
             "checkpoint 41 was committed 12 s ago; this node: failed: no memory",
         ),
         ({"silent_s": -1.0, "up_s": 9.0}, False, "starting: no checkpoint for 9 s"),
-        ({"role": "joining"}, False, "joining for 15 min 00 s: no member yet"),
+        ({"role": "joining"}, False, "joining for 15 min 00 s: not a member yet"),
     ],
 )
 def test_it_says_whether_checkpoints_come_and_why_not(
@@ -112,7 +112,7 @@ def test_it_is_yellow_before_it_is_red():
     assert [seen(alive=alive).tone for alive in (4, 3, 2)] == ["good", "warn", "bad"]
     assert seen(alive=3).committing
     assert seen(alive=3).sentence.endswith(
-        "; node3 is away, one more validator and no checkpoint can be made"
+        "; node3 is down; if one more validator fails, checkpoints will stop"
     )
     assert seen(training="failed: no memory").tone == "warn"
     assert seen(silent_s=-1.0, up_s=9.0).tone == "plain"

@@ -360,7 +360,9 @@ def test_commits_that_do_not_come() -> None:
     assert judge_commits(mesh()).verdict is FINE
     assert judge_commits(mesh(commit_s=79.0)).verdict is FINE
     late = judge_commits(mesh(commit_s=200.0))
-    assert late.verdict is WARNING and "usually about 16 s: no member sends deltas" in late.what
+    assert (
+        late.verdict is WARNING and "usually about 16 s: no member is sending deltas" in late.what
+    )
     assert judge_commits(mesh(commit_s=200.0, usual_s=60.0)).verdict is FINE
     assert judge_commits(mesh(commit_s=-1.0)).verdict is WARNING
     assert judge_commits(mesh(commit_s=-1.0, uptime_s=20.0)).verdict is FINE
