@@ -161,7 +161,7 @@ def test_models_that_need_all_layers_are_found_out(tmp_path):
     assert LowerLayers.of(tuned(tmp_path / "all", layers=(0, 1))) is None
 
 
-@pytest.mark.parametrize(("data", "what"), [("chats.jsonl", "once"), ("notes.txt", "one stream")])
+@pytest.mark.parametrize(("data", "what"), [("chats.jsonl", "once"), ("notes.txt", "boundaries")])
 def test_a_session_learns_and_says_what_its_lower_layers_do(tmp_path, data, what):
     config = {**TINY_MODEL, "num_hidden_layers": 2}
     write_base(tmp_path, config)
