@@ -162,12 +162,12 @@ def run_shoal(experiment: Experiment, row: Row, seed: int, options: Sequence[str
 def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: list[str]) -> None:
     learner, first = experiment.learner, mesh.nodes[0]
     options = [*(f"--set={each}" for each in ("train.threads=1", *row.settings)), *options]
-    founders, ports = 1 if row.joins_late else MEMBERS, free_ports(MEMBERS)
+    initial, ports = 1 if row.joins_late else MEMBERS, free_ports(MEMBERS)
     # A mesh needs its labels named if not all data is there yet, or if the data is private.
     is_private = any("privacy.epsilon" in each for each in options)
     labels = ["--labels", ",".join(learner.labels)] if row.joins_late or is_private else []
     mesh.command(
-        "init", first.parent, "--nodes", founders, "--host", "127.0.0.1", "--port", ports[0],
+        "init", first.parent, "--nodes", initial, "--host", "127.0.0.1", "--port", ports[0],
         "--data", data, *learner.init_options(), *labels, *options,
     )  # fmt: skip
     genesis = load_genesis(first / "genesis")[0]
@@ -179,7 +179,7 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         limit = [] if is_private else [f"--set=train.max_rounds={rounds}"]
         mesh.wait_until_idle([mesh.node(node, "run", node, *limit) for node in mesh.nodes])
         return
-    mesh.finish([mesh.node(node, "run", node, "--until-done") for node in mesh.nodes[:founders]])
+    mesh.finish([mesh.node(node, "run", node, "--until-done") for node in mesh.nodes[:initial]])
     if not row.joins_late:
         return
     host = mesh.node(first, "run", first)

@@ -98,7 +98,7 @@ class TextClassifier(Encoder):
         _write_lines(path, ({"text": each.input, "label": each.target} for each in examples))
 
 
-class Tagger(Encoder):
+class TokenClassifier(Encoder):
     """IOB tags, read from the first token of each word. An entity counts if it matches exactly."""
 
     auto_model = "AutoModelForTokenClassification"

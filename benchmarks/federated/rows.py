@@ -12,8 +12,8 @@ from benchmarks.federated.pretrained import (
     Chat,
     ImageClassifier,
     Instruction,
-    Tagger,
     TextClassifier,
+    TokenClassifier,
 )
 
 MEMBERS = 4
@@ -71,7 +71,7 @@ NCBI = Workload(
     "NCBI-disease NER (1,200 sentences), MiniLM",
     "ncbi-disease",
     partial(datasets.ncbi_disease, size=1200, spare=400),
-    Tagger(MINILM, epochs=3, batch=16),
+    TokenClassifier(MINILM, epochs=3, batch=16),
     first_rate=1e-3,
     hardest_split=IID,
 )

@@ -24,7 +24,12 @@ from benchmarks.federated.datasets import Example, divided
 from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.learner import IGNORED
 from benchmarks.federated.nodes import run_shoal
-from benchmarks.federated.pretrained import ImageClassifier, Tagger, TextClassifier, entities
+from benchmarks.federated.pretrained import (
+    ImageClassifier,
+    TextClassifier,
+    TokenClassifier,
+    entities,
+)
 from benchmarks.federated.results import Results, key_of
 from benchmarks.federated.rows import Row, Workload
 from benchmarks.federated.table import table
@@ -113,7 +118,7 @@ def test_an_epoch_has_every_example_once_in_batches_of_like_length():
 
 def test_entities_are_matched_as_a_whole(tmp_path):
     assert entities(["B-X", "I-X", "B-X", "O", "I-Y"]) == {("X", 0, 2), ("X", 2, 3), ("Y", 4, 5)}
-    learner = Tagger(str(pretrained(tmp_path, "bert")), 1, 1, ["B-X", "I-X", "O"])
+    learner = TokenClassifier(str(pretrained(tmp_path, "bert")), 1, 1, ["B-X", "I-X", "O"])
     (encoded,) = learner.encode(
         [Example(["red", "tent", "a", "loom"], ["B-X", "I-X", "O", "B-X"], "")]
     )
