@@ -20,7 +20,7 @@ from shoal.compression.frame import (
     pack_frame,
     parse_frame,
 )
-from shoal.compression.layout import Layout, Positions, pieces, spans
+from shoal.compression.layout import CHUNK, Layout, Positions, pieces, spans
 from shoal.compression.streams import (
     bytes_to_gaps,
     codes_to_planes,
@@ -69,19 +69,22 @@ class SparseDelta:
             if vector.device.type != "cpu":
                 import torch
 
-                indices = torch.from_numpy(self.indices).to(vector.device)
+                indices = torch.tensor(self.indices, device=vector.device)
                 values = torch.from_numpy(self.look_up(table)).to(vector.device)
                 vector.index_add_(0, indices, values)
                 return
             vector = vector.numpy()
         # `add.at` blocks all other threads, so each call handles only a small piece.
         for piece, part in self._pieces(table):
-            np.add.at(vector, self.indices[piece], part)
+            if self.kept_per_chunk == CHUNK:
+                vector[piece] += part
+            else:
+                np.add.at(vector, self.indices[piece], part)
 
     def _pieces(self, table: NDArray[Any]) -> Iterator[tuple[slice, NDArray[Any]]]:
         for row, (start, end) in zip(table, spans(self.counts.sum(axis=1)), strict=True):
             for piece in pieces(start, end):
-                yield piece, row.take(self.codes[piece])
+                yield piece, row.take(self.codes[piece], mode="clip")
 
     def scaled(self, scales: NDArray[np.float64]) -> NDArray[np.float32]:
         """What a receiver adds for each code: float32(centroid * scale of its tensor), [T, 4]."""
@@ -95,7 +98,8 @@ class SparseDelta:
 def encode(selection: SparseDelta) -> bytes:
     """Encode a delta as a frame (README.md); the inverse of `decode`."""
     magnitude_plane, sign_plane = codes_to_planes(selection.codes)
-    gaps = compress(gaps_to_bytes(selection.indices))
+    is_dense = selection.kept_per_chunk == CHUNK
+    gaps = compress(bytes(selection.codes.size) if is_dense else gaps_to_bytes(selection.indices))
     magnitudes = compress(magnitude_plane)
     frame = Frame(
         kept_per_chunk=selection.kept_per_chunk,
@@ -127,10 +131,11 @@ def decode(data: bytes, layout: Layout, *, kept_per_chunk: int | None = None) ->
     gaps = decompress(
         frame.body[:magnitudes_start], at_least=kept, at_most=max_gap_bytes(layout, kept)
     )
+    is_dense = kept == layout.total and gaps == bytes(kept)
     delta = SparseDelta(
         layout=layout,
         kept_per_chunk=frame.kept_per_chunk,
-        indices=bytes_to_gaps(gaps, kept, layout.total),
+        indices=layout.positions if is_dense else bytes_to_gaps(gaps, kept, layout.total),
         codes=codes,
         centroids=frame.centroids,
         counts=frame.counts,

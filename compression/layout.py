@@ -92,6 +92,13 @@ class Layout:
         return _read_only(np.append(starts, self.total).astype(np.int64))
 
     @cached_property
+    def positions(self) -> Positions:
+        """Every position of the flat vector, read-only. All dense deltas share this array."""
+        positions = np.arange(self.total, dtype=position_type(self.total))
+        positions.setflags(write=False)
+        return positions
+
+    @cached_property
     def runs(self) -> tuple[Run, ...]:
         """The chunks in order, neighbours of equal size merged, so that a few passes cover all."""
         sizes = np.diff(self.chunk_offsets)

@@ -56,7 +56,20 @@ def select(error: torch.Tensor, layout: Layout, kept_per_chunk: int) -> SparseDe
     assert error.shape == (layout.total,), "the error vector is one flat vector of P values"
     flat = error.detach().contiguous()
     kept_per_tensor = layout.kept_per_tensor(kept_per_chunk)
-    kept = int(kept_per_tensor.sum())
+    if kept_per_chunk == CHUNK:
+        indices, values = layout.positions, flat.cpu().numpy()
+    else:
+        indices, values = _top_k(flat, layout, kept_per_chunk)
+    split = kept_per_chunk > ONE_MAGNITUDE_MAX
+    codes, centroids, counts = _quantise(values, kept_per_tensor, split=split)
+    return SparseDelta(layout, kept_per_chunk, indices, codes, centroids, counts)
+
+
+def _top_k(
+    flat: torch.Tensor, layout: Layout, kept_per_chunk: int
+) -> tuple[Positions, NDArray[np.float32]]:
+    """Return the ascending positions and the values of each chunk's largest magnitudes."""
+    kept = int(layout.kept(kept_per_chunk).sum())
     indices = np.empty(kept, dtype=position_type(layout.total))
     values = np.empty(kept, dtype=np.float32)
     filled = 0
@@ -71,9 +84,7 @@ def select(error: torch.Tensor, layout: Layout, kept_per_chunk: int) -> SparseDe
             pick(block, indices[filled:end].reshape(rows, row_kept), values[filled:end])
             filled = end
     assert filled == kept, "the number of kept values must match the layout"
-    split = kept_per_chunk > ONE_MAGNITUDE_MAX
-    codes, centroids, counts = _quantise(values, kept_per_tensor, split=split)
-    return SparseDelta(layout, kept_per_chunk, indices, codes, centroids, counts)
+    return indices, values
 
 
 class _OnCpu:
