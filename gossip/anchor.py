@@ -95,6 +95,12 @@ class Anchor:
         array: NDArray[np.int32] = self._values.cpu().numpy()
         return array
 
+    @property
+    def trainable(self) -> "Anchor":
+        """The part that deltas change; not a copy."""
+        schema = self.schema.trainable
+        return Anchor(schema, self._values[: schema.layout.total])
+
     @classmethod
     def zeros(cls, schema: ModelSchema) -> "Anchor":
         """An anchor of zeros, in memory."""
@@ -126,13 +132,14 @@ class Anchor:
     def starting_point(
         self, residual: "torch.Tensor", share: float, out: "torch.Tensor | None" = None
     ) -> "torch.Tensor":
-        """The model minus `share` of a node's residual, from which its next round starts.
+        """The trainable weights minus `share` of a node's residual, where its next round starts.
 
-        residual: float32 [P]; the result is as in `to_weights`.
+        residual: float32, of the trainable tensors. The result is as in `to_weights`, except that
+        the frozen part of `out` is not written.
         """
         weights = residual.new_empty(residual.shape) if out is None else out
         values = self.values
-        for run in self.schema.scale_runs:
+        for run in self.schema.trainable.scale_runs:
             for start in range(run.start, run.end, PIECE):
                 part = slice(start, min(start + PIECE, run.end))
                 piece = weights[part].copy_(values[part]).mul_(2.0**-run.fraction_bits)
@@ -171,7 +178,7 @@ class Anchor:
 
     def out_of_range(self) -> bool:
         """Whether any magnitude is above 2^30: a node does not attest such an anchor."""
-        values = self.array
+        values = self.trainable.array
         return int(values.min()) < -MAGNITUDE_MAX or int(values.max()) > MAGNITUDE_MAX
 
     def merkle_leaves(self) -> list[bytes]:
@@ -183,7 +190,7 @@ class Anchor:
         return bind_root(self.schema.digest, self.schema.layout.total, self.merkle_leaves())
 
     def _add(self, delta: SparseDelta, table: NDArray[np.int32]) -> None:
-        assert delta.layout.sizes == self.schema.layout.sizes, "the delta belongs to another model"
+        assert delta.layout == self.schema.trainable.layout, "the delta belongs to another model"
         assert table.dtype == np.int32, (
             "increments must be int32, so that sums wrap identically on every node"
         )

@@ -80,11 +80,18 @@ class TensorSchema:
 
 @dataclass(frozen=True)
 class ModelSchema:
-    """All tensors of the model, in the order of the flat vector."""
+    """All tensors of the model, in the order of the flat vector.
+
+    frozen: the number of tensors at the end that no delta changes. They are part of the anchor, so
+    that a checkpoint is a complete model, but not of deltas, residuals or aggregation parameters.
+    """
 
     tensors: tuple[TensorSchema, ...]
+    frozen: int = 0
 
     def __post_init__(self) -> None:
+        if type(self.frozen) is not int or not 0 <= self.frozen < max(1, len(self.tensors)):
+            raise GossipError("bad-schema", "the number of frozen tensors is out of range")
         if not 1 <= len(self.tensors) <= TENSORS_MAX:
             raise GossipError(
                 "bad-schema",
@@ -96,6 +103,11 @@ class ModelSchema:
             raise GossipError(
                 "bad-schema", f"the model has more than {PARAMETERS_MAX:,} parameters"
             )
+
+    @cached_property
+    def trainable(self) -> "ModelSchema":
+        """The tensors that deltas change, which are at the start of the flat vector."""
+        return ModelSchema(self.tensors[: -self.frozen]) if self.frozen else self
 
     @cached_property
     def layout(self) -> Layout:

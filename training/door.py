@@ -6,7 +6,7 @@ first message. The program only ever replies, so one side uses the file at a tim
 
 | the node sends | the program replies |
 |---|---|
-| `hello`: `tensors` (their names and shapes, in the order of the file) | |
+| `hello`: `tensors` (names and shapes in file order), `frozen` (how many at the end) | |
 | `train`: `steps` | `trained`: `steps`, `examples`, `loss`, `metrics`; weights in the file |
 | `refused`: `why` the weights were rejected; followed by `train` | |
 | `measure` | `measured`: `values` by name, or {} if it does not evaluate |
@@ -50,9 +50,10 @@ def reachable(directory: Path) -> tuple[str, int]:
 class Door:
     """The node's side of the socket. A background thread accepts one program at a time."""
 
-    def __init__(self, directory: Path, tensors: Tensors, values: int) -> None:
+    def __init__(self, directory: Path, tensors: Tensors, values: int, frozen: int = 0) -> None:
         """`values` is the total number of float32 weights. Replaces an existing socket."""
-        self._greeting = {"word": "hello", "tensors": [[name, list(s)] for name, s in tensors]}
+        shapes = [[name, list(shape)] for name, shape in tensors]
+        self._greeting = {"word": "hello", "tensors": shapes, "frozen": frozen}
         shared = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
         self._file = tempfile.TemporaryFile(prefix="shoal-", dir=shared)  # noqa: SIM115
         self._file.truncate(4 * values)

@@ -130,6 +130,17 @@ class FlatModel:
         """The names of the tensors that are in the vector without being trained."""
         return getattr(getattr(module, "config", None), KEPT_TENSORS, [])
 
+    @property
+    def frozen_tensors(self) -> int:
+        """The number of tensors at the end of the vector that are left out of deltas."""
+        return 0
+
+    @cached_property
+    def delta_size(self) -> int:
+        """The number of values at the start of the vector that deltas change."""
+        shared = self._named[: len(self._named) - self.frozen_tensors]
+        return sum(tensor.numel() for _, tensor in shared)
+
     def names_and_shapes(self) -> list[tuple[str, tuple[int, ...]]]:
         """Return name and shape of each tensor, in the order of `flat`."""
         return [(name, tuple(tensor.shape)) for name, tensor in self._named]
@@ -249,14 +260,18 @@ class FlatModel:
             return nullcontext()
         return torch.autocast(self.device.type, torch.bfloat16)
 
+    @property
+    def is_faster_in_bfloat16(self) -> bool:
+        """Whether the device is a CPU on which bfloat16 products speed up this model."""
+        is_wide = getattr(text_config(self.module), "hidden_size", 0) >= BFLOAT16_WIDTH
+        return self.device.type == "cpu" and is_wide and multiplies_bfloat16(self.device)
+
     def use_bfloat16_if_faster(self) -> None:
         """Train adapters with bfloat16 products on a CPU that has instructions for them.
 
         The adapters, their gradients and the optimiser's state stay in float32.
         """
-        width = getattr(text_config(self.module), "hidden_size", 0)
-        is_faster = width >= BFLOAT16_WIDTH and multiplies_bfloat16(self.device)
-        if self.device.type != "cpu" or not is_held(self.module) or not is_faster:
+        if not is_held(self.module) or not self.is_faster_in_bfloat16:
             return
         self.in_bfloat16 = True
         for each in self.module.modules():
@@ -391,12 +406,13 @@ class FlatModel:
     @contextmanager
     def holding(self, weights: torch.Tensor) -> Iterator[None]:
         """Temporarily exchange the parameters with `weights` [P], in evaluation mode."""
-        exchange(self.flat, weights)
+        own = self.flat[: len(weights)]
+        exchange(own, weights)
         self.module.eval()
         try:
             yield
         finally:
-            exchange(self.flat, weights)
+            exchange(own, weights)
             self.module.train()
 
 

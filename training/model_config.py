@@ -9,8 +9,9 @@ MASKED_SUFFIX = "ForMaskedLM"
 BY_PROGRAMS = "shoal_by_programs"
 # Holds the name of the built-in task (kinds/), if the model is not a language model.
 KIND = "shoal_kind"
-# Marks a mesh that fine-tunes a pretrained causal model in shuffled epochs (shuffled_epochs.py),
-# with the run length and the defaults that go with them. Older meshes lack it and keep their rules.
+# Marks a mesh that fine-tunes a pretrained model in shuffled epochs (shuffled_epochs.py and
+# kinds/shuffled_examples.py), with the run length and the defaults that go with them. Older meshes
+# lack it and keep their rules.
 BY_EPOCHS = "shoal_by_epochs"
 # Keys that make transformers load code or kernels, such as attn_implementation.
 # cache_implementation only selects one of its own classes.

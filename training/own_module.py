@@ -13,12 +13,13 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import distributed
+from torch.utils.hooks import RemovableHandle
 
 from shoal.training.flat_model import ADAPTER_PART, name_in_files
 from shoal.training.model_config import is_statistic
@@ -80,6 +81,7 @@ class ModuleTraining:
             for layer in module.modules()
             if not frozen.isdisjoint(map(id, layer.buffers(recurse=False)))
         ]
+        self._hooks += self._freeze(self._same_for_all(self._mesh and self._mesh.frozen))
         self.steps = 1
         """The number of local steps between two exchanges with the node."""
         self.done = False
@@ -144,6 +146,21 @@ class ModuleTraining:
         losses = self._said or self._seen
         count = self._made if self._in_parts and not self._said else len(losses)
         return float(torch.stack(losses).float().sum()) / count if losses else None
+
+    def _freeze(self, names: list[str]) -> list[RemovableHandle]:
+        """Zero the gradients of tensors that the mesh keeps frozen but the module would train.
+
+        Changing `requires_grad` instead would break a module that DDP has already wrapped.
+        """
+        trained = [name for name in names if self._tensors[name].requires_grad]
+        if trained:
+            log.warning(
+                "the mesh keeps %d of the module's trainable tensors frozen, such as %s, so they "
+                "are not trained; call requires_grad_(False) on them to save time",
+                len(trained),
+                trained[0],
+            )
+        return [cast(Any, self._tensors[name]).register_hook(torch.zeros_like) for name in trained]
 
     def _shared(self) -> dict[str, torch.Tensor]:
         return {} if self._mesh is None else _as_tensors(self._mesh.shared)

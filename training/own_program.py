@@ -67,6 +67,8 @@ class ArrayTraining:
         self._memory: mmap.mmap | None = None
         # The weights in shared memory, by name.
         self.shared: dict[str, NDArray[np.float32]] = {}
+        # The tensors that the mesh does not train. The node discards changes to them.
+        self.frozen: list[str] = []
         # Whether `shared` holds weights to train. If not, the node may be using that memory.
         self.has_weights = False
         self._connect()
@@ -220,6 +222,7 @@ class ArrayTraining:
             end = start + int(np.prod(shape, dtype=np.int64))
             self.shared[name] = values[start:end].reshape(shape)
             start = end
+        self.frozen = [*self.shared][len(self.shared) - greeting.get("frozen", 0) :]
         return None
 
 

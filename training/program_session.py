@@ -34,6 +34,8 @@ class ProgramConfig:
     # Tokens counted per example, and the default number of examples per step.
     example_tokens: int
     batch: int
+    # The number of tensors at the end that the mesh does not train.
+    frozen: int = 0
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:
@@ -51,7 +53,7 @@ class ProgramSession:
         self._tell = tell
         self._sizes = [math.prod(shape) for _, shape in config.tensors]
         self.parameters = sum(self._sizes)
-        self._door = Door(config.directory, config.tensors, self.parameters)
+        self._door = Door(config.directory, config.tensors, self.parameters, config.frozen)
         self._shared = torch.frombuffer(self._door.weights, dtype=torch.float32)
         self._progress = Progress(torch.zeros(self.parameters))
         # Whether the program currently holds the weights and cannot answer requests.

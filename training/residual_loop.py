@@ -33,9 +33,9 @@ class ResidualLoop(CommandLoop):
     ) -> None:
         super().__init__(session, vectors, inbox, outbox)
         device = session.model.device
-        shapes = (shape for _, shape in session.model.names_and_shapes())
-        self._layout = Layout(tuple(math.prod(shape) for shape in shapes))
-        self._residual = Residual(torch.zeros(session.parameters, device=device), beta=1.0)
+        sizes = [math.prod(shape) for _, shape in session.model.names_and_shapes()]
+        self._layout = Layout(tuple(sizes[: len(sizes) - session.model.frozen_tensors]))
+        self._residual = Residual(torch.zeros(self._layout.total, device=device), beta=1.0)
         # The share of the residual that is applied to starting points.
         self._start_share = 0.0
         self._has_start = False
@@ -98,7 +98,8 @@ class ResidualLoop(CommandLoop):
 
     def _put_back(self) -> Callable[[], None]:
         """Add a dense vector of expired deltas back to the residual."""
-        self._residual.error.add_(self._vectors[WEIGHTS_IN].to(self._residual.error.device))
+        expired = self._vectors[WEIGHTS_IN][: self._layout.total]
+        self._residual.error.add_(expired.to(self._residual.error.device))
         self._vectors.forget(WEIGHTS_IN)
         return partial(self._outbox.send, "rebased")
 
@@ -114,8 +115,10 @@ class ResidualLoop(CommandLoop):
             self._has_start = True
 
     def _prepare_start(self, round: int | None, slot: int, keep: bool) -> Callable[[], None]:
-        weights = self._vectors[slot].to(self._residual.error.device, copy=True)
-        weights.sub_(self._residual.error, alpha=self._start_share)
+        # Only the first starting point has the frozen tensors.
+        size = self._layout.total if self._has_start else None
+        weights = self._vectors[slot][:size].to(self._residual.error.device, copy=True)
+        weights[: self._layout.total].sub_(self._residual.error, alpha=self._start_share)
         if not keep:
             self._vectors.forget(slot)
 

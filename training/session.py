@@ -27,6 +27,7 @@ from shoal.training.installed_tasks import installed_task
 from shoal.training.kinds.examples import described
 from shoal.training.kinds.kind_task import KindModel, KindTask
 from shoal.training.kinds.kinds import kind_of
+from shoal.training.kinds.shuffled_examples import ShuffledExamples
 from shoal.training.local_steps import LocalTrainer, Schedule
 from shoal.training.lora import Lora, require_base
 from shoal.training.lower_layers import LowerLayers
@@ -348,7 +349,7 @@ class TrainingSession:
             if isinstance(self._source, Examples):
                 self._source = replace(self._source, rank=rank, processes=config.processes)
         self.model = fresh_model(config, config.seed, pick_device(device))
-        if config.privacy is None and isinstance(self._source, Corpus):
+        if config.privacy is None:
             self.model.use_bfloat16_if_faster()
         if config.attention != "auto":
             attend_by(self.model.module, config.attention)
@@ -376,7 +377,8 @@ class TrainingSession:
             warmup_tokens=config.warmup_tokens,
             schedule_tokens=config.schedule_tokens,
         )
-        self._progress = Progress(self.model.flat)
+        self._progress = Progress(self.model.flat[: self.model.delta_size])
+        self._has_frozen_weights = False
         self._leader: Leader | None = None
         self._moved = False
         # Each example of a task counts as one token.
@@ -401,7 +403,7 @@ class TrainingSession:
             self.model,
             epochs or self._source,
             schedule,
-            batch=config.batch if epochs is None else epochs.sequences,
+            batch=epochs.sequences if isinstance(epochs, ShuffledEpochs) else config.batch,
             sequence=sequence,
             # A task's batches cannot be divided.
             micro_batch=config.micro_batch if isinstance(self._source, Corpus) else 0,
@@ -410,11 +412,13 @@ class TrainingSession:
             seed=config.seed,
         )
 
-    def _shuffled_epochs(self) -> ShuffledEpochs | None:
+    def _shuffled_epochs(self) -> ShuffledEpochs | ShuffledExamples | None:
         """Return the training data in shuffled epochs, or None to sample it with replacement."""
         source = self._source
-        if not is_by_epochs(self._config.model) or not isinstance(self._text, Corpus):
+        if not is_by_epochs(self._config.model):
             return None
+        if isinstance(source, Examples):
+            return ShuffledExamples(source)
         assert isinstance(source, Corpus), "a partition of a corpus is a corpus"
         # Replay is mixed in by chance, at a fixed rate.
         if source.marks is None or self.rehearsal or len(self._text.train) > CORPUS_TOKENS_MAX:
@@ -548,9 +552,15 @@ class TrainingSession:
         return load(source, self.tokenizer, cache=self._config.cache, one_stream=masked)
 
     def rebase(self, weights: torch.Tensor, newer: Sequence[torch.Tensor] = ()) -> None:
-        """Move to a new starting point, as in `Progress.rebase`."""
-        self._moved = True
-        self._progress.rebase(weights, newer)
+        """Move to a new starting point, as in `Progress.rebase`.
+
+        The frozen tensors are taken from the first starting point only.
+        """
+        size = self.model.delta_size
+        if not self._has_frozen_weights:
+            self.model.flat[size:] = weights[size:]
+        self._moved = self._has_frozen_weights = True
+        self._progress.rebase(weights[:size], [delta[:size] for delta in newer])
 
     def run_round(
         self, order: RoundOrder, delta: torch.Tensor, before_step: Callable[[], None]
@@ -567,6 +577,7 @@ class TrainingSession:
         spending = None
         if isinstance(self._trainer, PrivateTrainer):
             spending = self._trainer.spend(order.steps)
+        delta = delta[: self.model.delta_size]
         self._progress.begin(delta)
         total = torch.zeros((), device=self.model.device)
         for step in range(order.steps):
@@ -655,11 +666,12 @@ class TrainingSession:
         model needs no memory for another copy.
         """
         gradient = self.model.gradient
-        free = gradient.device.type == "cpu" and len(gradient) == self.model.size
-        weights = gradient if free else torch.empty(self.model.size)
+        size = self.model.delta_size if self._has_frozen_weights else self.model.size
+        free = gradient.device.type == "cpu" and len(gradient) == size
+        weights = gradient if free else torch.empty(size)
         try:
             if path is None:
-                weights.copy_(self.model.flat)
+                weights.copy_(self.model.flat[:size])
             else:
                 read_checkpoint(path, weights)
             yield weights

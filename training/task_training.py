@@ -45,6 +45,9 @@ class TaskModel(FlatModel):
         _require_shared(module)
         return [name for name, each in module.named_parameters() if not each.requires_grad]
 
+    def use_bfloat16_if_faster(self) -> None:
+        """Do nothing, because a user's module may not work in bfloat16 on a CPU."""
+
     def loss(
         self,
         windows: Any,
@@ -100,6 +103,11 @@ class Examples:
         del sequence
         with blaming(type(self.task).__name__):
             numbers = self.task.choose(len(self.train), Cursor(seed, round, step), batch)
+        return self.training_batch(numbers)
+
+    def training_batch(self, numbers: Sequence[int]) -> Any:
+        """Return this rank's share of the training examples with these indices, collated."""
+        with blaming(type(self.task).__name__):
             return self._collated(self.train, numbers[self.rank :: self.processes])
 
     def measured_count(self, batches: int, batch: int) -> int:

@@ -92,7 +92,7 @@ def apply(anchor: Anchor, step: Step) -> None:
     assert np.shares_memory(anchor.array, anchor.array), (
         "the anchor must be on the CPU, or `array` is a copy"
     )
-    schema = anchor.schema
+    schema = anchor.schema.trainable
     count = len(step.members)
     most = LEVEL_MAX * count
     possible = np.arange(-most, most + 1)

@@ -7,7 +7,7 @@ Sums of integers can be undone exactly, so the result of a cut is a copy of the 
 the deltas that the cut leaves out; usually there are none. rule.py documents the methods.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -73,11 +73,13 @@ def weigh(
 
 @dataclass
 class ClearRule:
-    """sampled: measure the gain and trust of a large model on a sample of its parameters."""
+    """schema: the trainable tensors. sampled: measure the gain and trust on a sample of them, with
+    about `sample_size` parameters; None is the default of weighting/sample.py."""
 
     schema: ModelSchema
     verify: Verify
     sampled: bool = False
+    sample_size: int | None = None
     is_sparse = True
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -107,7 +109,8 @@ class ClearRule:
 
     def terms_after(self, base: Heights, cut: Deltas, roster: Roster) -> DeltaTerms:
         schema = self.schema
-        sample = Sample(schema, (delta.header.id for delta in cut)) if self.sampled else None
+        ids = (delta.header.id for delta in cut)
+        sample = Sample(schema, ids, self.sample_size) if self.sampled else None
         held, parts = _Held(sample), []
         for delta in cut:
             terms = base.terms(delta.header.height)
@@ -158,6 +161,13 @@ class ClearTally:
     me: bytes
     index: DeltaIndex
     live: Anchor
+    cuts_freely = True
+
+    def updates(self) -> Sequence[DeltaHeader]:
+        return self.index.pending()
+
+    def is_applied(self) -> bool:
+        return True
 
     def add(self, opened: Opened) -> list[Change]:
         self.live.apply(opened.sparse, opened.increments)

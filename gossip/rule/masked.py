@@ -7,7 +7,7 @@ A checkpoint unmasks the updates in the previous checkpoint, which were masked w
 one before that. rule.py documents the methods.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 from shoal.compression.codec import SparseDelta
@@ -132,6 +132,9 @@ class MaskedRule:
 class MaskedTally:
     """The live anchor, which includes a round's sum as soon as the pending keys unmask it."""
 
+    # A cut before all updates have arrived would leave the round with too few to unmask.
+    cuts_freely = False
+
     def __init__(self, rule: MaskedRule, index: DeltaIndex, committed: Anchor) -> None:
         self.rule, self.index = rule, index
         self.begin(committed, (), None)
@@ -145,6 +148,16 @@ class MaskedTally:
         self._step: Step | None = None
         # The terms of this tally's height, which lags behind the index while a cut is committed.
         self.terms = self.index.terms(self.index.height)
+
+    def updates(self) -> Sequence[DeltaHeader]:
+        # A copy, since another thread may add to them.
+        messages = [*self._messages.values()]
+        current = (each for each in messages if each[0].height == self.index.height)
+        return [header for header, message in current if not isinstance(message, Keys)]
+
+    def is_applied(self) -> bool:
+        is_current = self.terms.height == self.index.height
+        return is_current and not any(each.counts for each in self.opening)
 
     def add(self, opened: Opened) -> list[Change]:
         self._messages[opened[0].id] = opened

@@ -162,6 +162,14 @@ class Tally(Protocol):
     """
 
     live: Anchor
+    # Whether a checkpoint may be cut at any time, rather than only when `why_due` says so.
+    cuts_freely: bool
+
+    def updates(self) -> Sequence[DeltaHeader]:
+        """The pending deltas that contain training, as opposed to keys."""
+
+    def is_applied(self) -> bool:
+        """Whether the committed anchor includes all updates that checkpoints have counted."""
 
     def add(self, opened: Any) -> list[Change]:
         """Add a delta that has become pending."""

@@ -20,6 +20,7 @@ from shoal.gossip.masking import step as sums
 from shoal.gossip.masking.member import Masker
 from shoal.gossip.masking.messages import RoundIntent
 from shoal.gossip.masking.ring import Levels
+from shoal.gossip.masking.round import Round
 from shoal.gossip.rule.masked import MaskedTally
 from shoal.gossip.rule.rule import Change, Expired, Summed, Tally
 from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales
@@ -68,6 +69,9 @@ class Sender(Protocol):
     def next_delta(self, terms: DeltaTerms) -> Draft | None:
         """The next delta, if it is time for one. Raises NonFiniteError."""
 
+    def can_send(self, terms: DeltaTerms) -> bool:
+        """Whether `next_delta` would return a delta."""
+
     def on_change(self, change: Change) -> bool:
         """Handle a change of the live anchor; returns whether training should restart from it."""
 
@@ -90,7 +94,7 @@ def sender_of(tally: Tally, member: Masker, made: int) -> Sender:
 
 def _zeros(tally: Tally) -> torch.Tensor:
     """A zero vector whose memory is allocated lazily, where it is first written."""
-    return torch.from_numpy(np.zeros(tally.live.schema.layout.total, dtype=np.float32))
+    return torch.from_numpy(np.zeros(tally.live.schema.trainable.layout.total, dtype=np.float32))
 
 
 class ClearSender:
@@ -107,8 +111,11 @@ class ClearSender:
         self.local_update, self._steps, self._tokens = delta, steps, tokens
 
     def next_delta(self, terms: DeltaTerms) -> Draft:
-        kept = sparsify(self.residual, terms, self._tally.live.schema.layout, self._steps)
+        kept = sparsify(self.residual, terms, self._tally.live.schema.trainable.layout, self._steps)
         return Draft(encode(kept), terms.height, self._steps, self._tokens, kept)
+
+    def can_send(self, terms: DeltaTerms) -> bool:
+        return True
 
     def on_change(self, change: Change) -> bool:
         if isinstance(change, Expired):
@@ -145,11 +152,20 @@ class MaskedSender:
         self.local_update.add_(delta)
         self._steps, self._tokens = self._steps + steps, self._tokens + tokens
 
-    def next_delta(self, terms: DeltaTerms) -> Draft | None:
+    def _open_round(self, terms: DeltaTerms) -> Round | None:
+        """Return the round to which this member can contribute now."""
         begun = next(filter(self.member.is_able, self._tally.begun), None)
         if begun is None or begun.height != terms.height or self._tally.awaits(self.member.me):
             return None
-        quantized = sums.quantize(self.residual.error, self._tally.live.schema)
+        return begun
+
+    def can_send(self, terms: DeltaTerms) -> bool:
+        return self._open_round(terms) is not None
+
+    def next_delta(self, terms: DeltaTerms) -> Draft | None:
+        if (begun := self._open_round(terms)) is None:
+            return None
+        quantized = sums.quantize(self.residual.error, self._tally.live.schema.trainable)
         self._sent_levels[begun.height] = quantized.levels
         for old in sorted(self._sent_levels)[:-SENT_LEVELS_KEPT]:
             del self._sent_levels[old]
@@ -160,7 +176,7 @@ class MaskedSender:
 
     def on_change(self, change: Change) -> bool:
         assert isinstance(change, Summed), "only sums change the anchor under secure aggregation"
-        levels, schema = self._sent_levels.get(change.height), self._tally.live.schema
+        levels, schema = self._sent_levels.get(change.height), self._tally.live.schema.trainable
         if levels is not None and self.member.me in change.step.members:
             sums.take_out(self.residual.error, levels, change.step, schema, change.sign)
         return True

@@ -15,6 +15,8 @@ from shoal.gossip.schema import ModelSchema, TensorSchema
 
 # The approximate number of parameters in a sample. Smaller models are measured in full.
 PARAMETERS = 1 << 23
+# The same for built-in tasks. Their deltas are dense, so fewer parameters give as many values.
+DENSE_PARAMETERS = 1 << 17
 DOMAIN = b"SHOAL-SAMPLE\x01"
 _DRAWS = 1 << 16
 
@@ -22,14 +24,14 @@ _DRAWS = 1 << 16
 class Sample:
     """The sample for one cut. `schema` describes it as a model."""
 
-    def __init__(self, schema: ModelSchema, ids: Iterable[bytes]) -> None:
-        """ids: the ids of the deltas in the cut, in any order."""
+    def __init__(self, schema: ModelSchema, ids: Iterable[bytes], size: int | None = None) -> None:
+        """ids: the ids of the deltas in the cut, in any order. size: replaces PARAMETERS."""
         layout = schema.layout
         self._layout = layout
         drawn = hashlib.shake_256(DOMAIN + b"".join(sorted(ids))).digest(
             2 * (len(layout.chunk_offsets) - 1)
         )
-        self._chosen = np.frombuffer(drawn, ">u2") < _DRAWS * PARAMETERS // layout.total
+        self._chosen = np.frombuffer(drawn, ">u2") < _DRAWS * (size or PARAMETERS) // layout.total
         self._chosen[layout.tensor_chunks[:-1]] = True
         sizes = np.diff(layout.chunk_offsets) * self._chosen
         # How far each chunk moves.
@@ -45,8 +47,9 @@ class Sample:
     def of(self, delta: SparseDelta) -> SparseDelta:
         """Return what a delta changes in the sample."""
         kept = self._layout.kept(delta.kept_per_chunk)
-        inside = np.repeat(self._chosen, kept)
+        skipped = np.cumsum(kept * ~self._chosen)
         kept *= self._chosen
+        inside = np.arange(kept.sum()) + np.repeat(skipped, kept)
         codes = delta.codes[inside]
         per_tensor = np.add.reduceat(kept, self._layout.tensor_chunks[:-1])
         return SparseDelta(

@@ -310,6 +310,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
     return {
         "directory": str(settings.node.directory),
         "tensors": [[each.name, each.shape] for each in genesis.schema.tensors],
+        "frozen": genesis.schema.frozen,
         # The size of the program's data is unknown, so assume the median of the initial members.
         "shard_tokens": median_low(
             initial_member.shard_tokens for initial_member in genesis.initial_members

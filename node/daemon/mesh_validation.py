@@ -159,12 +159,12 @@ class MeshValidation:
     def _last_height(self) -> int:
         """Return the height of the run's last checkpoint, or 0 while training goes on."""
         state, model = self._state, self._state.model
-        is_done = 0 < state.run_tokens() <= model.terms.tokens
+        is_done = state.run_tokens() > 0 and model.has_committed(state.run_tokens())
         # A private run has no agreed end. Each member stops when its budget or rounds are used up.
         is_spent = not self._shares and state.facts.state == "finished"
         # A user program may leave in the middle of a round.
         is_training = state.facts.state == "training" and not state.awaits_program
-        if not (is_done or is_spent) or is_training or model.index.pending():
+        if not (is_done or is_spent) or is_training or model.tally.updates():
             return 0
         return model.height if self._directory(model.height).is_dir() else 0
 

@@ -70,7 +70,6 @@ from shoal.node.storage.database import Database
 from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.telemetry.run_events import Rows
-from shoal.training.privacy.privacy import SHARD_TOKENS
 from shoal.training.shared_text import PRIVATE
 
 log = structlog.get_logger()
@@ -250,7 +249,9 @@ class Node:
                 told=self._configured_peers,
             ),
             self._join_and_train(trainer),
-            self.publisher.send_keys(trains=self._settings.train.enabled),
+            self.publisher.send_keys(
+                trains=self._settings.train.enabled, length=self.state.run_tokens
+            ),
             watch_neighbours(self.state),
             log_state(self.status),
         ]
@@ -288,7 +289,10 @@ class Node:
                 replica=self._replica,
                 height=lambda: self._model.height,
                 shard_tokens=lambda: (
-                    SHARD_TOKENS if self._genesis.privacy else self.state.shard_tokens
+                    # In a private mesh, all members announce the same size.
+                    self._genesis.initial_members[0].shard_tokens
+                    if self._genesis.privacy
+                    else self.state.shard_tokens
                 ),
                 shares_text=trainer is not None and trainer.shares_text,
                 submit=self.driver.submit,

@@ -28,10 +28,11 @@ class InNode:
         """
         sender = self._sender
         sender.residual.beta = self._model.mesh_now.beta
+        delta = self._trainer.delta_slot(result.round)[: len(sender.residual.error)]
 
         def work() -> Draft | None:
             with stages("residual"):
-                sender.absorb(self._trainer.delta_slot(result.round), result.steps, result.tokens)
+                sender.absorb(delta, result.steps, result.tokens)
             with stages("compress"):
                 draft = None if terms is None else sender.next_delta(terms)
             self.norm = float(sender.residual.error.norm())
@@ -77,7 +78,8 @@ class InTrainer:
 
         def work() -> Draft:
             with stages("compress"):
-                kept = self._trainer.sparse_delta(self._model.schema.layout, terms.kept_per_chunk)
+                layout = self._model.schema.trainable.layout
+                kept = self._trainer.sparse_delta(layout, terms.kept_per_chunk)
                 return Draft(encode(kept), terms.height, result.steps, result.tokens, kept)
 
         return await self._model.compute(work)
@@ -90,7 +92,8 @@ class InTrainer:
 
     def write_start(self, slot: torch.Tensor) -> None:
         """Write only the live anchor. The trainer subtracts its share of the residual itself."""
-        self._model.live.to_weights(out=slot)
+        trainable = self._model.live.trainable
+        trainable.to_weights(out=slot[: trainable.schema.layout.total])
 
     async def clear(self) -> None:
         self._trainer.clear_residual()

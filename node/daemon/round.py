@@ -117,13 +117,19 @@ class Publisher:
         with stages("publish"):
             await self.model.add(delta, own=True, sparse=draft.sparse)
 
-    async def send_keys(self, *, trains: bool) -> None:
-        """Publish secure-aggregation keys after each checkpoint, if required, until cancelled."""
+    async def send_keys(self, *, trains: bool, length: Callable[[], int]) -> None:
+        """Publish secure-aggregation keys after each checkpoint, if required, until cancelled.
+
+        `length` returns the tokens after which the run ends, or 0.
+        """
         await self.certain.wait()
         while True:
             while not self.sender.owes_keys():
                 await self.model.wait_for_change()
-            still_training = trains and not self.facts.state.startswith(("finished", "failed"))
+            is_over = (
+                self.model.terms.tokens >= length() if length() else self.facts.state == "finished"
+            )
+            still_training = trains and not is_over and not self.facts.state.startswith("failed")
             try:
                 if draft := await self.model.compute(
                     partial(self.sender.keys, trains=still_training)
@@ -180,6 +186,7 @@ class RoundLoop:
         # The newest round whose delta is included in the anchor and the residual.
         self._accounted = 0
         self._in_flight = 0
+        self._is_first_start = True
         self.facts = publisher.facts
         place = InTrainer if trainer.ready.get("has_residual") else InNode
         self._residual = place(self._sender, model, trainer)
@@ -206,8 +213,8 @@ class RoundLoop:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._publisher.certain.wait(), CERTAIN_S)
         while self._rounds_published < (self._max_rounds or math.inf):
-            if not self._in_flight:
-                await self._idle()
+            while not self._in_flight:
+                await (self._idle() if self._run_is_complete else self._wait_for_turn())
             result = await self._next_result()
             if result is None:
                 # The remaining privacy budget does not cover a round.
@@ -231,7 +238,7 @@ class RoundLoop:
 
     async def _publish(self, result: RoundResult, stages: Stages) -> int:
         """Add a round to the residual and publish the compressed update; returns its size."""
-        facts, size = self.facts, self._model.schema.layout.total
+        facts, size = self.facts, self._model.schema.trainable.layout.total
         terms = None if self._is_held_back() else self._model.terms
         try:
             draft = await self._residual.next_delta(result, terms, stages)
@@ -285,10 +292,7 @@ class RoundLoop:
         """Idle until the run is extended, then resume from the mesh's current weights."""
         await self._finish()
         while self._run_is_complete:
-            # A new member triggers a checkpoint, but new parameters do not, so poll as well.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_FOR_TEXT_S):
-                    await self._model.wait_for_change()
+            await self._wait_for_change()
         facts = self.facts
         facts.state = "training"
         facts.began_at += asyncio.get_running_loop().time() - facts.ended_at
@@ -296,6 +300,34 @@ class RoundLoop:
         log.info("training.resumed", tokens=self._model.tokens, of=self._length())
         await self._start_from_anchor()
         self._order_rounds()
+
+    async def _wait_for_turn(self) -> None:
+        """Wait until the last sum is unmasked, then start a round from the new weights."""
+        while not (self._may_train or self._run_is_complete):
+            await self._wait_for_change()
+        await self._start_from_anchor()
+        self._order_rounds()
+
+    async def _wait_for_change(self) -> None:
+        # A new member triggers a checkpoint, but new parameters do not, so poll as well.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LOOK_FOR_TEXT_S):
+                await self._model.wait_for_change()
+
+    @property
+    def _is_synchronous(self) -> bool:
+        """Whether each round waits for the sum of the previous one.
+
+        A finite run with secure aggregation does. Otherwise the number of local steps in an update,
+        and with it the final accuracy, would depend on how long checkpoints take.
+        """
+        return not self._sender.starts_each_round and self._length() > 0
+
+    @property
+    def _may_train(self) -> bool:
+        if self._is_synchronous:
+            return not self._in_flight and self._sender.can_send(self._model.terms)
+        return self._in_flight < ROUNDS_IN_FLIGHT
 
     @property
     def _run_is_complete(self) -> bool:
@@ -364,6 +396,8 @@ class RoundLoop:
 
         def keep() -> torch.Tensor | None:
             delta = self._sender.local_update
+            if len(delta) < len(start):
+                delta = torch.nn.functional.pad(delta, (0, len(start) - len(delta)))
             if self._own.wanted:
                 self._own.add(start, delta)
             if wants_snapshot:
@@ -391,9 +425,16 @@ class RoundLoop:
         """
         slot = await self._trainer.weights_slot(None if self._keeps_starts else used)
         self._peer_updates.clear()
+        # The training process takes the frozen weights from its first starting point and keeps
+        # them. A user program may have overwritten them.
+        is_program = self._trainer.ready.get("is_program")
+        with_frozen = self._is_first_start or self._keeps_starts or is_program
+        self._is_first_start = False
 
         def fill() -> float:
             began = time.perf_counter()
+            if with_frozen and self._model.schema.frozen:
+                self._model.live.to_weights(out=slot)
             self._residual.write_start(slot)
             return time.perf_counter() - began
 
@@ -408,12 +449,14 @@ class RoundLoop:
     @property
     def _tokens_soon(self) -> int:
         """The mesh's total tokens after the rounds in flight, if all members are equally fast."""
+        if self._is_synchronous:
+            return self._model.terms.tokens
         steps = self._in_flight * self._model.mesh_now.local_steps
         return self._model.tokens + steps * self._step_tokens_of_all
 
     def _order_rounds(self) -> None:
         """Keep the training process busy: one round runs while the next is queued."""
-        while self._in_flight < ROUNDS_IN_FLIGHT and not self._run_is_complete:
+        while self._may_train and not self._run_is_complete:
             if self._max_rounds and self._rounds_published + self._in_flight >= self._max_rounds:
                 return
             self._order_round()

@@ -131,7 +131,11 @@ class SharedModel:
     @property
     def tokens(self) -> int:
         """Tokens that all members have trained the live anchor on."""
-        return self.terms.tokens + sum(header.tokens for header in self.index.pending())
+        return self.terms.tokens + sum(header.tokens for header in self.tally.updates())
+
+    def has_committed(self, tokens: int) -> bool:
+        """Whether the newest checkpoint has been trained on at least this many tokens."""
+        return self.terms.tokens >= tokens and self.tally.is_applied()
 
     @property
     def mesh_now(self) -> MeshParameters:

@@ -153,7 +153,7 @@ class SpotChecks:
             self._rest_until = max(self._rest_until, now) + SPOT_CHECK_REST * found.seconds
             return found.losses
 
-        schema, start = cut.after.schema, cut.before.anchor
+        schema, start = cut.after.schema.trainable, cut.before.anchor
         cut_deltas = await self._model.compute(
             lambda: [read(delta, schema, cut.before.settled) for delta in deltas]
         )

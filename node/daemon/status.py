@@ -282,7 +282,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
     return inspect_pb2.Run(
         tokens=min(tokens, length),
         length=length,
-        done=model.terms.tokens >= length,
+        done=model.has_committed(length),
         rounds=rounds,
         seconds_left=left_s,
         checkpoint_seconds=soon_s,
@@ -306,8 +306,10 @@ def _privacy(state: NodeState) -> inspect_pb2.Privacy | None:
 
 def _gossip(state: NodeState) -> inspect_pb2.Gossip:
     facts, terms = state.facts, state.model.terms
+    # The keys that follow the last checkpoint of a run need no further checkpoint.
+    is_done = state.run_tokens() > 0 and state.model.has_committed(state.run_tokens())
     return inspect_pb2.Gossip(
-        pending_deltas=len(state.model.index.pending()),
+        pending_deltas=len(state.model.tally.updates() if is_done else state.model.index.pending()),
         missing_deltas=state.member.exchange.missing,
         applied_deltas=state.model.applied,
         late_deltas=state.model.late,

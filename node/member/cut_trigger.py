@@ -59,13 +59,14 @@ def watch_for_cuts(
         quiet_s = max(QUIET_S, 4 * training.round_s)
         quiet = quiet_s if now - since > quiet_s else None
         why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
-        why = why or run_length.why_due(
-            run_tokens(model, replica),
-            committed=model.terms.tokens,
-            tokens=model.tokens,
-            waited_s=now - committed_at,
-            quiet_s=now - since,
-        )
+        if not why and model.tally.cuts_freely:
+            why = run_length.why_due(
+                run_tokens(model, replica),
+                committed=model.terms.tokens,
+                tokens=model.tokens,
+                waited_s=now - committed_at,
+                quiet_s=now - since,
+            )
         if not why and members != set(model.terms.members) and model.height <= until_height:
             why = "the membership had changed"
         if why and model.height == replica.ledger.height:

@@ -1,7 +1,7 @@
 """Create a mesh: the initial weights, the genesis, and a directory for each initial member."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -273,7 +273,7 @@ def create_mesh(
                 start.read(sources[0]).batch(seed=seed, round=0, step=0, batch=1, sequence=1)
             )
         anchor = first_anchor(model)
-        tokens, summary = _read_sources(sources, start, model, sequence, privacy)
+        tokens, summary = _read_sources(sources, start, model, sequence, privacy, parameters.ends)
         spending: tuple[str, ...] = ()
         if privacy is not None and privacy.has_budget:
             privacy, parameters, spending = plan_privacy(
@@ -416,6 +416,7 @@ def _read_sources(
     model: FlatModel,
     sequence: int,
     privacy: Privacy | None,
+    ends: bool,
 ) -> tuple[dict[str, int], Summary]:
     """Return each source's size as announced to other members, and a summary of all sources.
 
@@ -434,18 +435,31 @@ def _read_sources(
             if privacy is not None:
                 raise TrainingError(PRIVATE)
             counts[source] //= sources.count(source)
-        if privacy is not None:
-            counts[source] = SHARD_TOKENS
+    if privacy is not None:
+        counts = dict.fromkeys(counts, _common_size(counts.values()) if ends else SHARD_TOKENS)
     return counts, summary
+
+
+def _common_size(sizes: Collection[int]) -> int:
+    """Return the size that all members of a private mesh announce if its run has an end.
+
+    The length of the run needs the mean size. Two significant digits do not reveal exact counts.
+    """
+    return max(1, round(float(f"{sum(sizes) / len(sizes):.2g}")))
 
 
 def first_anchor(model: FlatModel) -> Anchor:
     """Convert a model's weights to an anchor. Raises TrainingError if they are out of range."""
-    return anchor_of(model.names_and_shapes(), model.flat.detach())
+    return anchor_of(model.names_and_shapes(), model.flat.detach(), model.frozen_tensors)
 
 
-def anchor_of(named: Sequence[tuple[str, tuple[int, ...]]], flat: torch.Tensor) -> Anchor:
-    """Like `first_anchor`, for a flat vector that holds tensors of these names and shapes."""
+def anchor_of(
+    named: Sequence[tuple[str, tuple[int, ...]]], flat: torch.Tensor, frozen: int = 0
+) -> Anchor:
+    """Like `first_anchor`, for a flat vector that holds tensors of these names and shapes.
+
+    `frozen` is as in ModelSchema.
+    """
     if len(flat) > PARAMETERS_MAX:
         raise TrainingError(
             f"the model has {len(flat):,} trainable parameters, but a mesh supports at most "
@@ -459,4 +473,4 @@ def anchor_of(named: Sequence[tuple[str, tuple[int, ...]]], flat: torch.Tensor) 
         except ValueError as error:
             raise TrainingError(f"tensor {name}: {error}") from None
         tensors.append(TensorSchema(name, tuple(shape), bits))
-    return Anchor.from_weights(ModelSchema(tuple(tensors)), flat)
+    return Anchor.from_weights(ModelSchema(tuple(tensors), frozen), flat)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from shoal.consensus.ledger.invitations import Invitation
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.node.common.addresses import (
     everywhere,
     is_loopback,
@@ -231,7 +231,10 @@ def make_mesh(
             chosen = _for_tuning(chosen, config or {})
         lora = chosen_adapters(chosen, str(preset), base)
     planned = planned_settings(preset, flags)
-    ends = privacy is None and _ends(chosen, planned, tunes=base is not None)
+    # With secure aggregation alone, fine-tuning in epochs can end.
+    in_epochs = plan is not None or (base is not None and not is_masked_lm(config or {}))
+    may_end = privacy is None or (in_epochs and not is_private)
+    ends = may_end and _ends(chosen, planned, tunes=base is not None)
     chosen = dataclasses.replace(chosen, mesh={"ends": ends, **chosen.mesh})
     masked_sums = privacy is not None and privacy.masked_sums
     if masked_sums:
@@ -280,9 +283,9 @@ def make_mesh(
     parameters, privacy = genesis.parameters, genesis.privacy
     memory = needed_bytes(genesis.schema.layout.total) + created.fit.step_bytes
     says = (
-        meaning_masked(parameters, nodes, genesis.schema)
+        meaning_masked(parameters, nodes, genesis.schema.trainable)
         if masked_sums
-        else meaning(parameters, nodes, genesis.schema.layout.total)
+        else meaning(parameters, nodes, genesis.schema.trainable.layout.total)
     )
     guarantee = "" if privacy is None else privacy.promise
     settings = [load_settings(node) for node in directories]
@@ -505,7 +508,8 @@ def with_masked_sums(preset: Preset, where: str) -> Preset:
             f"{where}: [mesh] staleness must be {MASKED_STALENESS} or more with secure "
             "aggregation, because each sum spans three checkpoints"
         )
-    defaults = {"local_steps": MASKED_STEPS}
+    # A finite run waits for each sum, so longer rounds would only cost accuracy.
+    defaults = {"local_steps": USUAL_STEPS if preset.mesh.get("ends") else MASKED_STEPS}
     always = {"rounds_per_checkpoint": 1, **MASKED_SUMS}
     return dataclasses.replace(preset, mesh={**defaults, **preset.mesh, **always})
 

@@ -163,7 +163,7 @@ def measure_work(
         began = time.perf_counter()
         for _ in range(TIMED_STEPS):
             trainer.step(round=0, step=0, tokens=0)
-        return Work(model.size, (time.perf_counter() - began) / TIMED_STEPS)
+        return Work(model.delta_size, (time.perf_counter() - began) / TIMED_STEPS)
     except TrainingError as error:
         raise UserError(str(error)) from None
     finally:

@@ -12,13 +12,14 @@ import torch
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.membership import plan_privacy
+from shoal.node.membership.task_recipe import task_recipe
 from shoal.node.membership.training_threads import LARGE_PARAMETERS, threads_setting
 from shoal.node.settings.hub import local_data, model_name
-from shoal.node.settings.run_length import WARMUP_SHARE
 from shoal.serving.generation_settings import GENERATION_CONFIG
 from shoal.training.flat_model import KEPT_TENSORS, tensors_to_keep
 from shoal.training.installed_tasks import blaming
 from shoal.training.kinds.examples import Read, read_examples
+from shoal.training.kinds.fixed_head import NEW_HEAD, output_layer_name
 from shoal.training.kinds.kind import Kind
 from shoal.training.kinds.kind_task import KindTask
 from shoal.training.kinds.kinds import KINDS, recognised
@@ -32,16 +33,14 @@ from shoal.training.kinds.modules import (
 )
 from shoal.training.kinds.writers import LANGUAGE, SpeechToText
 from shoal.training.lora import USUAL_ADAPTERS, Lora, base_files
-from shoal.training.model_config import BY_PROGRAMS, KIND
+from shoal.training.model_config import BY_EPOCHS, BY_PROGRAMS, KIND
 from shoal.training.model_files import as_trained
 from shoal.training.privacy.privacy import require_private
 from shoal.training.sharded_base import layers_of
 
 LABELS_MAX = 4096
-# A run makes enough passes over the data to reach STEPS steps, within the bounds of EPOCHS.
-STEPS, EPOCHS = 160, (3.0, 10.0)
-# Typical learning rates for fine-tuning all layers, the top layers, and LoRA adapters.
-RATE_OF_ALL, RATE_OF_LAYERS, RATE_OF_ADAPTERS = 1e-4, 3e-4, 2e-3
+# The configuration key with the default batch size, so that members who join use the same one.
+BATCH = "shoal_batch"
 # The number of audio files used to detect the language.
 LISTENED = 5
 # Configuration keys that describe the model's previous task.
@@ -53,6 +52,9 @@ _FORMER = (
     "problem_type",
     KEPT_TENSORS,
     BY_PROGRAMS,
+    BY_EPOCHS,
+    BATCH,
+    NEW_HEAD,
 )
 
 
@@ -134,9 +136,11 @@ def plan_kind(
     count = max(1, round(kind.learning_share * total)) if wishes.layers is None else wishes.layers
     count = min(count or total, total)
     layers, head, lora = last_layers(module, count), head_of(module), None
-    mesh: dict[str, Any] = {"muon_scale": 0.0, "learning_rate": RATE_OF_ALL}
-    # For an open-ended run. The default counts tokens, not examples.
-    mesh["warmup_tokens"] = int(WARMUP_SHARE * STEPS * kind.batch)
+    # DP-SGD samples its own batches, and has too few steps to train features for a fixed head.
+    output = None if is_private else output_layer_name(module, head)
+    fixed = [] if output is None else _weights_of(module, output)
+    if output is not None and kind.labels != _pretrained_labels(kind):
+        extra_config[NEW_HEAD] = output
     if adapters is not None:
         defaults = {
             **USUAL_ADAPTERS,
@@ -145,35 +149,50 @@ def plan_kind(
         }
         base = {"base": model_name(kind.files), "base_files": base_files(kind.files)}
         lora = Lora.from_json({**defaults, **base, **adapters})
-        mesh |= {"learning_rate": RATE_OF_ADAPTERS, "budget": 8.0}
-        if is_private:
-            extra_config[KEPT_TENSORS] = _inner_weights(module, head)
+        extra_config[KEPT_TENSORS] = _inner_weights(module, head) if is_private else fixed
     else:
         if count < total:
             module.requires_grad_(False)
             for name in (*layers, *head):
                 module.get_submodule(name).requires_grad_()
-            mesh["learning_rate"] = RATE_OF_LAYERS
+        for name in fixed:
+            module.get_parameter(name).requires_grad_(False)
         extra_config[KEPT_TENSORS] = tensors_to_keep(module)
-    mesh["learning_rate"] *= kind.rate_share
+    recipe = task_recipe(
+        kind,
+        [found[local_data(each)].pairs for each in sources],
+        width=getattr(module.config, "hidden_size", None),
+        trains="adapters" if lora is not None else "top" if count < total else "all",
+    )
+    if not is_private:
+        extra_config |= {BY_EPOCHS: True, BATCH: recipe.batch}
     extra_config["architectures"] = [type(module).__name__]
     task = KindTask(type(kind)({**kind.config, **extra_config}, kind.files), kind.files, lora)
     task.sources = found
-    examples = sum(len(found[local_data(each)].pairs) for each in sources)
-    mesh["epochs"] = float(round(min(max(STEPS * kind.batch / examples, EPOCHS[0]), EPOCHS[1])))
     which = f"the top {count} of {total} layers" if count < total else f"all {total} layers"
     how = f"{'' if lora is None else 'LoRA on '}{which}, for {kind.name}{language_note}"
-    return TaskPlan(task, files, mesh, f"{how}; change the number with --layers (0 for all)")
+    return TaskPlan(task, files, recipe.mesh, f"{how}; change the number with --layers (0 for all)")
 
 
 def kind_settings(
     config: Mapping[str, Any], chosen: Mapping[str, Any], nodes: int = 1
 ) -> dict[str, object]:
     """Return the defaults for node.toml that the operator has not set."""
-    batch = (
-        {} if "train.batch" in chosen else {"train.batch": KINDS.get(str(config[KIND]), Kind).batch}
-    )
+    kind, planned = KINDS.get(str(config[KIND]), Kind), config.get(BATCH)
+    # The configuration may come from another member, so its value is bounded.
+    is_valid = isinstance(planned, int) and 1 <= planned <= kind.batch_range[1]
+    size = planned if is_valid else kind.batch
+    batch = {} if "train.batch" in chosen else {"train.batch": size}
     return {**batch, **threads_setting(chosen, LARGE_PARAMETERS, nodes)}
+
+
+def _weights_of(module: Any, part: str) -> list[str]:
+    return [name for name, _ in module.get_submodule(part).named_parameters(prefix=part)]
+
+
+def _pretrained_labels(kind: Kind) -> list[str]:
+    """Return the labels of the pretrained model's own head, in its order."""
+    return type(kind)(json.loads((kind.files / "config.json").read_bytes()), kind.files).labels
 
 
 def _inner_weights(module: Any, head: Sequence[str]) -> list[str]:
@@ -193,6 +212,9 @@ def _with_labels(kind: Kind, labels: Sequence[str]) -> Kind:
             f"a mesh needs 2 to {LABELS_MAX:,} labels, but found {len(outputs):,}; list the "
             "labels of all current and future members with --labels A,B,C"
         )
+    if sorted(pretrained := _pretrained_labels(kind)) == sorted(outputs):
+        # The model already has a head for these labels, whose rows are in this order.
+        outputs = pretrained
     named = {
         "id2label": {str(number): label for number, label in enumerate(outputs)},
         "label2id": {label: number for number, label in enumerate(outputs)},

@@ -233,7 +233,7 @@ def _base(
     if settled.digest != parent.parameters[-DIGEST_BYTES:] or anchor.root() != parent.anchor_root:
         raise DamagedError(f"{before} is damaged: its content does not match its certificate")
     tensors = {len(terms.clip) for terms in settled.recent_terms}
-    if settled.height != parent.height or tensors != {len(genesis.schema.tensors)}:
+    if settled.height != parent.height or tensors != {len(genesis.schema.trainable.tensors)}:
         raise DamagedError(f"{before} was certified with an invalid state")
     return anchor, settled
 

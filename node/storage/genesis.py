@@ -31,7 +31,7 @@ from shoal.node.identity.identity import verify
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.training.lora import Lora
-from shoal.training.model_config import KIND, is_by_programs, is_masked_lm
+from shoal.training.model_config import KIND, is_by_epochs, is_by_programs, is_masked_lm
 from shoal.training.privacy.privacy import Privacy
 from shoal.training.task_name import TaskName
 
@@ -45,6 +45,8 @@ FORMAT_PRIVATE = 4
 FORMAT_TUNING = 5
 # Adds built-in tasks other than language modelling.
 FORMAT_KINDS = 6
+# Adds training in shuffled epochs, and frozen tensors that are left out of deltas.
+FORMAT_EPOCHS = 7
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
 # The limit on JSON lists and objects; a tensor has one of each. A million empty ones parse slowly.
@@ -117,13 +119,15 @@ class Genesis:
         """The mesh's aggregation rule; raises PeerError if its parameters are incompatible with
         it."""
         if self.privacy is None or not self.privacy.masked_sums:
-            return ClearRule(self.schema, verify, self.sampled)
+            if self.kind and is_by_epochs(self.model_config):
+                return ClearRule(self.schema.trainable, verify, True, sample.DENSE_PARAMETERS)
+            return ClearRule(self.schema.trainable, verify, self.sampled)
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(
                 "genesis-privacy",
                 "secure aggregation requires trust = false and a staleness of at least 2",
             )
-        return MaskedRule(self.schema, verify)
+        return MaskedRule(self.schema.trainable, verify)
 
     @property
     def adapter_config(self) -> bytes | None:
@@ -214,11 +218,13 @@ def make_document(
     # Older versions refuse names that they do not know.
     known = (name for name, each in DECLARED.items() if each.since <= parameters.version)
     shared = {name: getattr(parameters, name) for name in known}
+    version = _format(schema, model_config, parameters, lora, privacy)
     content = {
         **({} if lora is None else {"lora": lora.to_json()}),
         **({} if privacy is None else {"privacy": privacy.to_json()}),
         **({} if builtin_text is None else {"builtin_text": builtin_text}),
-        "format": _format(schema, model_config, parameters, lora, privacy),
+        **({"frozen_tensors": schema.frozen} if version >= FORMAT_EPOCHS else {}),
+        "format": version,
         "name": name,
         "schema": schema.to_json(),
         "model": dict(model_config),
@@ -249,6 +255,8 @@ def _format(
 ) -> int:
     """The oldest format that can represent the mesh, so that older versions can join if
     possible."""
+    if schema.frozen or is_by_epochs(model):
+        return FORMAT_EPOCHS
     if KIND in model:
         return FORMAT_KINDS
     if parameters.version > FIRST_VERSION or (lora is not None and lora.layers is not None):
@@ -269,15 +277,17 @@ def parse_document(document: bytes) -> Genesis:
         raise PeerError("genesis-size", "genesis.json has too many lists and objects")
     try:
         content = json.loads(document)
-        if content["format"] not in range(FORMAT, FORMAT_KINDS + 1):
+        if content["format"] not in range(FORMAT, FORMAT_EPOCHS + 1):
             raise PeerError(
                 "genesis-format",
                 f"the mesh uses genesis format {content['format']}, but this Shoal reads up "
-                f"to {FORMAT_KINDS}; update Shoal",
+                f"to {FORMAT_EPOCHS}; update Shoal",
             )
         is_recent = content["format"] >= FORMAT_PRIVATE
         is_private = content["format"] == FORMAT_PRIVATE or (is_recent and "privacy" in content)
         schema = ModelSchema.from_json(content["schema"])
+        if content["format"] >= FORMAT_EPOCHS:
+            schema = replace(schema, frozen=content["frozen_tensors"])
         is_large = schema.layout.total > sample.PARAMETERS
         genesis = Genesis(
             document=document,
@@ -362,7 +372,8 @@ def _check_genesis(genesis: Genesis) -> None:
             "evict_harmful cannot be combined with privacy, because its votes reveal "
             "information about private data",
         )
-    if genesis.privacy is not None and genesis.parameters.ends:
+    keeps_sizes = genesis.budget is not None or not is_by_epochs(genesis.model_config)
+    if genesis.privacy is not None and genesis.parameters.ends and keeps_sizes:
         raise PeerError(
             "genesis-privacy",
             "ends cannot be combined with privacy, because members do not reveal how much data "

@@ -65,6 +65,7 @@ class ImageClassifier(Classifier):
     )
     # An image is hundreds of tokens long, so fewer layers and examples are affordable.
     learning_share, batch = 1 / 12, 8
+    batch_range = (4, 8)
 
     def checked(self, given: Any, wanted: Any) -> tuple[Any, str]:
         picture(given or b"")

@@ -28,6 +28,8 @@ class Embedder(Kind):
     columns = Columns(
         ("anchor", *NAMES[PROMPT]), ("positive", "passage", "document", *NAMES[COMPLETION])
     )
+    # The other examples of a batch are the negatives, so small batches train poorly.
+    batch_range = (16, 32)
 
     def encode(self, given: Sequence[str], wanted: Sequence[str]) -> Tensors:
         return dict(self.tokenized([*given, *wanted]))

@@ -32,6 +32,8 @@ class Kind(ABC):
     rate_share: ClassVar[float] = 1.0
     # Examples per step.
     batch: ClassVar[int] = 16
+    # The bounds of the batch size that a new mesh derives from the size of its data.
+    batch_range: ClassVar[tuple[int, int]] = (4, 32)
     # The number of held-out examples to compute metrics on; None means all evaluated examples.
     answered: ClassVar[int | None] = None
 

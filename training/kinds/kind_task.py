@@ -15,9 +15,12 @@ from shoal.training.kinds.modules import module_of
 from shoal.training.kinds.remembered import RememberedStates, is_frozen
 from shoal.training.kinds.tables import Pair
 from shoal.training.lora import Lora
+from shoal.training.model_config import is_by_epochs
 from shoal.training.scores import Score
 from shoal.training.task import Task
 from shoal.training.task_training import TaskModel
+
+EAGER_TOKENS_MAX = 128
 
 
 class Batch(NamedTuple):
@@ -36,6 +39,10 @@ class KindTask(Task):
         # Keyed by data source.
         self.sources: dict[str, Read] = {}
         self._remembered: RememberedStates | None = None
+        self._frozen_modules: list[torch.nn.Module] = []
+        self.in_bfloat16 = False
+        # The attention implementation that the model or the settings chose.
+        self._attention = ""
 
     def build(self) -> Any:
         self._remembered = None
@@ -75,16 +82,31 @@ class KindTask(Task):
     def computed(self, module: Any, batch: Batch) -> Iterator[Any]:
         """Yield the module's output. Within the context, further calls reuse cached activations."""
         lower = self.prepared(module)
-        with lower.passing(lower.states(*batch)):
+        if self.in_bfloat16 and "input_ids" in batch.tensors:
+            self._choose_attention(module, batch.tensors["input_ids"].shape[1])
+        # Cached casts would lack gradients, since the activation cache is checked without them.
+        autocast = torch.autocast("cpu", torch.bfloat16, self.in_bfloat16, cache_enabled=False)
+        with autocast, lower.passing(lower.states(*batch)):
             yield module(**batch.tensors)
+
+    def _choose_attention(self, module: Any, tokens: int) -> None:
+        """Use eager attention for short sequences, where SDPA's CPU kernel is slow in bfloat16."""
+        self._attention = self._attention or module.config._attn_implementation
+        wanted = "eager" if tokens <= EAGER_TOKENS_MAX else self._attention
+        if self._attention == "sdpa" and wanted != module.config._attn_implementation:
+            module.set_attn_implementation(wanted)
 
     def prepared(self, module: Any) -> RememberedStates:
         """Put frozen modules into evaluation mode and return the activation cache."""
-        for each in module.modules():
+        if self._remembered is None:
+            self._remembered = RememberedStates(module)
             # Running statistics cannot be aggregated across members, so they stay fixed.
-            if each.training and (isinstance(each, _BatchNorm) or is_frozen(each)):
+            self._frozen_modules = [
+                each for each in module.modules() if isinstance(each, _BatchNorm) or is_frozen(each)
+            ]
+        for each in self._frozen_modules:
+            if each.training:
                 each.eval()
-        self._remembered = self._remembered or RememberedStates(module)
         return self._remembered
 
 
@@ -104,3 +126,11 @@ class KindModel(TaskModel):
 
     def kept_of(self, module: Any) -> Sequence[str]:
         return [*self.task.config.get(KEPT_TENSORS, ())]
+
+    @property
+    def frozen_tensors(self) -> int:
+        return len(self.kept_of(self.module)) if is_by_epochs(self.task.config) else 0
+
+    def use_bfloat16_if_faster(self) -> None:
+        """Compute products in bfloat16. Weights, gradients and moments stay in float32."""
+        self.task.in_bfloat16 = is_by_epochs(self.task.config) and self.is_faster_in_bfloat16

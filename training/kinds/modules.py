@@ -12,9 +12,11 @@ import torch
 
 from shoal.training.adapters import add_adapters
 from shoal.training.errors import TrainingError
+from shoal.training.kinds.fixed_head import NEW_HEAD, initialise
 from shoal.training.kinds.kind import Kind
 from shoal.training.lora import Lora
 from shoal.training.model import PARAMETERS_MAX, offline, one_line, parsed_config
+from shoal.training.model_config import is_by_epochs
 from shoal.training.sharded_base import layers_of
 
 # A key in the model configuration. Transformers ties the output layer of every new T5, and only
@@ -42,6 +44,13 @@ def module_of(kind: Kind, weights: Path | None, lora: Lora | None) -> Any:
     if kind.config.get(UNTIED) and is_tied(module):
         output = module.get_output_embeddings()
         output.weight = torch.nn.Parameter(output.weight.detach().clone())
+    if weights is not None and NEW_HEAD in kind.config:
+        initialise(module.get_submodule(kind.config[NEW_HEAD]))
+    if kind.labels and is_by_epochs(kind.config):
+        # Dropout is slow on a CPU, and a few epochs with a fixed output layer do not need it.
+        for layer in module.modules():
+            if isinstance(layer, torch.nn.Dropout):
+                layer.p = 0.0
     if lora is not None:
         add_adapters(module, lora)
     if module.can_generate() and (kind.files / "generation_config.json").is_file():

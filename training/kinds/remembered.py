@@ -35,6 +35,7 @@ class RememberedStates:
             (each for each in module.modules() if isinstance(each, torch.nn.ModuleList)), ()
         )
         self._lower = [*takewhile(is_frozen, stack)]
+        self._frozen = [each for each in module.parameters() if not each.requires_grad]
         self._states: dict[Hashable, torch.Tensor] = {}
         self._bytes = 0
         self._weights = torch.empty(0)
@@ -48,8 +49,7 @@ class RememberedStates:
         return self._of(keys, tensors) if self._works else None
 
     def _of(self, keys: Sequence[Hashable], tensors: Tensors) -> torch.Tensor:
-        frozen = (each for each in self._module.parameters() if not each.requires_grad)
-        weights = torch.cat([each.flatten()[::LOOK_EVERY] for each in frozen]).cpu()
+        weights = torch.cat([each.flatten()[::LOOK_EVERY] for each in self._frozen]).cpu()
         if not torch.equal(weights, self._weights):
             self._states, self._bytes, self._weights = {}, 0, weights
         unknown = {key: row for row, key in enumerate(keys) if key not in self._states}

@@ -21,6 +21,7 @@ class Writer(Kind):
 
     # Generation takes one forward pass per token, so few examples are scored.
     batch, answered = 8, 16
+    batch_range = (4, 8)
 
     def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[str, str]]:
         inputs = dict(tensors)
@@ -71,6 +72,7 @@ class SpeechToText(Writer):
     )
     # The top half of the layers is the decoder.
     learning_share, batch, answered = 1 / 2, 4, 8
+    batch_range = (4, 4)
     # There is no new head to train, and a high learning rate makes the model forget.
     rate_share = 1 / 8
 

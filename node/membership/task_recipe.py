@@ -1,0 +1,59 @@
+"""Default hyperparameters of a built-in task, from the size of its data and of its model."""
+
+import math
+from collections.abc import Sequence
+from itertools import chain
+from typing import Any, Literal, NamedTuple
+
+from shoal.node.settings.run_length import WARMUP_SHARE
+from shoal.training.kinds.kind import Kind
+from shoal.training.kinds.tables import Pair
+
+Trains = Literal["all", "top", "adapters"]
+
+# A run has enough epochs to train on EXAMPLES examples, within these bounds.
+EXAMPLES, EPOCHS_MIN, EPOCHS_MAX = 2560, 3, 10
+# Members train in parallel, so each takes fewer steps than pooled training would. The batch is
+# made small enough for this many steps.
+MEMBER_STEPS = 200
+# A batch grows beyond the task's usual size only up to this much text, which bounds its memory.
+BATCH_CHARACTERS = 16_000
+# Peak learning rates at this batch size and hidden size. The rate grows with the square root of
+# the batch size, and falls with the width of a model whose own weights are trained.
+RATES: dict[Trains, float] = {"all": 2e-4, "top": 7e-4, "adapters": 2e-3}
+RATE_BATCH, RATE_WIDTH = 32, 384
+# In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on
+# non-IID data, so these pay for dense 2-bit deltas among 8 members, or 32 with adapters.
+BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
+
+
+class Recipe(NamedTuple):
+    """The mesh parameters, and each member's default batch size."""
+
+    mesh: dict[str, Any]
+    batch: int
+
+
+def task_recipe(
+    kind: Kind, members: Sequence[Sequence[Pair]], *, width: int | None, trains: Trains
+) -> Recipe:
+    """`members` has each initial member's examples. `width` is the hidden size, if any."""
+    examples = sum(map(len, members))
+    characters = sum(len(each.given) for each in chain(*members) if isinstance(each.given, str))
+    epochs = round(min(max(EXAMPLES / examples, EPOCHS_MIN), EPOCHS_MAX))
+    fitting = round(epochs * examples / (len(members) * MEMBER_STEPS))
+    least, most = kind.batch_range
+    affordable = max(kind.batch, BATCH_CHARACTERS * examples // max(1, characters))
+    batch = min(max(fitting, least), most, affordable)
+    rate = RATES[trains] * kind.rate_share
+    if trains != "adapters":
+        rate *= math.sqrt(batch / RATE_BATCH) * min(1.0, RATE_WIDTH / (width or 2 * RATE_WIDTH))
+    mesh = {
+        "muon_scale": 0.0,
+        "learning_rate": float(f"{rate:.2g}"),
+        "budget": ADAPTERS_BUDGET if trains == "adapters" else BUDGET,
+        "epochs": float(epochs),
+        # For a run without an end. The default counts tokens, not examples.
+        "warmup_tokens": int(WARMUP_SHARE * EXAMPLES),
+    }
+    return Recipe(mesh, batch)

@@ -1,0 +1,69 @@
+"""Finite runs of a classifier whose frozen tensors are left out of the deltas."""
+
+import asyncio
+import json
+
+import numpy as np
+import pytest
+from structlog.testing import capture_logs
+
+from shoal.node.commands.main import main
+from shoal.node.common.errors import PeerError
+from shoal.node.common.free_ports import free_ports
+from shoal.node.storage.audit import audit_checkpoint
+from shoal.node.storage.certified_checkpoint import read_anchor
+from shoal.node.storage.genesis import load_genesis, parse_document
+from shoal.node.verify.verify import verify_checkpoint
+from testing.mesh import running, until
+from tests.kinds.tiny import examples, pretrained
+
+SECURE = ("--set", "privacy.mode=none", "--set", "privacy.secure_aggregation=true")
+
+
+def create(place, *options):
+    examples(place / "data", "text-classification")
+    words = (
+        "init", place / "mesh", "--nodes", 3, "--port", free_ports(3)[0], "--epochs", 16,
+        "--model", pretrained(place / "base", "bert"), "--data", place / "data", *options,
+    )  # fmt: skip
+    assert main([*map(str, words)]) == 0
+    return [place / "mesh" / f"node{index}" for index in range(3)]
+
+
+@pytest.mark.parametrize("options", [(), SECURE], ids=["clear", "secure"])
+def test_a_run_ends_with_frozen_tensors_unchanged_and_passes_the_audit(tmp_path, options):
+    directories = create(tmp_path, *options)
+
+    def has_ended(node):
+        status = node.node.status()
+        is_idle = status.training.state == "finished" and not status.gossip.pending_deltas
+        return is_idle and status.run.done and node.height in node.rebuilt()
+
+    async def run():
+        # These trainers change every value, including the frozen ones.
+        async with running(directories, rounds=0, retention__keep_whole=100) as nodes:
+            await until(lambda: all(map(has_ended, nodes)), nodes)
+            return nodes[0].height, nodes[0].model.live.array.copy(), nodes[0].training.numbers
+
+    with capture_logs() as lines:
+        height, live, rounds = asyncio.run(run())
+    genesis, first, _ = load_genesis(directories[0] / "genesis")
+    last = read_anchor(directories[0], genesis.schema, height).array
+    size = genesis.schema.trainable.layout.total
+    assert np.array_equal(last[size:], first.array[size:]) and size < len(last)
+    assert (last[:size] != first.array[:size]).mean() > 0.5
+    assert np.array_equal(last, live)
+    checkpoint = directories[0] / "checkpoints" / str(height)
+    assert verify_checkpoint(checkpoint).record.height == height
+    assert audit_checkpoint(checkpoint).reproduced
+    if options:
+        sums = {line["height"] for line in lines if line["event"] == "sum.opened"}
+        assert len(sums) == len(rounds) > 1, "every round is in a sum of its own"
+        assert len({each.shard_tokens for each in genesis.initial_members}) == 1
+
+
+def test_a_wrong_number_of_frozen_tensors_is_refused(tmp_path):
+    content = json.loads((create(tmp_path)[0] / "genesis/genesis.json").read_bytes())
+    for frozen in (-1, len(content["schema"]), True, "2", None):
+        with pytest.raises(PeerError, match="frozen tensors"):
+            parse_document(json.dumps(content | {"frozen_tensors": frozen}).encode())
