@@ -165,13 +165,13 @@ class Delta:
             )
         frame = data[BLOB_OVERHEAD_BYTES:]
         if hashlib.sha256(frame).digest() != header.frame_sha256:
-            raise DeltaError("bad-frame-hash")
+            raise DeltaError("bad-frame-hash", "the delta's content does not match its signed hash")
         return cls(header, data[HEADER_BYTES:BLOB_OVERHEAD_BYTES], frame)
 
     def require_signature(self, verify: Verify) -> None:
         """Raises DeltaError("bad-signature") unless the sender signed this header."""
         if not verify(self.header.sender, self.header.signing_bytes, self.signature):
-            raise DeltaError("bad-signature")
+            raise DeltaError("bad-signature", "the delta was not signed by its sender")
 
 
 def make_delta(

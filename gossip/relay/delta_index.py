@@ -91,10 +91,12 @@ class DeltaIndex:
         "replayed".
         """
         if header.mesh_id != self.mesh_id:
-            raise DeltaError("wrong-mesh", header.mesh_id.hex()[:16])
+            raise DeltaError("wrong-mesh", f"the delta belongs to mesh {header.mesh_id.hex()[:16]}")
         terms = self.settled.terms(header.height)
         if header.sender not in terms.members:
-            raise DeltaError("not-a-member", header.sender.hex()[:16])
+            raise DeltaError(
+                "not-a-member", f"the sender {header.sender.hex()[:16]} is not a member"
+            )
         if self.settled.is_settled(header.key):
             raise DeltaError(
                 "replayed",
@@ -115,7 +117,10 @@ class DeltaIndex:
                 raise EquivocationError(first, header)
             return False
         if self._pending_of[header.sender] >= PENDING_MAX:
-            raise DeltaError("too-many-pending", header.sender.hex()[:16])
+            raise DeltaError(
+                "too-many-pending",
+                f"{PENDING_MAX} deltas of {header.sender.hex()[:16]} already wait for a checkpoint",
+            )
         self._pending[header.key] = header
         self._pending_of[header.sender] += 1
         return True

@@ -114,7 +114,7 @@ class DeltaTerms:
         for candidate, weight in self.weights:
             if candidate == member:
                 return weight
-        raise DeltaError("not-a-member", member.hex()[:16])
+        raise DeltaError("not-a-member", f"the sender {member.hex()[:16]} is not a member")
 
     @cached_property
     def trusted(self) -> dict[bytes, int]:

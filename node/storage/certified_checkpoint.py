@@ -86,7 +86,7 @@ def certified(operation: bytes, certificate: bytes, epochs: EpochChain) -> Certi
     verify_certificate(proof, epochs.validators(proof.epoch), verify)
     parsed = parse_operation(operation)
     if not isinstance(parsed, Checkpoint):
-        raise ConsensusError("not-a-checkpoint")
+        raise ConsensusError("not-a-checkpoint", "the certified operation is not a checkpoint")
     found = CertifiedCheckpoint(parsed.record, operation, proof)
     if found.terms.height != found.height:
         raise GossipError(
