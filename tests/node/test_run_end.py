@@ -8,6 +8,7 @@ import pytest
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.settings.run_length import CHECKPOINTS
 from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories
+from shoal.training.scores import Score
 from testing.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.settings.test_mesh_parameters_story import joined
 
@@ -26,8 +27,10 @@ def test_a_run_ends_for_all_and_goes_on_with_a_new_member(
     async def much_text(training: MadeUpTraining) -> int:
         return 60_000
 
-    async def ever_worse(training: MadeUpTraining, tag: str, weights: Path) -> Evaluated:
-        return Evaluated({"loss": 1 + int(tag) / 10}, 0.0)
+    async def ever_worse(
+        training: MadeUpTraining, tag: str, weights: Path, full=False
+    ) -> Evaluated:
+        return Evaluated(Score({"loss": 1 + int(tag.split()[0]) / 10}), 0.0)
 
     monkeypatch.setattr(MadeUpTraining, "evaluate", ever_worse)
 
