@@ -62,8 +62,9 @@ _MODEL_FILE_BYTES_MAX = 1 << 20
 TUNING = {"muon_scale": 0.0, "learning_rate": 1e-4, "warmup_tokens": 10_000}
 # Adapters start untrained, and they are small enough to be sent without sparsification.
 TUNING_ADAPTERS = {**TUNING, "learning_rate": 1e-3, "budget": 8.0}
-# If only some layers have adapters, they need a learning rate that is this many times as high.
+# Factors of that learning rate for adapters on some layers, and on all layers of a causal model.
 LAST_LAYERS_TIMES = 3
+CAUSAL_TIMES = 2
 # These learning rates suit models up to this size. For larger models they fall with the square root
 # of the parameter count, which gives 1.4e-4 for adapters of a 7B model. Dettmers et al. (2023) used
 # 2e-4 at that size, and 1e-4 from 33B on.
@@ -562,6 +563,8 @@ def _for_tuning(preset: Preset, config: Mapping[str, Any]) -> Preset:
     defaults = usual_tuning(config, adapters=bool(preset.lora))
     if "layers" in preset.lora:
         defaults["learning_rate"] *= LAST_LAYERS_TIMES
+    elif preset.lora and not is_masked_lm(config):
+        defaults["learning_rate"] *= CAUSAL_TIMES
     return dataclasses.replace(preset, mesh={**defaults, **preset.mesh})
 
 
