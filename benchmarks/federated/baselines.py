@@ -8,7 +8,7 @@ import math
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import cached_property
 from pathlib import Path
@@ -33,14 +33,16 @@ PARTS = 24
 TUNING_SEED = 0
 
 
-def search(first: float, badness: Callable[[float], tuple[float, ...]]) -> float:
-    """Walk along RATES until both neighbours of the best rate have been tried; returns it."""
-    best = RATES.index(first)
+def search(
+    first: float, badness: Callable[[float], tuple[float, ...]], rates: Sequence[float] = RATES
+) -> float:
+    """Walk along `rates` until both neighbours of the best rate have been tried; returns it."""
+    best = rates.index(first)
     tried = {best: badness(first)}
-    while untried := [i for i in (best - 1, best + 1) if 0 <= i < len(RATES) and i not in tried]:
-        tried[untried[0]] = badness(RATES[untried[0]])
+    while untried := [i for i in (best - 1, best + 1) if 0 <= i < len(rates) and i not in tried]:
+        tried[untried[0]] = badness(rates[untried[0]])
         best = min(tried, key=tried.__getitem__)
-    return RATES[best]
+    return rates[best]
 
 
 class Baselines:
@@ -97,7 +99,7 @@ class Baselines:
             return self._badness(self._results.find(**key)[-1])
 
         first = self._workload.first_rate if method == "pooled" else self._tuned("pooled")
-        return search(first, badness)
+        return search(first, badness, self._workload.rates or RATES)
 
     def _validated(self, file: Path) -> Result:
         scored = self._scored(file, "validation")

@@ -36,6 +36,8 @@ class Workload(NamedTuple):
     hardest_split: str = BY_GROUP
     # The CPU time at which the test metric first reaches this value is recorded.
     milestone: float | None = None
+    # The only learning rates to try, where trials are expensive.
+    rates: tuple[float, ...] = ()
 
 
 class Row(NamedTuple):
@@ -82,6 +84,7 @@ MEDQUAD = Workload(
     partial(datasets.medquad, size=40, spare=8, test=30),
     Chat(SMOLLM, epochs=3, batch=4),
     first_rate=1e-3,
+    rates=(3e-4, 1e-3),
 )
 MTS_DIALOG = Workload(
     "mts-dialog",
@@ -90,6 +93,7 @@ MTS_DIALOG = Workload(
     partial(datasets.mts_dialog, size=200, spare=60),
     Instruction(SMOLLM, epochs=3, batch=4),
     first_rate=1e-3,
+    rates=(1e-3, 3e-3),
     hardest_split=IID,
 )
 CLOTHING = Workload(

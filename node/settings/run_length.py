@@ -15,8 +15,8 @@ EPOCHS = 2.5
 TEXT_TOKENS = 500_000
 EPOCHS_MAX = 24.0
 # In shuffled epochs (training/shuffled_epochs.py), a run has this many epochs, or as many more as
-# it takes to reach RUN_TOKENS.
-SHUFFLED_EPOCHS = 3.0
+# it takes to reach RUN_TOKENS, up to the maximum.
+SHUFFLED_EPOCHS, SHUFFLED_EPOCHS_MAX = 3.0, 16.0
 RUN_TOKENS = 120_000
 WARMUP_SHARE = 0.05
 # The warm-up of a member that joins late is short, since the whole run may have only a hundred
@@ -34,7 +34,7 @@ def usual_epochs(text_tokens: int, *, shuffled: bool = False) -> float:
     """Return the default number of epochs for this much training data."""
     tokens = max(1, text_tokens)
     if shuffled:
-        return min(EPOCHS_MAX, max(SHUFFLED_EPOCHS, RUN_TOKENS / tokens))
+        return min(SHUFFLED_EPOCHS_MAX, max(SHUFFLED_EPOCHS, RUN_TOKENS / tokens))
     return min(EPOCHS_MAX, EPOCHS * max(1.0, math.sqrt(TEXT_TOKENS / tokens)))
 
 
