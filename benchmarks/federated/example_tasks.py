@@ -39,7 +39,10 @@ def movietweetings(folder: Path) -> Data:
     ratings = [
         Example(numbers[movie], int(rating), user) for user, movie, rating, _ in shuffled(table)
     ]
-    data = divided(ratings[len(ratings) // 5 :], [], ratings[: len(ratings) // 5])
+    test, owned = ratings[: len(ratings) // 5], ratings[len(ratings) // 5 :]
+    # A user who has test ratings only belongs to no member.
+    users = {example.group for example in owned}
+    data = divided(owned, [], [example for example in test if example.group in users])
 
     def with_history(examples: list[Example]) -> list[Example]:
         asked, known = (
