@@ -18,7 +18,9 @@ EPOCHS = 0.02
 
 def is_done(node: RunningNode) -> bool:
     reply = node.node.status()
-    return reply.run.done and not reply.gossip.pending_deltas
+    # A checkpoint can complete the run while a member is still in its last round.
+    has_stopped = reply.training.state == "finished"
+    return reply.run.done and has_stopped and not reply.gossip.pending_deltas
 
 
 def test_a_run_ends_for_all_and_goes_on_with_a_new_member(
@@ -39,7 +41,6 @@ def test_a_run_ends_for_all_and_goes_on_with_a_new_member(
         async with running(homes, rounds=0) as nodes:
             await until(lambda: all(map(is_done, nodes)), nodes)
             replies = [node.node.status() for node in nodes]
-            assert {reply.training.state for reply in replies} == {"finished"}
             assert len({reply.run.length for reply in replies}) == 1
             assert nodes[0].height >= CHECKPOINTS - 2
             # By then it would have been deleted, had it not been the best one.
