@@ -1,6 +1,5 @@
 """Default hyperparameters of a built-in task, from the size of its data and of its model."""
 
-import math
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Literal, NamedTuple
@@ -18,10 +17,11 @@ EXAMPLES, EPOCHS_MIN, EPOCHS_MAX = 2560, 3, 10
 MEMBER_STEPS = 200
 # A batch grows beyond the task's usual size only up to this much text, which bounds its memory.
 BATCH_CHARACTERS = 16_000
-# Peak learning rates at this batch size and hidden size. The rate grows with the square root of
-# the batch size, and falls with the width of a model whose own weights are trained.
-RATES: dict[Trains, float] = {"all": 2e-4, "top": 7e-4, "adapters": 2e-3}
-RATE_BATCH, RATE_WIDTH = 32, 384
+# Typical peak learning rates for fine-tuning all layers, the top layers, and LoRA adapters.
+RATES: dict[Trains, float] = {"all": 1e-4, "top": 3e-4, "adapters": 2e-3}
+# Below a fixed output layer the features must move further, so the rate is this many times higher.
+# Above this hidden size it falls in proportion, since a step then changes the activations more.
+CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 # In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on
 # non-IID data, so these pay for dense 2-bit deltas among 8 members, or 32 with adapters.
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
@@ -46,8 +46,8 @@ def task_recipe(
     affordable = max(kind.batch, BATCH_CHARACTERS * examples // max(1, characters))
     batch = min(max(fitting, least), most, affordable)
     rate = RATES[trains] * kind.rate_share
-    if trains != "adapters":
-        rate *= math.sqrt(batch / RATE_BATCH) * min(1.0, RATE_WIDTH / (width or 2 * RATE_WIDTH))
+    if kind.labels and width and trains != "adapters":
+        rate *= CLASSIFIER_FACTOR * min(1.0, CLASSIFIER_WIDTH / width)
     mesh = {
         "muon_scale": 0.0,
         "learning_rate": float(f"{rate:.2g}"),
