@@ -134,8 +134,9 @@ def run_shoal(experiment: Experiment, row: Row, seed: int, options: Sequence[str
     for index, share in enumerate(experiment.members(row.split, seed)):
         learner.write([owned[each] for each in share], Path(data.format(index=index)))
 
-    # Only rows with default settings are timed to the milestone, since scoring is slow.
-    is_timed = milestone is not None and not (row.settings or row.joins_late)
+    # Scoring is slow, so only the hardest split with default settings is timed to the milestone.
+    is_hardest = row.split == row.workload.hardest_split and seed == 0
+    is_timed = milestone is not None and is_hardest and not (row.settings or row.joins_late)
     mesh, began = Mesh(folder, keeps_checkpoints=is_timed), time.monotonic()
     with mesh.stack:
         _train(mesh, experiment, row, data, [f"--seed={seed}", *options])
@@ -219,10 +220,11 @@ def _reported(status: dict[str, Any], metric: str) -> Result:
     """The metric of the whole mesh as the run itself reports it, with its sample size."""
     validation = status.get("validation", {})
     metrics = {each["name"]: each["value"] for each in validation.get("metrics", ())}
-    if metrics.get(metric.lower()) is None:
+    name = "micro_f1" if metric == "F1" else metric.lower()
+    if metrics.get(name) is None:
         return {"reported": None}
     return {
-        "reported": round(metrics[metric.lower()], 4),
+        "reported": round(metrics[name], 4),
         "reported_count": validation["count"],
         "reported_height": validation["height"],
     }
