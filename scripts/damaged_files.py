@@ -43,7 +43,7 @@ def table(found: Iterable[tuple[str, str, Outcome]]) -> str:
         same: dict[str, list[str]] = defaultdict(list)
         for damage in DAMAGES:
             same[" or ".join(sorted(by_damage[damage]))].append(damage)
-        words = [f"{', '.join(damages)}: {text}" for text, damages in same.items()]
+        words = [f"if {' or '.join(damages)}, {text}" for text, damages in same.items()]
         rows["; ".join(words) if len(same) > 1 else next(iter(same))].append(top)
     lines = ["| Damaged file | `shoal run` |", "|---|---|"]
     lines += [

@@ -26,8 +26,8 @@ from testing.mesh import found_mesh, running, until_rebuilt
 
 DAMAGES: Mapping[str, Callable[[bytes], bytes]] = {
     "empty": lambda data: b"",
-    "100 bytes short": lambda data: data[:-100],
-    "512 zeros after it": lambda data: data + bytes(512),
+    "truncated": lambda data: data[:-100],
+    "padded with zeros": lambda data: data + bytes(512),
 }
 CHECKPOINTS = 5
 PASSPHRASE = "a long passphrase"
