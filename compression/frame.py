@@ -212,5 +212,7 @@ def _parse_counts(data: bytes, kept: NDArray[np.int64]) -> NDArray[np.int64]:
     counts[:, :3] = np.add.reduceat(placed, starts).reshape(-1, 3)
     counts[:, 3] = kept - counts[:, :3].sum(axis=1)
     if (counts[:, 3] < 0).any():
-        raise FrameError("bad-counts", "a tensor declares more values than it keeps")
+        raise FrameError(
+            "bad-counts", "the frame's counts for a tensor exceed the number of values sent for it"
+        )
     return counts

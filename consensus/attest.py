@@ -155,7 +155,8 @@ class Attestor:
                     self._on_attestation(message)
                 else:
                     raise ConsensusError(
-                        "not-for-attestors", "the message is not a candidate or an attestation"
+                        "not-for-attestors",
+                        "the message is neither a checkpoint proposal nor an attestation",
                     )
             case TimerFired(name):
                 if self._outbox.expired(name, self._now_ms):
@@ -258,29 +259,32 @@ class Attestor:
         """Everything about a candidate that needs no bulk data; raises ConsensusError."""
         vote, record = candidate.vote, candidate.record
         if record.mesh_id != self._validators.mesh_id:
-            raise ConsensusError("wrong-mesh", "the candidate belongs to another mesh")
+            raise ConsensusError("wrong-mesh", "the checkpoint proposal belongs to another mesh")
         if record.height != self._height + 1 or record.parent != self._parent:
             raise ConsensusError(
                 "other-height",
-                f"the candidate for height {record.height} does not follow the last checkpoint",
+                f"the proposal for checkpoint {record.height} does not follow the last checkpoint",
             )
         if record.attempt > (self._attempt or 0) + 2 * self._validators.n:
             raise ConsensusError(
-                "attempt-too-far", f"attempt {record.attempt} is too far ahead of this node's"
+                "attempt-too-far",
+                f"the checkpoint proposal is for attempt {record.attempt}, which is too far "
+                "ahead of this node's current attempt",
             )
         signer = self._validators.proposer(record.height, record.attempt)
         if vote.signer != signer or record.proposer != self._validators.keys[signer]:
-            raise ConsensusError(
-                "wrong-proposer", "the candidate is not from the proposer of this attempt"
-            )
+            raise ConsensusError("wrong-proposer", "a validator proposed a checkpoint out of turn")
         if (vote.sequence, vote.view) != (record.height, record.attempt):
             raise ConsensusError(
-                "header-differs", "the vote's height or attempt differs from its record's"
+                "header-differs",
+                "the signed vote and the proposed checkpoint differ in height or attempt number",
             )
         if vote.digest != record.digest:
             raise ConsensusError("digest-mismatch", "the signed digest does not match the content")
         if vote.signer == self._me:
-            raise ConsensusError("our-own-candidate", "this node received its own candidate")
+            raise ConsensusError(
+                "our-own-candidate", "this node received its own checkpoint proposal"
+            )
         require_signature(vote, self._verifier)
 
     def _on_checked(self, digest: bytes, ok: bool) -> None:
@@ -296,7 +300,8 @@ class Attestor:
         record = self._own.get((vote.sequence, vote.view))
         if record is None or record.height != self._height + 1:
             raise ConsensusError(
-                "not-our-candidate", "the attestation is for no open candidate of this node"
+                "not-our-candidate",
+                "the attestation does not match any pending checkpoint proposal of this node",
             )
         if vote.digest != record.digest:
             raise ConsensusError("digest-mismatch", "the signed digest does not match the content")

@@ -62,7 +62,10 @@ class Manifest:
         It proves nothing until that root is compared with a certified one: see `require`.
         """
         if len(data) < HEADER.size or data[: len(MAGIC)] != MAGIC:
-            raise GossipError("bad-manifest", f"the {len(data)} bytes are not a manifest")
+            raise GossipError(
+                "bad-manifest",
+                f"the data ({len(data)} bytes) does not begin with a manifest header",
+            )
         _, version, schema_digest, total, root, count = HEADER.unpack_from(data)
         if version != VERSION:
             raise GossipError(

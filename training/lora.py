@@ -51,7 +51,9 @@ class Lora:
         """Parse untrusted JSON; raises TrainingError."""
         names = cls.__dataclass_fields__.keys() - _OPTIONAL
         if not isinstance(content, Mapping) or content.keys() - _OPTIONAL != names:
-            raise TrainingError(f"an adapter must have exactly the keys {', '.join(sorted(names))}")
+            raise TrainingError(
+                f"the LoRA settings must have exactly the keys {', '.join(sorted(names))}"
+            )
         for name, most in (("rank", RANK_MAX), ("alpha", ALPHA_MAX)):
             if type(content[name]) is not int or not 1 <= content[name] <= most:
                 raise TrainingError(f"{name} must be a whole number from 1 to {most}")
@@ -60,14 +62,14 @@ class Lora:
             raise TrainingError("target_modules must be a list like ['q_proj', 'v_proj']")
         for name in ("target_modules", "modules_to_save"):
             if not _are_modules(content.get(name, [])):
-                raise TrainingError(f"{name} must be names of modules")
+                raise TrainingError(f"{name} must be a list of module names")
         if not isinstance(base, str) or not _NAME.fullmatch(base):
             raise TrainingError("base must be a model name made of letters, digits and _.-/")
         if not isinstance(files, dict) or not 1 <= len(files) <= BASE_FILES_MAX:
-            raise TrainingError("base_files must name the files of the base")
+            raise TrainingError("base_files must list the weight files of the base model")
         for file, digest in files.items():
             if not _FILE.fullmatch(file) or not isinstance(digest, str):
-                raise TrainingError("base_files must be safetensors files of a model")
+                raise TrainingError("base_files may list only the base model's safetensors files")
             if not _SHA256.fullmatch(digest):
                 raise TrainingError("base_files must hold a SHA-256 in hex for each file")
         if "layers" in content:

@@ -57,7 +57,9 @@ def build_model(config: Mapping[str, Any], seed: int) -> torch.nn.Module:
     with torch.device("meta"):
         size = sum(parameter.numel() for parameter in _construct(parsed, masked).parameters())
     if size > PARAMETERS_MAX:
-        raise TrainingError(f"the model has {size} parameters; at most {PARAMETERS_MAX} allowed")
+        raise TrainingError(
+            f"the model has {size} parameters, but at most {PARAMETERS_MAX} are supported"
+        )
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         return _construct(parsed, masked).float()
@@ -109,7 +111,8 @@ def load_model(
     name, saved = type(module).__name__, config.get("architectures") or []
     if name not in saved and (more := sorted(loading["unexpected_keys"])):
         raise TrainingError(
-            f"{directory}: its files contain {more[0]}, which a {name} does not have; it is a "
+            f"{directory}: its files contain the tensor {more[0]}, which a {name} does not have; "
+            "the saved model is a "
             f"{', '.join(map(str, saved)) or 'model of another kind'}"
         )
     return module
@@ -210,7 +213,9 @@ def _construct(parsed: Any, masked: bool) -> torch.nn.Module:
         with offline():
             module = _factory(masked).from_config(parsed)
     except Exception as error:  # transformers does not document what it raises.
-        raise TrainingError(f"the model configuration does not work: {one_line(error)}") from None
+        raise TrainingError(
+            f"transformers cannot build a model from this configuration: {one_line(error)}"
+        ) from None
     assert isinstance(module, torch.nn.Module)
     return module
 
@@ -227,7 +232,9 @@ def parsed_config(config: Mapping[str, Any]) -> Any:
     try:
         parsed = AutoConfig.for_model(str(values.pop("model_type", "")), **_with_floats(values))
     except Exception as error:
-        raise TrainingError(f"the model configuration does not work: {one_line(error)}") from None
+        raise TrainingError(
+            f"transformers cannot build a model from this configuration: {one_line(error)}"
+        ) from None
     if not 1 <= int(getattr(parsed, "num_hidden_layers", 1)) <= LAYERS_MAX:
         raise TrainingError(f"num_hidden_layers must be from 1 to {LAYERS_MAX}")
     return parsed
@@ -250,7 +257,7 @@ def _parse_config(config: Mapping[str, Any], masked: bool) -> Any:
         kind, some = ("masked", ["bert"]) if masked else ("causal", ["gpt2", "llama"])
         similar = difflib.get_close_matches(model_type, sorted(known), n=3, cutoff=0.5)
         raise TrainingError(
-            f'transformers knows no {kind} language model of model_type "{model_type}"; '
+            f'transformers has no {kind} language model of model_type "{model_type}"; '
             f"{'similar types' if similar else 'examples'} are {', '.join(similar or some)}"
         )
     parsed = parsed_config(config)

@@ -62,7 +62,9 @@ def main() -> int:
     try:
         runs = json.load(sys.stdin)
         if not isinstance(runs, dict) or not all(isinstance(each, dict) for each in runs.values()):
-            raise TrainingError("the runs are not a JSON object of settings by name")
+            raise TrainingError(
+                "the input must be a JSON object that maps each run's name to its settings"
+            )
         result = {name: run(name, values) for name, values in runs.items()}
     except (TrainingError, json.JSONDecodeError) as error:
         print(json.dumps({"error": " ".join(str(error).split())}), flush=True)

@@ -33,7 +33,7 @@ class TaskName:
             raise TrainingError(f"{TASK_KEY} must have exactly the keys name and version")
         for word, rule in (("name", NAME), ("version", VERSION)):
             if not isinstance(content[word], str) or not rule.fullmatch(content[word]):
-                raise TrainingError(f"invalid {word} of a task: {content[word]!r:.80}")
+                raise TrainingError(f"the task's {word} is invalid: {content[word]!r:.80}")
         if not isinstance(model_config.get(CONFIG_KEY), Mapping):
             raise TrainingError(f"a task's model configuration needs {CONFIG_KEY}, a JSON object")
         return cls(content["name"], content["version"])

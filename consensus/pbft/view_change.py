@@ -85,7 +85,8 @@ def require_view_change(core: Core, change: ViewChange) -> None:
         if not last < certificate.sequence <= change.low + core.window:
             raise ConsensusError(
                 "prepared-out-of-order",
-                "the VIEW-CHANGE's certificates are unsorted or outside the window",
+                "the VIEW-CHANGE's certificates are unsorted, or their sequence numbers are out "
+                "of range",
             )
         last = certificate.sequence
         check_certificate(certificate, core.verifier)

@@ -141,7 +141,9 @@ def _parse_keys(frame: bytes) -> Keys:
             "bad-frame", f"the key message has an invalid length of {len(frame)} bytes"
         )
     if plan > max(RoundIntent):
-        raise DeltaError("bad-frame", f"the key message has the unknown intent {plan}")
+        raise DeltaError(
+            "bad-frame", f"the key message announces an unknown action ({plan}) for the round"
+        )
     if not is_sound(mask_key):
         raise DeltaError("bad-frame", "the mask key is not usable for key agreement")
     shares = list(_REVEALED.iter_unpack(frame[end + 1 :]))

@@ -119,7 +119,8 @@ class DeltaIndex:
         if self._pending_of[header.sender] >= PENDING_MAX:
             raise DeltaError(
                 "too-many-pending",
-                f"{PENDING_MAX} deltas of {header.sender.hex()[:16]} already wait for a checkpoint",
+                f"member {header.sender.hex()[:16]} already has {PENDING_MAX} uncommitted "
+                "deltas, which is the limit",
             )
         self._pending[header.key] = header
         self._pending_of[header.sender] += 1

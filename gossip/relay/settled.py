@@ -66,18 +66,25 @@ class SettledState:
         if heights != list(range(max(0, self.height - self.staleness), self.height + 1)):
             raise GossipError(
                 "bad-settled",
-                "the stored terms do not cover exactly the heights that deltas may refer to",
+                "the stored aggregation parameters do not match the checkpoints that deltas may "
+                "refer to",
             )
         if len(self.recent) != min(self.staleness, self.height):
             raise GossipError(
-                "bad-settled", "the number of recent cuts does not match the staleness"
+                "bad-settled",
+                "the number of recent checkpoints does not match the mesh parameter staleness",
             )
         members = [member for member, _ in self.floors]
         if not _ascending(members) or not all(1 <= n <= COUNTER_MAX for _, n in self.floors):
-            raise GossipError("bad-settled", "the sequence floors are unsorted or out of range")
+            raise GossipError(
+                "bad-settled",
+                "the members' last committed sequence numbers are unsorted or out of range",
+            )
         for cut in self.recent:
             if len(cut) > CUT_MAX or not _ascending(cut):
-                raise GossipError("bad-settled", "a recent cut is too large or unsorted")
+                raise GossipError(
+                    "bad-settled", "a recent checkpoint's list of deltas is too long or unsorted"
+                )
             if not all(1 <= sequence <= COUNTER_MAX for _, sequence in cut):
                 raise GossipError("bad-settled", "a sequence number is out of range")
 
@@ -120,13 +127,14 @@ class SettledState:
         if height > self.height:
             raise DeltaError(
                 "future",
-                f"the delta was made under height {height}, but this node is only at height "
+                f"the delta refers to checkpoint {height}, but this node is only at checkpoint "
                 f"{self.height}",
             )
         if height < self.oldest_height:
             raise DeltaError(
                 "stale",
-                f"the delta was made under height {height}, which has expired at height "
+                f"the delta has expired: it refers to checkpoint {height}, and this node is at "
+                "checkpoint "
                 f"{self.height}",
             )
         return self.recent_terms[height - self.oldest_height]
@@ -180,13 +188,18 @@ class SettledState:
     def from_bytes(cls, data: bytes) -> "SettledState":
         """Decode a state; raises GossipError("bad-settled" or "bad-parameters")."""
         if len(data) > SETTLED_BYTES_MAX:
-            raise GossipError("bad-settled", f"the settled state is too large ({len(data)} bytes)")
+            raise GossipError(
+                "bad-settled",
+                f"the record of applied and expired deltas is too large ({len(data)} bytes)",
+            )
         try:
             state = _read(data)
         except error as problem:
             raise GossipError("bad-settled", str(problem)) from None
         if state.to_bytes() != data:
-            raise GossipError("bad-settled", "the settled state is not canonically encoded")
+            raise GossipError(
+                "bad-settled", "the record of applied and expired deltas is not canonically encoded"
+            )
         return state
 
 

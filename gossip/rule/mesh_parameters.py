@@ -47,9 +47,9 @@ class MeshParameters:
     """
 
     local_steps: int = _declare(0, Declared(0, 100_000, "I"))
-    """optimiser steps between two deltas (H); 0: 5, or more if the budget is small"""
+    """optimiser steps per round; 0 means automatic (5 steps, or more if the budget is small)"""
     rounds_per_checkpoint: int = _declare(8, Declared(1, 1024, "H"))
-    """deltas per member between two checkpoints (E), of 5 steps each if local_steps is 0"""
+    """rounds per member between checkpoints; if local_steps is 0, every 5 steps count as a round"""
     # The density of deltas follows from it and the number of members
     # (gossip/weighting/density.py).
     budget: float = _declare(0.06, Declared(0.0001, 1000.0, "d"))
@@ -57,31 +57,32 @@ class MeshParameters:
     beta: float = _declare(0.95, Declared(0.001, 1.0, "d"))
     """error feedback: the residual is multiplied by this factor each round"""
     start_share: float = _declare(0.3, Declared(0.0, 1.0, "d"))
-    """share of its residual that a node applies to the weights it starts a round from"""
+    """fraction of the residual that a node applies to its weights at the start of each round"""
     # Later heights measure theirs (gossip/weighting/delta_terms.py).
     alpha: float = _declare(
         1.0,
         Declared(
             0.01,
             100.0,
-            fixed="it applies only to the first height; later heights measure their own gain",
+            fixed="it applies only until the first checkpoint; later values are computed from "
+            "the deltas",
         ),
     )
-    """outer learning rate (gain) of the first height"""
+    """outer learning rate until the first checkpoint"""
     clip_factor: float = _declare(2.0, Declared(0.1, 1e6, "d"))
-    """clip radius, in median message norms of the previous height"""
+    """clipping radius, as a multiple of the median delta norm in the previous checkpoint"""
     staleness: int = _declare(
         2,
         Declared(
             0,
             16,
             fixed=(
-                "members track committed deltas only for this many cuts, so a larger value "
+                "members track committed deltas only for this many checkpoints, so a larger value "
                 "could count a delta twice or revive an expired one"
             ),
         ),
     )
-    """cuts that a delta can miss before it expires"""
+    """number of checkpoints that may leave out a delta before the delta expires"""
     learning_rate: float = _declare(1e-3, Declared(1e-9, 10.0, "d"))
     """peak learning rate of AdamW"""
     muon_scale: float = _declare(
@@ -92,7 +93,7 @@ class MeshParameters:
             fixed="Muon and AdamW keep different optimiser states, which cannot be converted",
         ),
     )
-    """learning rate of Muon for hidden matrices, as a multiple of AdamW's; 0: AdamW trains them"""
+    """Muon's learning rate for hidden matrices, as a multiple of AdamW's; 0 disables Muon"""
     warmup_tokens: int = _declare(100_000, Declared(0, 2**62, "Q"))
     """warm-up of the learning rate, in tokens of the whole mesh"""
     schedule_tokens: int = _declare(100_000_000, Declared(1, 2**62, "Q"))
@@ -100,11 +101,11 @@ class MeshParameters:
     normalise_steps: bool = _declare(False, Declared(False, True, "B"))
     """scale each delta as if it came from the mesh's usual number of steps"""
     trust: bool = _declare(True, Declared(False, True, "B"))
-    """give members whose deltas oppose the others' less weight, down to a tenth"""
+    """reduce a member's weight, down to a tenth, if its deltas oppose those of the others"""
     evict_harmful: bool = _declare(False, Declared(False, True, "B"))
     """members test each other's deltas on held-out data; a quorum expels harmful members"""
     ends: bool = _declare(False, Declared(False, True, "B", since=4))
-    """end the run once all members' data has been trained on, and resume it when data is added"""
+    """end the run after `epochs` passes over all members' data, and resume it when data is added"""
     epochs: float = _declare(0.0, Declared(0.0, 1000.0, "d", since=4))
     """passes over the training data before the run ends; 0: chosen from the amount of data"""
 

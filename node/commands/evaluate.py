@@ -17,7 +17,10 @@ def evaluate(
         ),
     ],
     data: Annotated[
-        str, typer.Option(metavar="FILE", help="The test data, in any format that --data accepts.")
+        str,
+        typer.Option(
+            metavar="FILE", help="The test data, in any format that `shoal init` accepts."
+        ),
     ],
     base: Annotated[
         Path | None, typer.Option(help="Base model directory for a checkpoint of LoRA adapters.")
@@ -25,8 +28,8 @@ def evaluate(
     task: Annotated[
         str | None,
         typer.Option(
-            help="Needed only if the checkpoint does not determine it: a built-in task such as "
-            "text2text-generation, or module:Class to import a user task."
+            help="The task, if it cannot be detected from the checkpoint: a built-in task such as "
+            "text2text-generation, or module:Class to import a custom task."
         ),
     ] = None,
     sequence: Annotated[

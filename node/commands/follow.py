@@ -26,7 +26,7 @@ def follow(
     token: Annotated[
         str | None,
         typer.Option(
-            metavar="LINE", help="The invitation printed by `shoal invite --role follower`."
+            metavar="TOKEN", help="The invitation printed by `shoal invite --role follower`."
         ),
     ] = None,
     trust_id: TrustId = None,

@@ -90,9 +90,7 @@ class Commands(TyperGroup):
         """Suggest a first command."""
         first = "`shoal demo` trains four nodes on this machine in a few minutes"
         if not has_torch():
-            first = (
-                "`shoal follow --token LINE --dir DIR`, where LINE is the output of `shoal invite`"
-            )
+            first = "`shoal follow --token TOKEN --dir DIR`, with a TOKEN from `shoal invite`"
         formatter.write_paragraph()
         with formatter.indentation():
             formatter.write_text(f"Start here: {first}.")

@@ -64,8 +64,8 @@ def invite(
 ) -> None:
     """Print an invitation for a new member or follower.
 
-    The invitation is one line of text. Anyone who has it can use it, so send it over a private
-    channel.
+    The invitation is a token, which `shoal join` and `shoal follow` take as --token TOKEN. Anyone
+    who has the token can use it, so send it over a private channel.
 
     Example: shoal invite runs/mesh/node0 --role validator --ttl 1h
     """
@@ -91,7 +91,7 @@ def join(
     token: Annotated[
         str | None,
         typer.Option(
-            metavar="LINE",
+            metavar="TOKEN",
             help="The invitation printed by `shoal invite`. Default: the invitation saved in "
             "--dir.",
         ),
@@ -121,7 +121,8 @@ def join(
     task: Annotated[
         str | None,
         typer.Option(
-            metavar="MODULE:CLASS", help="The task class to import, if the mesh trains a user task."
+            metavar="MODULE:CLASS",
+            help="The task class to import, if the mesh trains a custom task.",
         ),
     ] = None,
     listen: Annotated[

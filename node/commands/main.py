@@ -132,7 +132,7 @@ def init(
         str | None,
         typer.Option(
             help="A built-in task such as text-classification, needed only if it cannot be "
-            "detected from the data. For a user task, give its installed name or "
+            "detected from the data. For a custom task, give its installed name or "
             "module:Class, and pass its config file as --model."
         ),
     ] = None,
@@ -249,7 +249,8 @@ def run(
             min=0.001,
             max=1000,
             help="Vote to change the run's total number of epochs, for example to continue a "
-            "finished run. Takes effect when a quorum of the validators passes the same value.",
+            "finished run. The change takes effect when a quorum of the validators has voted "
+            "for the same number.",
         ),
     ] = None,
     settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
@@ -260,8 +261,7 @@ def run(
     """
     if (directory is None) == (config is None):
         raise UserError(
-            "no node was given, or more than one; use `shoal run DIR` or `shoal run "
-            "--config node.toml`"
+            "specify exactly one node; use `shoal run DIR` or `shoal run --config node.toml`"
         )
     if program and not {"{weights}", "{result}"} <= {*program}:
         raise UserError(

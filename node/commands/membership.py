@@ -42,8 +42,8 @@ def leave(
 ) -> None:
     """Leave the mesh permanently.
 
-    Other members first copy the chunks of old checkpoints that they take over from this node. The
-    node then stops by itself as soon as the mesh no longer needs it.
+    Other members first copy this node's share of the archived checkpoints. The node then announces
+    its departure, and stops once the mesh can continue without it.
 
     Example: shoal leave runs/fifth
     """
@@ -76,8 +76,8 @@ def promote(
     """Vote to promote a member to validator.
 
     Only validators can vote, and the change requires a quorum of them. Without MEMBER, the command
-    votes for as many members as it takes to improve fault tolerance: three validators tolerate one
-    crash, and four tolerate one Byzantine node.
+    votes for enough members to raise the mesh's fault tolerance. For example, three validators
+    tolerate one crash, and four tolerate one Byzantine node.
 
     Example: shoal promote runs/mesh/node0
     """

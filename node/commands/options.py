@@ -13,7 +13,7 @@ import typer
 from shoal.node.common.errors import UserError
 
 Target = Annotated[
-    str, typer.Argument(help="A node directory, or the host:port of a node's Inspect service.")
+    str, typer.Argument(help="A node directory, or the host:port of a node's inspection port.")
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Overrides = Annotated[

@@ -34,12 +34,15 @@ def peers(target: Target = DEFAULT_INSPECT, as_json: AsJson = False) -> None:
 
 def explain(
     number: Annotated[
-        int, typer.Argument(metavar="ROUND", min=1, help="A round number of any member.")
+        int,
+        typer.Argument(
+            metavar="ROUND", min=1, help="A training round, as shown by `shoal status`."
+        ),
     ],
     target: Target = DEFAULT_INSPECT,
     as_json: AsJson = False,
 ) -> None:
-    """Explain the timing of the checkpoint that contains a round.
+    """Explain what delayed the checkpoint for a training round.
 
     Shows which members the checkpoint waited for, and which deltas it left out.
 

@@ -92,7 +92,8 @@ def serve(
     switches to each better checkpoint. Clients use the base URL http://ADDRESS/v1 and the model
     name shoal.
 
-    Use --also to compare it with an older checkpoint, the base model or a compressed model.
+    Use --also to compare the served model with an older checkpoint, the base model or a compressed
+    model.
 
     Example: shoal serve runs/mesh/node0
     """

@@ -140,7 +140,10 @@ class Driver:
                 self._links.record(peer).committed_height = height
                 self.feed(relay.SummaryReceived(peer, members))
             case _:
-                raise PeerError("malformed-message", "a handshake frame after the handshake")
+                raise PeerError(
+                    "malformed-message",
+                    "the peer sent a handshake frame after the handshake had finished",
+                )
 
     def _has_capacity(self, sender_bytes: int = 0) -> bool:
         """Messages are resent until answered, so a full inbox only costs time."""

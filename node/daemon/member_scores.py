@@ -109,7 +109,7 @@ class MemberScores:
         if self._is_builtin and not 0 <= means.get("accuracy", 0) <= 1:
             raise PeerError("bad-score", "the accuracy is not between 0 and 1")
         if not message.generated <= message.count <= self._count_max:
-            raise PeerError("bad-score", f"a sample size of {message.count}")
+            raise PeerError("bad-score", f"the reported sample size of {message.count} is invalid")
         labels = {}
         for each in message.labels:
             low, high = sorted((each.predicted, each.references))
@@ -117,7 +117,9 @@ class MemberScores:
                 each.correct <= low and 0 < high <= ENTITIES_PER_EXAMPLE_MAX * message.count
             )
             if each.label >= len(self._labels) or not is_possible:
-                raise PeerError("bad-score", f"impossible counts for label {each.label}")
+                raise PeerError(
+                    "bad-score", f"the reported counts for label {each.label} are impossible"
+                )
             counts = LabelCounts(each.correct, each.predicted, each.references)
             labels[self._labels[each.label]] = counts
         return Score(means, message.count, labels, message.generated)

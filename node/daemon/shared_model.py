@@ -217,7 +217,11 @@ class SharedModel:
 
     async def _keep_waiting(self, delta: Delta) -> None:
         if delta.header.height > self.height + 1 + self.index.settled.staleness:
-            raise DeltaError("future", f"made under height {delta.header.height}")
+            raise DeltaError(
+                "future",
+                f"the delta refers to checkpoint {delta.header.height}, which this node has not "
+                "reached",
+            )
         await self.compute(lambda: delta.require_signature(verify))
         waiting = sum(len(other.frame) for other in self._waiting.values())
         if waiting + len(delta.frame) <= WAITING_BYTES_MAX:
@@ -279,7 +283,9 @@ class SharedModel:
         )
         async with self._lock:
             if self.index.settled.digest != base.settled.digest:
-                raise DeltaError("stale", f"height {base.height + 1} was committed meanwhile")
+                raise DeltaError(
+                    "stale", f"checkpoint {base.height + 1} has been committed in the meantime"
+                )
             committed = self._committed_reader()
             shortcut = await self.compute(lambda: self.tally.shortcut(cut))
         if shortcut is not None:
@@ -302,7 +308,8 @@ class SharedModel:
         operation = parse_operation(kept[0][1]) if kept else None
         if not isinstance(operation, Checkpoint):
             raise DeltaError(
-                "unknown-cut", f"the cut of height {height} is from before this node joined"
+                "unknown-cut",
+                f"the deltas of checkpoint {height} were committed before this node joined",
             )
         return await self._load_all(cut_of(operation.record))
 
@@ -337,7 +344,9 @@ class SharedModel:
             try:
                 return self._read_anchor(height)
             except (OSError, PeerError) as error:
-                raise GossipError("unreadable", f"checkpoint {height}: {error}") from None
+                raise GossipError(
+                    "unreadable", f"checkpoint {height} cannot be read: {error}"
+                ) from None
 
         return read
 

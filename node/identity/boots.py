@@ -80,7 +80,9 @@ class Boots:
         """
         boot = parse_boot(statement, self._mesh_id)
         if boot is None or boot.node_id != peer:
-            raise PeerError("bad-signature", "the peer's signed start record is invalid")
+            raise PeerError(
+                "bad-signature", "the record that the peer signed at startup is invalid"
+            )
         known, proof = self._known.get(peer, (boot, statement))
         if boot.nonce == known.nonce:
             self._learn(boot, statement)
@@ -88,7 +90,8 @@ class Boots:
         if boot.count < known.count:
             raise PeerError(
                 "stale-boot",
-                f"node {short(peer)} has restarted since this process began",
+                f"this is an outdated process of node {short(peer)}, which has been started "
+                "again since",
                 proof=proof,
             )
         if answers and boot.count > known.count:

@@ -202,7 +202,8 @@ def make_mesh(
     if kind := wanted_kind(config, base, node_sources(source, nodes)[0], task):
         if checkpoint is not None:
             raise UserError(
-                f"{checkpoint} holds adapters, from which this task cannot start; merge them "
+                f"{checkpoint} holds LoRA adapters, but this task needs a full model; merge the "
+                "adapters "
                 "into a full model with `shoal export --transformers` and pass that as --model"
             )
         requested = chosen.lora if adapters or chosen.lora else None
@@ -345,7 +346,8 @@ def require_new(directory: Path, directories: Sequence[Path], host: str, port: i
     # Empty directories are accepted, since containers have mount points.
     if any(node.exists() and any(node.iterdir()) for node in directories):
         raise UserError(
-            f"{directory} already contains a mesh, whose keys would be lost; use a new directory"
+            f"{directory} already contains a mesh, and overwriting it would destroy its keys; "
+            "use a new directory"
         )
     last_port = port + len(directories) - 1
     if "{index}" not in host and last_port > 65535:
@@ -598,7 +600,7 @@ def _fact_of_base(fact: Callable[[Mapping[str, Any]], T], config: Mapping[str, A
 def _require_own_module(task: str | None, model: Path | None, preset: Preset) -> None:
     if task is not None and (preset.lora or (model is not None and model.is_dir())):
         raise UserError(
-            f"--task {task}: a user-defined task builds its own model, so it takes neither [lora] "
+            f"--task {task}: a custom task builds its own model, so it takes neither [lora] "
             "nor a model directory; --model may only be the task's JSON configuration file"
         )
 

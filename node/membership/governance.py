@@ -248,7 +248,10 @@ def _mesh(message: inspect_pb2.MeshParameters) -> MeshParameters:
     values = {each.name: getattr(message, each.name) for each in fields(MeshParameters)}
     mesh = MeshParameters(**values)
     if problems := mesh.problems():
-        raise UserError(f"that node runs another version of Shoal: {problems[0]}")
+        raise UserError(
+            "the node reported invalid mesh parameters, so it probably runs another version of "
+            f"Shoal: {problems[0]}"
+        )
     return mesh
 
 

@@ -66,13 +66,13 @@ def parse_line(text: str) -> Invitation:
     """
     if len(text) > LINE_BYTES_MAX:
         raise UserError(
-            "the token is too long to be an invitation; paste the line that `shoal invite` "
+            "the token is too long to be an invitation; paste only the token that `shoal invite` "
             f"printed, which begins with {LINE_START}"
         )
     line = "".join(text.split())
     if not line.startswith(LINE_START):
         raise UserError(
-            "the token is not an invitation; paste the whole line that `shoal invite` printed, "
+            "the token is not an invitation; paste the whole token that `shoal invite` printed, "
             f"which begins with {LINE_START}"
         )
     encoded = line[len(LINE_START) :]
@@ -87,7 +87,7 @@ def parse_line(text: str) -> Invitation:
     except (binascii.Error, ConsensusError) as error:
         why = error.reason if isinstance(error, ConsensusError) else "not base64"
         raise UserError(
-            f"the invitation is damaged or incomplete ({why}); copy the whole line again"
+            f"the invitation is damaged or incomplete ({why}); copy the whole token again"
         ) from None
     if not verify(invitation.inviter, invitation.signed_bytes(), invitation.signature):
         raise UserError(REFUSALS["bad-invitation-signature"])

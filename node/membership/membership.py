@@ -50,7 +50,7 @@ HEIGHTS_BEHIND_MAX = 1
 HOPELESS_ROUNDS = 2
 NO_INVITATION = (
     "this node is not a member and has no invitation; ask a member to run `shoal invite`, then "
-    "run `shoal join --token LINE --dir DIR` with this directory"
+    "run `shoal join --token TOKEN --dir DIR` with this directory"
 )
 
 
@@ -271,7 +271,8 @@ class Membership:
         successor = self._links.boots.successor
         if successor is not None:
             raise DamagedError(
-                "another process with this node's key has replaced it (start number "
+                "this node has been replaced by another process that uses the same key (start "
+                "number "
                 f"{successor.count}); if this directory is a copy or an old backup, run `shoal "
                 "join` with a new directory instead"
             )

@@ -63,7 +63,7 @@ def whom_to_ask(
     if address is None and not is_sound_address(hinted):
         raise UserError(
             "the invitation contains no address; give a member's join address: shoal join "
-            "ADDRESS --token LINE --dir DIR"
+            "ADDRESS --token TOKEN --dir DIR"
         )
     address = address or hinted
     try:
@@ -79,7 +79,7 @@ def given_invitation(token: str | None, directory: Path) -> Invitation:
     if found is None:
         raise UserError(
             "no invitation was given; ask a member to run `shoal invite`, then run: shoal join "
-            "--token LINE --dir DIR"
+            "--token TOKEN --dir DIR"
         )
     return found
 

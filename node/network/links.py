@@ -493,7 +493,7 @@ class Links:
                 link.queue.put(Ping(_now_us()))
                 asked_at = now
             await asyncio.sleep(PING_INTERVAL_S)
-        raise PeerError("silent", f"nothing received for {SILENCE_MAX_S:.0f} s")
+        raise PeerError("silent", f"the peer has sent nothing for {SILENCE_MAX_S:.0f} s")
 
 
 def _now_us() -> int:

@@ -150,7 +150,10 @@ def _walk(data: bytes, at: int, end: int, shape: _Shape) -> None:
                 size, at = _varint(data, at, end)
             stop = at + size
             if stop > end:
-                raise PeerError("malformed-message", f"a field of {shape.name} exceeds its message")
+                raise PeerError(
+                    "malformed-message",
+                    f"a field of {shape.name} extends past the end of the message",
+                )
             if rule.inside is not None:
                 _walk(data, at, stop, rule.inside)
             at = stop

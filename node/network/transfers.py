@@ -162,7 +162,7 @@ async def fetch_description(stub: "MeshAsyncStub", mesh_id: bytes, height: int) 
             )
         epochs = await _collect(stream, limit_bytes=epochs_bytes)
         if len(epochs) != epochs_bytes:
-            raise FetchFailed("the chain of epochs is incomplete")
+            raise FetchFailed("the peer's chain of validator epochs is incomplete")
         return replace(described, epochs=epochs)
     finally:
         call.cancel()
@@ -305,7 +305,7 @@ async def fetch_genesis(
         raise FetchFailed(
             "this member's version of Shoal is too old to send a tokenizer of this size; ask "
             "its operator to update, or join through another member: shoal join ADDRESS "
-            "--trust-id ID --token LINE"
+            "--trust-id ID --token TOKEN"
         ) from None
 
 

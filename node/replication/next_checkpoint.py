@@ -90,7 +90,8 @@ class CheckpointWriter:
         if outcome.settled.digest != found.settled_digest:
             raise PeerError(
                 "checkpoint-settled",
-                "the certified settled state does not follow from the checkpoint's deltas",
+                "the certified record of applied and expired deltas does not follow from the "
+                "checkpoint's deltas",
             )
         epochs = self.certifier.epochs(described)
         blobs = [delta.to_bytes() for delta in deltas]

@@ -141,7 +141,7 @@ class TrainSettings(_Section):
     device: Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:\d{1,3})?)$")] = "auto"
     """device to train on: auto, cpu, cuda or cuda:N"""
     data: Annotated[str, Field(min_length=1)] = "builtin:0/4"
-    """training data: a file or directory (relative to this file), hub:NAME or builtin:I/N"""
+    """data path (relative to this file), hub:NAME, or builtin:I/N (part I of N of sample text)"""
     base: str = ""
     """directory of the base model if the mesh trains LoRA adapters, relative to this file"""
     base_bits: Annotated[Literal[16, 8, 4], BeforeValidator(_number)] = 16
@@ -165,7 +165,7 @@ class TrainSettings(_Section):
     micro_batch: Annotated[int, Field(ge=0)] = 0
     """sequences per forward pass, with gradient accumulation to save memory; 0: the whole batch"""
     rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.0
-    """fraction of sequences that replay the original chat model's replies against forgetting"""
+    """fraction of sequences that replay the base chat model's answers, to reduce forgetting"""
     activation_checkpointing: bool = False
     """recompute activations in the backward pass, which saves memory but takes longer"""
     attention: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = "auto"

@@ -57,7 +57,7 @@ MESH = """\
 All members share these. They are set when the mesh is created, by `shoal init --set mesh.KEY=VALUE`
 or in `[mesh]` of a `--preset`, and are part of the genesis, so `node.toml` cannot set them. A
 quorum of the validators can change them with `shoal parameters DIR --set KEY=VALUE`, from the next
-epoch on ([adr/0012](adr/0012-mesh-parameters-change-at-epochs.md)).
+validator epoch on ([adr/0012](adr/0012-mesh-parameters-change-at-epochs.md)).
 """
 
 

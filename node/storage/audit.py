@@ -295,7 +295,9 @@ def _valid(
             delta = Delta.from_bytes(blob, frame_bytes_max=frame_max)
             if (head := delta.header).reference != entry:
                 found = f"{head.sequence} of {head.sender.hex()[:16]}, id {head.id.hex()[:16]}"
-                raise DeltaError("out-of-place", f"found delta {found} in its place")
+                raise DeltaError(
+                    "out-of-place", f"a different delta is stored at this position: number {found}"
+                )
             rule.open(delta, base)
             yield delta
         except (GossipError, FrameError) as error:

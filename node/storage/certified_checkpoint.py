@@ -100,7 +100,8 @@ def _require_settled(found: CertifiedCheckpoint, settled: bytes) -> SettledState
     state = SettledState.from_bytes(settled)
     if state.digest != found.settled_digest or state.height != found.height:
         raise PeerError(
-            "checkpoint-settled", "the checkpoint's settled state does not match its certificate"
+            "checkpoint-settled",
+            "the checkpoint's record of applied and expired deltas does not match its certificate",
         )
     return state
 

@@ -34,8 +34,8 @@ def read_delta_log(
         if entry is None or delta.header.id != entry.delta_id:
             raise PeerError(
                 "delta-log",
-                "the delta log contains a delta that the checkpoint does not list at that position",
+                "the deltas in deltas.bin do not match the checkpoint's list of deltas",
             )
         yield delta
     if next(named, None) is not None:
-        raise PeerError("delta-log", "the delta log is missing deltas that the checkpoint lists")
+        raise PeerError("delta-log", "deltas.bin is missing deltas that the checkpoint lists")

@@ -119,7 +119,9 @@ class Database:
         connection.execute("PRAGMA journal_mode=WAL")
         connection.execute("PRAGMA synchronous=FULL")
         if connection.execute("PRAGMA synchronous").get != 2:
-            raise DamagedError(f"{self._path} cannot be opened with synchronous=FULL")
+            raise DamagedError(
+                f"SQLite did not enable durable writes (synchronous=FULL) for {self._path}"
+            )
         return connection
 
     def _preallocate_wal(self) -> None:

@@ -376,7 +376,8 @@ def _check_genesis(genesis: Genesis) -> None:
     if genesis.privacy is not None and genesis.parameters.ends and keeps_sizes:
         raise PeerError(
             "genesis-privacy",
-            "ends cannot be combined with privacy, because members do not reveal how much data "
+            "a run of fixed length (mesh.ends) cannot be combined with privacy, because members "
+            "do not reveal how much data "
             "they have left",
         )
     if problems := genesis.parameters.problems():

@@ -16,7 +16,7 @@ def new_key(directory: Path) -> str:
         who = "ID"
     return (
         f"this key can no longer vote safely. To replace it, run `shoal replace DIR {who}` on "
-        "another member, then run `shoal join --token LINE --dir NEW` here with the invitation "
+        "another member, then run `shoal join --token TOKEN --dir NEW` here with the invitation "
         "that it prints. If this was the only validator, create a new mesh: "
         f"{new_mesh(directory)}"
     )

@@ -102,7 +102,7 @@ def open_channel(address: str, member: Path | None = None) -> grpc.aio.Channel:
         if "/" in address or ":" not in address:
             raise UserError(
                 f"there is no directory {address}; pass a node directory, or the host:port of a "
-                "node's Inspect service, such as 127.0.0.1:7600"
+                "node's inspection port, such as 127.0.0.1:7600"
             ) from None
         raise UserError(str(error)) from None
     return grpc.aio.insecure_channel(address, options=_CHANNEL_OPTIONS)

@@ -64,5 +64,5 @@ def parse_adapters(genesis: Mapping[str, Any]) -> Adapters | None:
     if "modules_to_save" in lora:
         whole = config["modules_to_save"] = lora["modules_to_save"]
         if type(whole) is not list or not all(_PATH.fullmatch(name) for name in whole):
-            raise ValueError("a fully trained module has an invalid name")
+            raise ValueError("lora.modules_to_save contains an invalid module name")
     return Adapters((json.dumps(config, indent=2) + "\n").encode(), base, files)

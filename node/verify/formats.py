@@ -262,7 +262,7 @@ def parse_operation(data: bytes) -> tuple[Record, Certificate]:
     """Parse a checkpoint operation: its record and attestation; raises Refused."""
     fields = Fields(data, "operation")
     if fields.number(1) != 1:
-        raise fields.wrong("it is not a checkpoint")
+        raise fields.wrong("the record in it is not a checkpoint record")
     mesh_id, height, parent = fields.take(32), fields.number(8), fields.take(32)
     round_, proposer, attempt = fields.number(8), fields.take(32), fields.number(4)
     anchor_root, count = fields.take(32), fields.number(2)

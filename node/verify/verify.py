@@ -391,9 +391,7 @@ def _check_record(directory: Path, genesis: Genesis, epoch: Epoch, record: Recor
         )
     turn = (record.height + record.attempt) % len(epoch.validators)
     if record.proposer != epoch.validators[turn]:
-        raise Refused(
-            "record-proposer", "the checkpoint was proposed by a validator whose turn it was not"
-        )
+        raise Refused("record-proposer", "a validator proposed the checkpoint out of turn")
 
 
 def _check_steps(

@@ -184,7 +184,7 @@ async def _line(here: Town) -> None:
 async def _truncated(here: Town) -> None:
     text = as_line(here.invite())
     for cut in range(len(text)):
-        with pytest.raises(UserError, match="the whole line"):
+        with pytest.raises(UserError, match="the whole token"):
             parse_line(text[:cut])
 
 

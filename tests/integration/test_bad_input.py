@@ -190,7 +190,7 @@ def test_joining_where_nobody_is_and_the_wrong_mesh(founded: Path, tmp_path: Pat
         assert "wrong mesh" in line
         code, line = shoal(*arguments, "--token", invite(founded)[:-9])
         assert code == 2
-        assert "copy the whole line" in line
+        assert "copy the whole token" in line
         code, line = shoal(*arguments, "--token", invite(founded), "--mesh", "00" * 32)
         assert code == 2
         assert "wrong mesh" in line

@@ -169,7 +169,7 @@ def test_initial_members_of_an_installed_task_need_no_more_options(
     [
         (["--task", "digits"], 'the task "digits" is not installed here; install its package'),
         (["--task", "nowhere:Digits"], "cannot be imported (No module named 'nowhere')"),
-        (["--task", DIGITS_TASK, "--model", "."], "a user-defined task builds its own model"),
+        (["--task", DIGITS_TASK, "--model", "."], "a custom task builds its own model"),
         (["--task", DIGITS_TASK, "--data", "builtin:4/4"], "I must be from 0 to N-1"),
         (["--task", DIGITS_TASK, "--data", "nowhere.csv"], "nowhere.csv not found"),
     ],

@@ -78,9 +78,9 @@ def test_a_seed_gives_the_same_weights_and_leaves_the_callers_randomness_alone()
         ({**TINY_MODEL, "text_config": {"experts_implementation": "x"}}, "not set experts_impl"),
         ({**TINY_MODEL, "_attn_implementation_internal": "x"}, "not set _attn_implementation_int"),
         ({**TINY_MODEL, "num_hidden_layers": 10**6}, "num_hidden_layers must be from 1 to 1024"),
-        ({**TINY_MODEL, "vocab_size": 10**9}, "32.* parameters; at most 8589934592"),
-        ({**TINY_MODEL, "hidden_size": "wide"}, "the model configuration does not work"),
-        ({**TINY_MODEL, "hidden_size": -4}, "the model configuration does not work"),
+        ({**TINY_MODEL, "vocab_size": 10**9}, "32.* parameters, but at most 8589934592"),
+        ({**TINY_MODEL, "hidden_size": "wide"}, "cannot build a model from this configuration"),
+        ({**TINY_MODEL, "hidden_size": -4}, "cannot build a model from this configuration"),
         (
             {**TINY_MODEL, "architectures": ["BertForMaskedLM"]},
             "no masked language model of .*llama",

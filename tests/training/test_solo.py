@@ -74,7 +74,7 @@ def test_what_is_not_runs_by_name_is_one_line(
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(text))
     assert solo.main() == 2
-    assert "settings by name" in json.loads(capsys.readouterr().out)["error"]
+    assert "each run's name to its settings" in json.loads(capsys.readouterr().out)["error"]
 
 
 @pytest.mark.parametrize(

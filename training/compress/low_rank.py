@@ -94,7 +94,8 @@ def choose_ranks(
     at = bisect_left(thresholds, True, key=lambda least: size(least) <= parameters)
     if at == len(thresholds):
         raise TrainingError(
-            f"{parameters:,} parameters are too few even for rank 1; choose a larger size"
+            f"the target of {parameters:,} parameters is too small even for rank 1; choose a "
+            "larger size"
         )
     return {name: rank for name, rank in ranks(thresholds[at]).items() if is_smaller(name, rank)}
 

@@ -117,7 +117,8 @@ def fitting(model: FlatModel, config: Mapping[str, Any], parameters: int) -> Siz
     found = [sizes for sizes, size in counts.items() if round(size) <= parameters]
     if not found:
         raise TrainingError(
-            f"{parameters:,} parameters are too few for this architecture; choose a larger size"
+            f"the target of {parameters:,} parameters is too small for this architecture; choose "
+            "a larger size"
         )
     return max(found, key=lambda sizes: (min(left(sizes).values()), counts[sizes]))
 

@@ -300,7 +300,7 @@ def _leave_running(plan: DemoPlan, addresses: Sequence[str], console: Console) -
     first = plan.node_directories[0]
     console.print(f"watch:  shoal status {first} --watch", soft_wrap=True)
     console.print(f"invite: shoal invite {first}", soft_wrap=True)
-    console.print("join:   shoal join --token LINE --dir runs/fifth", soft_wrap=True)
+    console.print("join:   shoal join --token TOKEN --dir runs/fifth", soft_wrap=True)
     console.print(f"stop:   shoal demo --stop --directory {plan.directory}")
 
 

@@ -41,7 +41,8 @@ def simulate(
     strategy: Annotated[
         str,
         typer.Option(
-            help="algorithm: delta-log (Shoal's own), choco, gasloc, noloco, diloco, dpsgd "
+            help="algorithm: Shoal's own (delta-log), or one of the baselines choco, gasloc, "
+            "noloco, diloco, dpsgd "
             "(decentralized SGD) or isolated (no communication)"
         ),
     ] = "delta-log",
@@ -63,7 +64,9 @@ def simulate(
     ] = 0.0,
     churn: Annotated[
         float,
-        typer.Option(min=0.0, max=0.9, help="fraction of peers that go offline in each epoch"),
+        typer.Option(
+            min=0.0, max=0.9, help="fraction of peers that go offline between two checkpoints"
+        ),
     ] = 0.0,
     stragglers: Stragglers = 0.0,
     epoch_rounds: EpochRounds = None,
@@ -80,8 +83,10 @@ def simulate(
     robust: Annotated[
         str,
         typer.Option(
-            help="defence against attacks: auto, none, clip (as with mesh.trust = false), aligned, "
-            "trust, cs+ or clipped-gossip"
+            help="defence against attacks: auto or none; for delta-log, clip (clipping only), "
+            "aligned (clipping and trust scores, as in a real mesh) or trust (peers first agree "
+            "on each round's updates, then weight them); for strategies that average with "
+            "neighbours, cs+ or clipped-gossip"
         ),
     ] = "auto",
     hidden: Annotated[int, typer.Option(min=4, max=4096, help="hidden size of the model")] = 64,

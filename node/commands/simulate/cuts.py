@@ -69,7 +69,9 @@ class Cuts:
 
     def _compare(self, roots: set[bytes], committed: Anchor) -> None:
         if len(roots) != 1:
-            raise AnchorsDiffer(f"the members have {len(roots)} different roots")
+            raise AnchorsDiffer(
+                f"the simulated members computed {len(roots)} different models for one checkpoint"
+            )
         self.committed = committed
         self.checked += 1
 
@@ -187,4 +189,6 @@ class SnapshotCuts(Cuts):
             states[me] = self._strategy.adopt(states[me], self._agreed)
         held = [self._strategy.model(state) for state in states.values()]
         if len({Anchor.from_weights(self._schema, model).root() for model in held}) != 1:
-            raise AnchorsDiffer("members continue from different models")
+            raise AnchorsDiffer(
+                "the simulated members have different models after adopting a checkpoint"
+            )

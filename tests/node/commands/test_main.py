@@ -166,7 +166,7 @@ def test_a_server_that_is_not_a_node_is_named_as_such(shoal: Shoal) -> None:
         (["statu"], "Did you mean 'status'?"),
         (["status", "--jsn"], "No such option"),
         (["checkpoints", "a:1", "b:2"], "unexpected extra argument"),
-        (["run"], "no node was given"),
+        (["run"], "specify exactly one node"),
         (["run", "/nonexistent/node"], "shoal init"),
         (["run", "x", "--set", "batch"], "section.key=value"),
         (["generate", "/nonexistent", "--prompt", "x"], "contains no checkpoint"),

@@ -103,7 +103,7 @@ def test_a_kept_one_is_for_its_owner_only_and_goes_when_it_has_served(tmp_path: 
     assert not left.exists()
     assert kept_invitation(tmp_path) == GOOD
     path.write_text(LINE[:50])
-    with pytest.raises(UserError, match=f"{path}: .*copy the whole line"):
+    with pytest.raises(UserError, match=f"{path}: .*copy the whole token"):
         kept_invitation(tmp_path)
     path.write_bytes(b"\xff" * 100_000)
     with pytest.raises(UserError, match="too long"):

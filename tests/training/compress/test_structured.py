@@ -35,7 +35,7 @@ def test_the_chosen_sizes_have_at_most_the_parameters_asked_for(share: float) ->
 
 def test_what_cannot_be_pruned_is_refused() -> None:
     model = make()
-    with pytest.raises(TrainingError, match="1,000 parameters are too few"):
+    with pytest.raises(TrainingError, match="1,000 parameters is too small"):
         fitting(model, CONFIG, 1000)
     with pytest.raises(TrainingError, match="does not support models of type gpt2"):
         Sizes.of({"model_type": "gpt2"})
