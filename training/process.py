@@ -43,8 +43,15 @@ def limit_threads(threads: int) -> None:
     os.environ["MKL_NUM_THREADS"] = str(threads)
     # Read by the tokenizers library.
     os.environ["RAYON_NUM_THREADS"] = str(threads)
-    # Waiting threads would otherwise spin. Next to another program that makes a step 2.5 times
-    # slower, and on an idle machine it gains nothing.
+    avoid_spinning()
+
+
+def avoid_spinning() -> None:
+    """Make waiting OpenMP threads sleep. Call this before torch is imported.
+
+    Next to another program, spinning makes a step 2.5 times slower. On an idle machine it gains
+    nothing.
+    """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 

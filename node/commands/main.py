@@ -55,6 +55,7 @@ from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 from shoal.node.settings.node_settings import load_settings
+from shoal.training.process import avoid_spinning
 
 # Newer versions of typer bundle their own click, so its usage errors have no stable import path.
 _USAGE_ERROR = cast(type[Exception], typer.BadParameter.__mro__[1])
@@ -192,6 +193,7 @@ def init(
     flags = parse_overrides(settings)
     if epochs is not None:
         flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
+    avoid_spinning()
     with progress_bar("loading"), ExitStack() as undo_on_error:
         from shoal.node.membership.create_node import make_mesh
         from shoal.node.membership.partition_data import Share, partitioned
