@@ -53,6 +53,9 @@ def task_recipe(
         "learning_rate": float(f"{rate:.2g}"),
         "budget": ADAPTERS_BUDGET if trains == "adapters" else BUDGET,
         "epochs": float(epochs),
+        # Honest members with different labels pull in opposite directions. Trust scores would mute
+        # one of them, and the model would forget its labels.
+        "trust": not kind.labels,
         # For a run without an end. The default counts tokens, not examples.
         "warmup_tokens": int(WARMUP_SHARE * EXAMPLES),
     }

@@ -35,6 +35,7 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     assert not any("classifier" in each.name for each in schema.trainable.tensors)
     assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total
     assert json.loads(member.genesis.document)["format"] == 7
+    assert not member.genesis.parameters.trust, "it would mute members with other labels"
 
 
 def test_more_labels_than_features_get_distinct_directions_of_equal_length():
