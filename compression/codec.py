@@ -142,7 +142,11 @@ def decode(data: bytes, layout: Layout, *, kept_per_chunk: int | None = None) ->
     )
     _check_chunks(delta)
     if not np.array_equal(count_codes(codes, kept_per_tensor), delta.counts):
-        raise FrameError("bad-counts", "the codes do not match the counts in the frame header")
+        raise FrameError(
+            "bad-counts",
+            "the delta's quantized values do not match the number of each value that its header "
+            "declares",
+        )
     return delta
 
 
@@ -171,5 +175,7 @@ def _check_chunks(delta: SparseDelta) -> None:
     inside = (delta.indices[starts] >= offsets[:-1]) & (delta.indices[ends - 1] < offsets[1:])
     if not inside.all():
         raise FrameError(
-            "bad-chunk", "a chunk has the wrong number of values for the frame's density"
+            "bad-chunk",
+            "a chunk of the delta does not contain the number of top-k values that the delta "
+            "declares",
         )

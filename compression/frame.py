@@ -79,32 +79,41 @@ def parse_frame(data: bytes, layout: Layout, *, kept_per_chunk: int | None = Non
     one of the reasons listed in README.md.
     """
     if len(data) < HEADER.size + CHECKSUM.size:
-        raise FrameError("truncated", f"the frame has {len(data)} bytes, less than a header")
+        raise FrameError(
+            "truncated",
+            f"the compressed delta has only {len(data)} bytes, which is shorter than its header",
+        )
     version, zero, kept_field, tensors, gap_bytes, magnitude_bytes = HEADER.unpack_from(data)
     if version != VERSION:
         raise FrameError(
             "bad-version",
-            f"the frame has format version {version}, but this node reads version {VERSION}",
+            f"the compressed delta has format version {version}, but this node reads version "
+            f"{VERSION}",
         )
     if zero != 0:
-        raise FrameError("bad-version", "the reserved second byte of the frame is not zero")
+        raise FrameError(
+            "bad-version", "the reserved second byte of the compressed delta is not zero"
+        )
     if not 1 <= kept_field <= CHUNK:
         raise FrameError(
-            "bad-density", f"the frame keeps {kept_field} values per chunk; expected 1 to {CHUNK}"
+            "bad-density",
+            f"the delta uses top-k sparsification with k = {kept_field}; expected 1 to {CHUNK}",
         )
     if kept_per_chunk is not None and kept_field != kept_per_chunk:
         raise FrameError(
             "bad-density",
-            f"the frame keeps {kept_field} values per chunk; expected {kept_per_chunk}",
+            f"the delta uses top-k sparsification with k = {kept_field}; expected {kept_per_chunk}",
         )
     if tensors != len(layout.sizes):
         raise FrameError(
             "bad-tensor-count",
-            f"the frame has {tensors} tensors, but the model has {len(layout.sizes)}",
+            f"the delta has {tensors} tensors, but the model has {len(layout.sizes)}",
         )
     limit = max_frame_bytes(layout, kept_field)
     if len(data) > limit:
-        raise FrameError("too-large", f"the frame has {len(data)} bytes; the limit is {limit}")
+        raise FrameError(
+            "too-large", f"the compressed delta has {len(data)} bytes; the limit is {limit}"
+        )
     kept = layout.kept_per_tensor(kept_field)
     magnitudes_end = HEADER.size + 8 * tensors
     counts_end = magnitudes_end + _counts_size(kept)
@@ -113,11 +122,12 @@ def parse_frame(data: bytes, layout: Layout, *, kept_per_chunk: int | None = Non
     if len(data) != expected:
         reason = "truncated" if len(data) < expected else "trailing-data"
         raise FrameError(
-            reason, f"the frame has {len(data)} bytes, but its header declares {expected}"
+            reason,
+            f"the compressed delta has {len(data)} bytes, but its header declares {expected}",
         )
     body_end = len(data) - CHECKSUM.size
     if zlib.crc32(memoryview(data)[:body_end]) != CHECKSUM.unpack_from(data, body_end)[0]:
-        raise FrameError("bad-checksum", "the frame does not match its checksum")
+        raise FrameError("bad-checksum", "the compressed delta does not match its checksum")
     return Frame(
         kept_per_chunk=kept_field,
         centroids=_parse_centroids(data[HEADER.size : magnitudes_end]),
@@ -171,9 +181,13 @@ def _compressed_bound(size: int) -> int:
 def _parse_centroids(data: bytes) -> NDArray[np.float32]:
     magnitudes = np.frombuffer(data, dtype="<f4").reshape(-1, 2)
     if not np.isfinite(magnitudes).all():
-        raise FrameError("bad-centroids", "a centroid is not finite")
+        raise FrameError("bad-centroids", "a quantization level in the delta is NaN or infinite")
     if np.signbit(magnitudes).any() or (magnitudes[:, 0] > magnitudes[:, 1]).any():
-        raise FrameError("bad-centroids", "the centroids of a tensor violate 0 <= lo <= hi")
+        raise FrameError(
+            "bad-centroids",
+            "the two quantization magnitudes of a tensor in the delta must be non-negative and in "
+            "ascending order",
+        )
     return np.concatenate((-magnitudes[:, ::-1], magnitudes), axis=1, dtype=np.float32)
 
 
@@ -206,13 +220,17 @@ def _parse_counts(data: bytes, kept: NDArray[np.int64]) -> NDArray[np.int64]:
     starts, fields, weights = _count_fields(kept)
     bits = np.unpackbits(np.frombuffer(data, dtype=np.uint8), bitorder="little")
     if bits[fields.size :].any():
-        raise FrameError("bad-padding", "a padding bit after the last count is set")
+        raise FrameError(
+            "bad-padding", "the padding bits at the end of the delta's header are not all zero"
+        )
     counts = np.empty((kept.size, 4), dtype=np.int64)
     placed = bits[: fields.size].astype(np.int64) << weights
     counts[:, :3] = np.add.reduceat(placed, starts).reshape(-1, 3)
     counts[:, 3] = kept - counts[:, :3].sum(axis=1)
     if (counts[:, 3] < 0).any():
         raise FrameError(
-            "bad-counts", "the frame's counts for a tensor exceed the number of values sent for it"
+            "bad-counts",
+            "the delta's header declares more quantized values for a tensor than the delta "
+            "contains",
         )
     return counts

@@ -55,7 +55,10 @@ def bytes_to_gaps(stream: bytes, kept: int, total: int) -> Positions:
     # A byte below 255 ends a gap, and the kept position itself adds one more step.
     finishes = raw != ESCAPE
     if int(np.count_nonzero(finishes)) != kept or not finishes[-1]:
-        raise FrameError("bad-gaps", f"the gap stream does not contain the expected {kept} values")
+        raise FrameError(
+            "bad-gaps",
+            f"the delta does not contain the positions of exactly {kept} values, as it should",
+        )
     positions, filled, last = np.empty(kept, dtype=position_type(total)), 0, -1
     for span in pieces(0, raw.size):
         ends = finishes[span]
@@ -66,7 +69,9 @@ def bytes_to_gaps(stream: bytes, kept: int, total: int) -> Positions:
         here, end = distances if ends.all() else distances[ends], last + int(distances[-1])
         if end >= total:
             raise FrameError(
-                "index-out-of-range", f"position {end} is outside the model's {total} parameters"
+                "index-out-of-range",
+                f"the delta changes parameter number {end}, but the model has only {total} "
+                "parameters",
             )
         part = positions[filled : filled + here.size]
         np.add(here, last, out=part, dtype=part.dtype)
@@ -91,7 +96,9 @@ def codes_to_planes(codes: NDArray[np.uint8]) -> tuple[bytes, bytes]:
 def planes_to_codes(magnitude_plane: bytes, sign_plane: bytes, kept: int) -> NDArray[np.uint8]:
     """Inverse of `codes_to_planes`: uint8 [kept]; raises FrameError("bad-padding")."""
     if kept % 8 and (magnitude_plane[-1] | sign_plane[-1]) >> kept % 8:
-        raise FrameError("bad-padding", "a padding bit after the last value is set")
+        raise FrameError(
+            "bad-padding", "the padding bits after the delta's last value are not all zero"
+        )
     codes = np.empty(kept, dtype=np.uint8)
     for piece in pieces(0, kept):
         large, signs = (_unpack(plane, piece) for plane in (magnitude_plane, sign_plane))
@@ -114,29 +121,33 @@ def decompress(data: bytes, *, at_least: int, at_most: int) -> bytes:
     try:
         parameters = zstandard.get_frame_parameters(data)
     except zstandard.ZstdError as error:
-        raise FrameError("bad-stream", "a stream of the delta is not valid zstd data") from error
+        raise FrameError(
+            "bad-stream", "a compressed section of the delta is not valid zstd data"
+        ) from error
     # An undeclared size reads as 2^64 - 1, so it is refused here as well.
     if not at_least <= parameters.content_size <= at_most:
         raise FrameError(
             "bad-stream-size",
-            f"a compressed stream declares {parameters.content_size} bytes; expected {at_least} "
-            f"to {at_most}",
+            f"a compressed section of the delta declares {parameters.content_size} bytes; "
+            f"expected {at_least} to {at_most}",
         )
     if parameters.window_size > WINDOW_BYTES_MAX:
         raise FrameError(
             "bad-window",
-            f"a compressed stream needs a zstd window of {parameters.window_size} bytes; the "
-            f"limit is {WINDOW_BYTES_MAX}",
+            f"a compressed section of the delta needs a zstd window of {parameters.window_size} "
+            f"bytes; the limit is {WINDOW_BYTES_MAX}",
         )
     try:
         stream = zstandard.ZstdDecompressor().decompress(
             data, read_across_frames=False, allow_extra_data=False
         )
     except zstandard.ZstdError as error:
-        raise FrameError("bad-stream", "a stream of the delta cannot be decompressed") from error
+        raise FrameError(
+            "bad-stream", "a compressed section of the delta cannot be decompressed"
+        ) from error
     if len(stream) != parameters.content_size:
         raise FrameError(
-            "bad-stream-size", "a decompressed stream is shorter than its declared size"
+            "bad-stream-size", "a section of the delta decompresses to less than its declared size"
         )
     return stream
 

@@ -268,8 +268,8 @@ class Attestor:
         if record.attempt > (self._attempt or 0) + 2 * self._validators.n:
             raise ConsensusError(
                 "attempt-too-far",
-                f"the checkpoint proposal is for attempt {record.attempt}, which is too far "
-                "ahead of this node's current attempt",
+                f"the checkpoint proposal claims to be retry {record.attempt}, but this node has "
+                "seen far fewer retries for this checkpoint",
             )
         signer = self._validators.proposer(record.height, record.attempt)
         if vote.signer != signer or record.proposer != self._validators.keys[signer]:
@@ -277,10 +277,13 @@ class Attestor:
         if (vote.sequence, vote.view) != (record.height, record.attempt):
             raise ConsensusError(
                 "header-differs",
-                "the signed vote and the proposed checkpoint differ in height or attempt number",
+                "the proposer's signature is for a different checkpoint number or retry number "
+                "than its proposal",
             )
         if vote.digest != record.digest:
-            raise ConsensusError("digest-mismatch", "the signed digest does not match the content")
+            raise ConsensusError(
+                "digest-mismatch", "the signed hash does not match the proposal that it refers to"
+            )
         if vote.signer == self._me:
             raise ConsensusError(
                 "our-own-candidate", "this node received its own checkpoint proposal"
@@ -304,7 +307,9 @@ class Attestor:
                 "the attestation does not match any pending checkpoint proposal of this node",
             )
         if vote.digest != record.digest:
-            raise ConsensusError("digest-mismatch", "the signed digest does not match the content")
+            raise ConsensusError(
+                "digest-mismatch", "the signed hash does not match the proposal that it refers to"
+            )
         require_signature(vote, self._verifier)
         self._count(vote)
 

@@ -168,7 +168,7 @@ class Replica:
                     self._admit(operation)
             case _:
                 raise ConsensusError(
-                    "not-for-replicas", "the replica does not handle this type of message"
+                    "not-for-replicas", "the PBFT protocol does not use this type of message"
                 )
 
     def _on_vote(self, vote: Vote) -> None:
@@ -183,7 +183,7 @@ class Replica:
                 epoch_change.on_ready(self._core, vote)
             case _:
                 raise ConsensusError(
-                    "not-for-replicas", f"the replica does not handle {vote.kind.name} votes"
+                    "not-for-replicas", f"the PBFT protocol does not use {vote.kind.name} votes"
                 )
 
     def _submit(self, data: bytes) -> None:

@@ -118,7 +118,8 @@ class Anchor:
         # Written so that NaN fails as well.
         if not bool((scaled.abs() <= MAGNITUDE_MAX).all()):
             raise ValueError(
-                "a weight is NaN, infinite or too large for its tensor's fixed-point scale"
+                "a weight is NaN, infinite or too large to store in the shared model's "
+                "fixed-point format"
             )
         return cls(schema, scaled.int())
 

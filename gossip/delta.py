@@ -81,7 +81,7 @@ class DeltaHeader:
                 "bad-header", "the privacy budget reported in the delta is out of range"
             )
         if not 1 <= self.frame_bytes < 1 << 32:
-            raise DeltaError("bad-header", "the delta's frame size is out of range")
+            raise DeltaError("bad-header", "the payload size in the delta's header is out of range")
 
     def to_bytes(self) -> bytes:
         """The 128 bytes that are hashed and signed."""
@@ -155,12 +155,13 @@ class Delta:
         if header.frame_bytes > frame_bytes_max:
             raise DeltaError(
                 "too-large",
-                f"the frame has {header.frame_bytes} bytes; the limit is {frame_bytes_max}",
+                f"the delta's payload has {header.frame_bytes} bytes; the limit is "
+                f"{frame_bytes_max}",
             )
         if len(data) != BLOB_OVERHEAD_BYTES + header.frame_bytes:
             raise DeltaError(
                 "wrong-size",
-                f"a delta of {len(data)} bytes does not match its declared frame size of "
+                f"a delta of {len(data)} bytes does not match its declared payload size of "
                 f"{header.frame_bytes}",
             )
         frame = data[BLOB_OVERHEAD_BYTES:]

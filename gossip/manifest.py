@@ -64,7 +64,7 @@ class Manifest:
         if len(data) < HEADER.size or data[: len(MAGIC)] != MAGIC:
             raise GossipError(
                 "bad-manifest",
-                f"the data ({len(data)} bytes) does not begin with a manifest header",
+                f"the checkpoint's manifest ({len(data)} bytes) does not begin with a valid header",
             )
         _, version, schema_digest, total, root, count = HEADER.unpack_from(data)
         if version != VERSION:

@@ -82,9 +82,9 @@ def _functions(tools: Sequence[Any]) -> Sequence[Any]:
     for each in tools:
         function = each.get("function")
         if each.get("type") != "function" or not isinstance(function, dict):
-            raise ValueError('must have "type": "function" and a function')
+            raise ValueError('must have "type": "function" and a "function" object in every entry')
         if not isinstance(function.get("name"), str):
-            raise ValueError("must each have a function name")
+            raise ValueError("must have a function name in every entry")
     return tools
 
 

@@ -88,8 +88,8 @@ class Corpus:
             # A sequence of separate documents may be incomplete.
             if self.marks is None and len(tokens) <= sequence:
                 raise TrainingError(
-                    f"{self.source}: too short: it has {len(tokens)} tokens {name}, but "
-                    f"{sequence + 1} are needed; add data or reduce train.sequence"
+                    f"{self.source}: the data is too short: it has {len(tokens)} tokens {name}, "
+                    f"but {sequence + 1} are needed; add data or reduce train.sequence"
                 )
         largest = self.largest
         if largest is None:
@@ -254,7 +254,10 @@ def split_held_out(
             summary, _ = _collect(documents, encoder, spool, lambda it: [it] <= last)
         if not all(spool.counts):
             if encoder.by_record and any(spool.counts):
-                raise _TooFew("all data belongs to one record, but differential privacy needs many")
+                raise _TooFew(
+                    "all of the data counts as one record (one file, conversation or ?record= "
+                    "value), but differential privacy needs many records"
+                )
             return Split(NOTHING, NOTHING, 0, None, summary)
         return spool.finish(summary)
 

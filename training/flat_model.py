@@ -325,7 +325,7 @@ class FlatModel:
         enable = next((getattr(self.module, n) for n in names if hasattr(self.module, n)), None)
         try:
             if enable is None:
-                raise ValueError("the model has no such option")
+                raise ValueError("the model has no method that enables checkpointing")
             # The only positional argument in both is passed to torch.
             enable({"use_reentrant": False})
         except ValueError as error:

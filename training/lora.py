@@ -64,14 +64,16 @@ class Lora:
             if not _are_modules(content.get(name, [])):
                 raise TrainingError(f"{name} must be a list of module names")
         if not isinstance(base, str) or not _NAME.fullmatch(base):
-            raise TrainingError("base must be a model name made of letters, digits and _.-/")
+            raise TrainingError("lora.base must be a model name made of letters, digits and _.-/")
         if not isinstance(files, dict) or not 1 <= len(files) <= BASE_FILES_MAX:
-            raise TrainingError("base_files must list the weight files of the base model")
+            raise TrainingError("lora.base_files must list the weight files of the base model")
         for file, digest in files.items():
             if not _FILE.fullmatch(file) or not isinstance(digest, str):
-                raise TrainingError("base_files may list only the base model's safetensors files")
+                raise TrainingError(
+                    "lora.base_files may list only the base model's safetensors files"
+                )
             if not _SHA256.fullmatch(digest):
-                raise TrainingError("base_files must hold a SHA-256 in hex for each file")
+                raise TrainingError("lora.base_files must hold a SHA-256 in hex for each file")
         if "layers" in content:
             _require_layers(content["layers"])
         return cls(**content)
@@ -89,11 +91,11 @@ def _are_modules(names: object) -> bool:
 
 def _require_layers(layers: object) -> None:
     if not isinstance(layers, list) or not 1 <= len(layers) <= LAYERS_MAX:
-        raise TrainingError("layers must be a list like [22, 23]")
+        raise TrainingError("lora.layers must be a list like [22, 23]")
     if any(type(each) is not int or not 0 <= each < LAYERS_MAX for each in layers):
-        raise TrainingError(f"layers must be numbers from 0 to {LAYERS_MAX - 1}")
+        raise TrainingError(f"lora.layers must be numbers from 0 to {LAYERS_MAX - 1}")
     if layers != sorted(set(layers)):
-        raise TrainingError("layers must be in ascending order")
+        raise TrainingError("lora.layers must be in ascending order")
 
 
 def last_layers(count: int, share: float) -> list[int]:

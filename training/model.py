@@ -182,7 +182,7 @@ def attend_by(module: torch.nn.Module, name: str) -> None:
         with offline():
             model.set_attn_implementation(name)
         if model.config._attn_implementation != name:
-            raise ValueError("the model ignores this setting")
+            raise ValueError("the model ignores the requested attention implementation")
     except (AttributeError, ImportError, ValueError) as error:
         raise TrainingError(
             f"{type(module).__name__} cannot use attention = {name}: "

@@ -50,7 +50,9 @@ def _opened(library: str) -> Iterator[Any]:
         yield found
     except Exception as error:  # The libraries have no narrower exceptions.
         why = " ".join(str(error).split())[:200]
-        raise Unreadable(f"cannot be opened: {why}; save it again, without a password") from None
+        raise Unreadable(
+            f"the file cannot be opened: {why}; save it again, without a password"
+        ) from None
 
 
 def workbook_rows(path: Path, choose: Choose) -> Iterator[tuple[str, Iterator[tuple[int, Row]]]]:

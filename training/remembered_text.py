@@ -99,7 +99,11 @@ def remembering(
     place.mkdir(mode=0o700, parents=True, exist_ok=True)
     needed = VALUE_BYTES * lower.width * (len(corpus.train) + len(corpus.held_out))
     if needed > min(BYTES_MAX, DISK_SHARE * shutil.disk_usage(place).free):
-        raise OSError(errno.ENOSPC, f"it needs {needed / 2**30:.1f} GiB on {place}")
+        raise OSError(
+            errno.ENOSPC,
+            f"the activation cache would need {needed / 2**30:.1f} GiB on {place}, which exceeds "
+            "its disk limit",
+        )
     train, held_out = (
         RememberedText(tokens, marks, lower, sequence=sequence, at_once=at_once, directory=place)
         for tokens, marks in zip((corpus.train, corpus.held_out), corpus.marks, strict=True)

@@ -171,9 +171,12 @@ class SessionConfig:
                 "base_bits = 16; change these settings or turn shard_base off"
             )
         if self.residual not in ("node", "trainer", "auto"):
-            raise TrainingError(f"residual must be node, trainer or auto, not {self.residual!r}")
+            raise TrainingError(
+                "the setting `residual` (which process holds the error-feedback buffer) must be "
+                f"node, trainer or auto, not {self.residual!r}"
+            )
         if not isinstance(self.model, dict):
-            raise TrainingError("model must be a model configuration (a JSON object)")
+            raise TrainingError("the setting `model` must be a model configuration (a JSON object)")
         if self.privacy is not None:
             require_private(
                 self.model, {f"train.{key}": value for key, value in asdict(self).items()}

@@ -101,7 +101,9 @@ def run(name: str, values: Mapping[str, Any]) -> dict[str, Any]:
 def _solo_config(values: Mapping[str, Any]) -> SoloConfig:
     evaluate = values.get("evaluate", ())
     if not isinstance(evaluate, (list, tuple)) or not all(isinstance(s, str) for s in evaluate):
-        raise TrainingError("evaluate must be a list of sources, like builtin:0/4")
+        raise TrainingError(
+            "the setting `evaluate` must be a list of data sources, like builtin:0/4"
+        )
     solo = SoloConfig(**{**values, "evaluate": tuple(evaluate)})
     if solo.steps < 0 or solo.local_steps < 1:
         raise TrainingError("steps must be 0 or more and local_steps 1 or more")

@@ -35,5 +35,8 @@ class TaskName:
             if not isinstance(content[word], str) or not rule.fullmatch(content[word]):
                 raise TrainingError(f"the task's {word} is invalid: {content[word]!r:.80}")
         if not isinstance(model_config.get(CONFIG_KEY), Mapping):
-            raise TrainingError(f"a task's model configuration needs {CONFIG_KEY}, a JSON object")
+            raise TrainingError(
+                f"the model configuration of a custom task must have the key {CONFIG_KEY}, with a "
+                "JSON object as its value"
+            )
         return cls(content["name"], content["version"])

@@ -62,7 +62,8 @@ def read_certificate(reader: Reader) -> Certificate:
     if bitmap >> VALIDATORS_MAX:
         raise ConsensusError(
             "bad-bitmap",
-            f"the signer bitmap {hex(bitmap)} exceeds the maximum number of validators",
+            f"the certificate's list of signers (bitmap {hex(bitmap)}) names more validators than "
+            "a mesh can have",
         )
     signers = tuple(index for index in range(VALIDATORS_MAX) if bitmap >> index & 1)
     signatures = tuple(reader.take(SIGNATURE_BYTES) for _ in signers)
@@ -127,7 +128,9 @@ def _check_prepared(certificate: Certificate, verifier: Verifier) -> None:
     proposers = possible_proposers(certificate, verifier.validators)
     if not proposers:
         raise ConsensusError(
-            "no-pre-prepare", "the prepared certificate lacks the primary's PRE-PREPARE"
+            "no-pre-prepare",
+            "the certificate of PREPARE votes lacks the signature of the consensus leader that "
+            "made the proposal",
         )
     for proposer in proposers:
         try:
@@ -144,11 +147,14 @@ def check_certificate(certificate: Certificate, verifier: Verifier) -> None:
     signers = certificate.signers
     if certificate.epoch != validators.epoch:
         raise ConsensusError(
-            "wrong-epoch", f"the message was signed in another epoch ({certificate.epoch})"
+            "wrong-epoch",
+            f"the certificate was signed in validator epoch {certificate.epoch}, which is not the "
+            "expected one",
         )
     if len(certificate.signatures) != len(signers) or list(signers) != sorted(set(signers)):
         raise ConsensusError(
-            "bad-bitmap", "the signers are repeated, unsorted or do not match the signatures"
+            "bad-bitmap",
+            "the certificate's signers are repeated or unsorted, or do not match its signatures",
         )
     if not signers or signers[0] < 0 or signers[-1] >= validators.n:
         raise ConsensusError(
@@ -160,7 +166,11 @@ def check_certificate(certificate: Certificate, verifier: Verifier) -> None:
             f"the certificate has {len(signers)} signatures, but {validators.quorum} are needed",
         )
     if certificate.kind in (VoteKind.STABLE, VoteKind.READY) and certificate.view != 0:
-        raise ConsensusError("stable-has-no-view", "a STABLE or READY certificate must have view 0")
+        raise ConsensusError(
+            "stable-has-no-view",
+            "a certificate for a ledger snapshot or for the start of a validator epoch must have "
+            "0 in its view field",
+        )
     if certificate.kind is VoteKind.PREPARE:
         _check_prepared(certificate, verifier)
     else:

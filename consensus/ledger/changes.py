@@ -86,7 +86,9 @@ def read_change(reader: Reader) -> Change:
     """Read one change; raises ConsensusError."""
     number = reader.u8()
     if number not in ChangeKind.__members__.values():
-        raise ConsensusError("unknown-change", f"the change has the unknown type {number}")
+        raise ConsensusError(
+            "unknown-change", f"the proposed change to the mesh has the unknown type {number}"
+        )
     kind = ChangeKind(number)
     change = Change(
         kind,
@@ -96,10 +98,13 @@ def read_change(reader: Reader) -> Change:
     )
     if (change.kind is ChangeKind.PARAMETERS) != (change.member == NOBODY):
         raise ConsensusError(
-            "bad-change", "a change must concern either one member or the mesh parameters"
+            "bad-change",
+            "a proposed change to the mesh must concern either one member or the mesh parameters",
         )
     if change.parameters and change.kind is not ChangeKind.PARAMETERS:
-        raise ConsensusError("bad-change", "a change of membership must not contain parameters")
+        raise ConsensusError(
+            "bad-change", "a proposed change of membership must not also change mesh parameters"
+        )
     return change
 
 

@@ -76,11 +76,14 @@ def read_epoch(reader: Reader) -> EpochRecord:
     start, count = reader.u64(), reader.u8()
     if not 1 <= count <= VALIDATORS_MAX:
         raise ConsensusError(
-            "bad-epoch", f"the epoch has {count} validators; expected 1 to {VALIDATORS_MAX}"
+            "bad-epoch",
+            f"the validator epoch has {count} validators; expected 1 to {VALIDATORS_MAX}",
         )
     keys = tuple(reader.take(ID_BYTES) for _ in range(count))
     if list(keys) != sorted(set(keys)):
-        raise ConsensusError("bad-epoch", "the epoch's validators are repeated or unsorted")
+        raise ConsensusError(
+            "bad-epoch", "the validators listed for a validator epoch are repeated or unsorted"
+        )
     return EpochRecord(
         mesh_id=mesh_id,
         number=number,
@@ -138,7 +141,11 @@ class EpochChain:
     def record(self, number: int) -> EpochRecord:
         """The record of a proved epoch; raises ConsensusError("unknown-epoch")."""
         if not 0 <= number <= self.last:
-            raise ConsensusError("unknown-epoch", f"this node has no proof of epoch {number}")
+            raise ConsensusError(
+                "unknown-epoch",
+                "this node has not received the signed list of validators for validator epoch "
+                f"{number}",
+            )
         return self._records[number]
 
     def validators(self, number: int) -> Validators:
@@ -159,7 +166,8 @@ class EpochChain:
         ended = number < self.last and sequence > self._records[number + 1].start
         if sequence <= self.record(number).start or ended:
             raise ConsensusError(
-                "outside-epoch", f"sequence number {sequence} is outside epoch {number}"
+                "outside-epoch",
+                f"consensus decision {sequence} was not made during validator epoch {number}",
             )
 
     def recent(self, number: int, count: int) -> tuple[Validators, ...]:
@@ -172,16 +180,21 @@ class EpochChain:
         before = self._records[-1]
         if record.number != before.number + 1 or record.number > EPOCHS_MAX:
             raise ConsensusError(
-                "epoch-out-of-order", f"epoch {record.number} is not the next one in the chain"
+                "epoch-out-of-order",
+                f"validator epoch {record.number} does not directly follow the last one that this "
+                "node knows",
             )
         if record.mesh_id != before.mesh_id or record.parent != before.digest:
             raise ConsensusError(
                 "epoch-of-another-chain",
-                f"epoch {record.number} belongs to another mesh or history",
+                f"validator epoch {record.number} belongs to another mesh, or does not continue "
+                "the history that this node knows",
             )
         if record.start <= before.start or record.start % self._interval:
             raise ConsensusError(
-                "epoch-start", f"the epoch cannot start at sequence number {record.start}"
+                "epoch-start",
+                f"the validator epoch claims to start at consensus decision {record.start}, but "
+                "it must start at a ledger snapshot later than the previous epoch's start",
             )
         claim = (
             VoteKind.STABLE,
@@ -198,7 +211,8 @@ class EpochChain:
         if proof != claim:
             raise ConsensusError(
                 "epoch-proof-of-something-else",
-                f"the certificate does not prove epoch {record.number}",
+                f"the certificate sent with validator epoch {record.number} was signed for "
+                "something else",
             )
         verify_certificate(certificate, self._sets[-1], verify)
 
@@ -222,7 +236,9 @@ def split_links(data: bytes) -> tuple[bytes, ...]:
     reader = Reader(data)
     count = reader.u32()
     if count > min(EPOCHS_MAX, len(data) // MIN_LINK_BYTES):
-        raise ConsensusError("too-many", f"the chain declares too many epochs ({count})")
+        raise ConsensusError(
+            "too-many", f"the mesh's history lists too many validator epochs ({count})"
+        )
     links = tuple(reader.blob(LINK_BYTES_MAX) for _ in range(count))
     reader.end()
     return links

@@ -63,7 +63,10 @@ def read_evict(reader: Reader) -> Evict:
     """Read one eviction; raises ConsensusError."""
     member, number = reader.take(ID_BYTES), reader.u8()
     if number not in Proof.__members__.values():
-        raise ConsensusError("unknown-evidence", f"the evidence has the unknown type {number}")
+        raise ConsensusError(
+            "unknown-evidence",
+            f"the evidence of a member's misbehavior has the unknown type {number}",
+        )
     first, second = reader.blob(STATEMENT_BYTES_MAX), reader.blob(STATEMENT_BYTES_MAX)
     return Evict(member, Proof(number), first, second)
 

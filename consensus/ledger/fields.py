@@ -80,20 +80,26 @@ class Reader:
     def flag(self) -> bool:
         value = self.u8()
         if value > 1:
-            raise ConsensusError("bad-flag", f"a flag has the value {value}; expected 0 or 1")
+            raise ConsensusError(
+                "bad-flag", f"a boolean field of the message has the value {value}; expected 0 or 1"
+            )
         return value == 1
 
     def count(self, limit: int) -> int:
         """The number of items that follow, in two bytes, at most `limit`."""
         value = self.u16()
         if value > limit:
-            raise ConsensusError("too-many", f"a list has {value} items; the limit is {limit}")
+            raise ConsensusError(
+                "too-many", f"a list in the message has {value} items; the limit is {limit}"
+            )
         return value
 
     def blob(self, limit: int) -> bytes:
         size = self.u32()
         if size > limit:
-            raise ConsensusError("too-large", f"a field has {size} bytes; the limit is {limit}")
+            raise ConsensusError(
+                "too-large", f"a field of the message has {size} bytes; the limit is {limit}"
+            )
         return self.take(size)
 
     def end(self) -> None:

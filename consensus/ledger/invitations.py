@@ -91,7 +91,9 @@ def read_invitation(reader: Reader, roles: Collection[int] = JOINING) -> Invitat
         raise ConsensusError("bad-invitation", "the invitation allows zero uses")
     if role not in roles:
         raise ConsensusError(
-            "bad-invitation", f"the invitation's role ({role}) is not allowed here"
+            "bad-invitation",
+            f"the invitation is for a role (number {role}) that is unknown or does not permit "
+            "this request",
         )
     epoch, epoch_digest = reader.u64(), reader.take(DIGEST_BYTES)
     expires_ms = reader.u64()

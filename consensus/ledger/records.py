@@ -90,14 +90,16 @@ def read_record(reader: Reader) -> CheckpointRecord:
     parameters = reader.blob(PARAMETERS_BYTES_MAX)
     if height == 0:
         raise ConsensusError(
-            "bad-height", "a checkpoint record cannot have height 0, which is the genesis"
+            "bad-height",
+            "a checkpoint cannot have the number 0, which is reserved for the initial model",
         )
     keys = [(entry.member, entry.sequence) for entry in cut]
     if any(first >= second for first, second in pairwise(keys)):
         raise ConsensusError("unsorted-cut", "the checkpoint's deltas are repeated or unsorted")
     if round_ != max((entry.sequence for entry in cut), default=0):
         raise ConsensusError(
-            "bad-round", "the record's round is not the largest sequence number of its deltas"
+            "bad-round",
+            "the checkpoint's round number differs from the latest round among its deltas",
         )
     return CheckpointRecord(
         mesh_id=mesh_id,
@@ -215,7 +217,9 @@ def _read_join(reader: Reader) -> Join:
     shard_tokens, share_permille, time_ms = reader.u64(), reader.u16(), reader.u64()
     if share_permille > SHARE_PERMILLE_MAX:
         raise ConsensusError(
-            "bad-share", f"the resource share of {share_permille} permille is too large"
+            "bad-share",
+            f"the member claims to train for {share_permille} thousandths of the time, which is "
+            "more than all of it",
         )
     return Join(
         member=member,
@@ -233,7 +237,8 @@ def parse_operation(data: bytes) -> Operation:
     """Decode an operation, the inverse of `operation_bytes`; raises ConsensusError."""
     if len(data) > OPERATION_BYTES_MAX:
         raise ConsensusError(
-            "too-large", f"the operation has {len(data)} bytes; the limit is {OPERATION_BYTES_MAX}"
+            "too-large",
+            f"the consensus operation has {len(data)} bytes; the limit is {OPERATION_BYTES_MAX}",
         )
     if not data:
         return Null()
@@ -253,7 +258,9 @@ def parse_operation(data: bytes) -> Operation:
     elif kind == _APPROVE:
         operation = read_approve(reader)
     else:
-        raise ConsensusError("unknown-operation", f"the operation has the unknown type {kind}")
+        raise ConsensusError(
+            "unknown-operation", f"the consensus operation has the unknown type {kind}"
+        )
     reader.end()
     return operation
 

@@ -48,7 +48,8 @@ class Validators:
             raise ValueError("the mesh id and each validator key must be 32 bytes long")
         if not 1 <= self.interval <= INTERVAL_MAX:
             raise ValueError(
-                f"the stability interval must be between 1 and {INTERVAL_MAX}, not {self.interval}"
+                "the number of consensus decisions between ledger snapshots must be between 1 and "
+                f"{INTERVAL_MAX}, not {self.interval}"
             )
 
     @property

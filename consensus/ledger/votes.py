@@ -81,7 +81,8 @@ def require_signature(vote: Vote, verifier: Verifier) -> None:
     """Raise ConsensusError unless the vote is of this epoch and its signature is valid."""
     if vote.epoch != verifier.validators.epoch:
         raise ConsensusError(
-            "wrong-epoch", f"the message was signed in another epoch ({vote.epoch})"
+            "wrong-epoch",
+            f"the vote was signed in validator epoch {vote.epoch}, which is not the expected one",
         )
     if not vote.verified_by(verifier):
         raise ConsensusError(

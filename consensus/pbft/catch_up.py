@@ -120,7 +120,8 @@ def on_status(core: Core, link: bytes, status: Status) -> None:
         # The peer is in an epoch that we have not reached, and can send us the proofs.
         ask(core, link)
         raise ConsensusError(
-            "later-epoch", f"the peer is in epoch {status.epoch}, which this node has not reached"
+            "later-epoch",
+            f"the peer is in validator epoch {status.epoch}, which this node has not reached",
         )
     if status.epoch < core.epoch:
         # The old epoch's signature is not checked: we answer only with self-certifying data.
@@ -132,7 +133,10 @@ def on_status(core: Core, link: bytes, status: Status) -> None:
     if status.signer != OBSERVER:
         message = sealed_bytes(STATUS_DOMAIN, validators.mesh_id, status.body())
         if not core.verifier.check(status.signer, message, status.signature):
-            raise ConsensusError("bad-signature", "the STATUS message has an invalid signature")
+            raise ConsensusError(
+                "bad-signature",
+                "the peer's report of its consensus progress has an invalid signature",
+            )
         peer = validators.keys[status.signer]
     if peer == core.config.me or not _may_answer(core, peer, status):
         return
@@ -268,7 +272,9 @@ def on_commit_proof(core: Core, link: bytes, message: CommitProof) -> None:
     sequence = certificate.sequence
     if certificate.kind is not VoteKind.COMMIT:
         raise ConsensusError(
-            "not-a-commit-certificate", "the proof does not contain a COMMIT certificate"
+            "not-a-commit-certificate",
+            "the peer reported a consensus decision, but its certificate does not consist of "
+            "COMMIT votes",
         )
     if sequence <= core.executed:
         return
@@ -276,10 +282,14 @@ def on_commit_proof(core: Core, link: bytes, message: CommitProof) -> None:
         # The peer is ahead of us, or pretends to be: asking is cheap.
         ask(core, link)
         raise ConsensusError(
-            "outside-window", f"sequence number {sequence} is outside this node's window"
+            "outside-window",
+            f"consensus decision {sequence} is too far ahead for this node, which must catch up "
+            "first",
         )
     if operation_digest(message.operation) != certificate.digest:
-        raise ConsensusError("digest-mismatch", "the signed digest does not match the content")
+        raise ConsensusError(
+            "digest-mismatch", "the signed hash does not match the proposal that it refers to"
+        )
     check_certificate(certificate, core.verifier)
     core.epochs.require_within(certificate.epoch, sequence)
     known = core.committed.setdefault(sequence, certificate)

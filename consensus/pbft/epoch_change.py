@@ -135,11 +135,14 @@ def on_ready(core: Core, vote: Vote) -> None:
     if core.epoch == 0 or vote.view != 0 or vote.sequence != core.start:
         raise ConsensusError(
             "not-the-start",
-            f"the READY vote for sequence number {vote.sequence} is not for the epoch's start",
+            f"the vote to start a new validator epoch names sequence number {vote.sequence}, but "
+            "the epoch does not start there",
         )
     if vote.digest != core.epochs.link(core.epoch).certificate.digest:
         raise ConsensusError(
-            "ready-with-another-ledger", "the READY vote is for a different ledger"
+            "ready-with-another-ledger",
+            "the vote to start a new validator epoch names a membership ledger other than the "
+            "certified one",
         )
     if vote.signer in core.ready_votes:
         return
@@ -178,7 +181,8 @@ def on_epochs(core: Core, message: Epochs) -> None:
         if (ready.kind, ready.sequence, ready.digest) != claim:
             raise ConsensusError(
                 "ready-of-something-else",
-                "the READY certificate is not for this epoch's first ledger",
+                "the certificate that starts this validator epoch does not match the epoch's "
+                "initial membership ledger",
             )
         check_certificate(ready, core.verifier)
         _start(core, ready)

@@ -83,7 +83,8 @@ def on_stable(core: Core, vote: Vote) -> None:
     if vote.sequence % core.interval or vote.view != 0:
         raise ConsensusError(
             "not-a-stability-point",
-            f"sequence number {vote.sequence} is not a valid stability point",
+            f"the vote is for a ledger snapshot after decision {vote.sequence}, but no such "
+            "snapshot is taken",
         )
     require_signature(vote, core.verifier)
     known = core.stable_votes.get(vote.signer, {}).get(vote.sequence)
@@ -111,12 +112,15 @@ def on_stability_certificate(core: Core, certificate: Certificate) -> None:
     """Adopt a valid stability certificate from any source, whether or not we voted for it."""
     if certificate.kind is not VoteKind.STABLE:
         raise ConsensusError(
-            "not-a-stability-certificate", "the certificate does not consist of STABLE votes"
+            "not-a-stability-certificate",
+            "expected a certificate for a ledger snapshot, but received one for another kind of "
+            "vote",
         )
     if certificate.sequence % core.interval:
         raise ConsensusError(
             "not-a-stability-point",
-            f"sequence number {certificate.sequence} is not a valid stability point",
+            f"the certificate is for a ledger snapshot after decision {certificate.sequence}, but "
+            "no such snapshot is taken",
         )
     if certificate.sequence > core.low:
         core.epochs.require_within(certificate.epoch, certificate.sequence)

@@ -311,7 +311,9 @@ def _read_message(kind: int, reader: Reader, data: bytes) -> Message:
             )
             return Epochs(links, read_certificate(reader) if reader.flag() else None)
         case _:
-            raise ConsensusError("unknown-message", f"the message has the unknown type {kind}")
+            raise ConsensusError(
+                "unknown-message", f"the consensus message has the unknown type {kind}"
+            )
 
 
 def read_view_change(reader: Reader) -> ViewChange:
@@ -371,7 +373,10 @@ def _read_new_view(reader: Reader) -> NewView:
 def _read_status(reader: Reader) -> Status:
     epoch, proved, view, active, executed, low, view_changes = reader.unpack(_STATUS_HEADER)
     if active > 1:
-        raise ConsensusError("bad-flag", f"a flag has the value {active}; expected 0 or 1")
+        raise ConsensusError(
+            "bad-flag",
+            f"a boolean field of the consensus message has the value {active}; expected 0 or 1",
+        )
     return Status(
         epoch=epoch,
         proved=proved,

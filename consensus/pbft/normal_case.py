@@ -66,9 +66,14 @@ def on_pre_prepare(core: Core, message: PrePrepare) -> None:
     vote = message.vote
     _require_current(core, vote)
     if vote.signer != core.proposer(vote.sequence):
-        raise ConsensusError("not-the-primary", "the message is not signed by the primary")
+        raise ConsensusError(
+            "not-the-primary",
+            "the message must be signed by the consensus leader, but another validator signed it",
+        )
     if operation_digest(message.operation) != vote.digest:
-        raise ConsensusError("digest-mismatch", "the signed digest does not match the content")
+        raise ConsensusError(
+            "digest-mismatch", "the signed hash does not match the proposal that it refers to"
+        )
     require_signature(vote, core.verifier)
     known = core.proposal(vote.sequence)
     if known is not None:
@@ -79,14 +84,20 @@ def on_pre_prepare(core: Core, message: PrePrepare) -> None:
         execute_ready(core)
         return
     if vote.sequence <= core.plan_end:
-        raise ConsensusError("not-in-the-new-view", "the NEW-VIEW has already determined this slot")
+        raise ConsensusError(
+            "not-in-the-new-view",
+            "the consensus leader sent a proposal for a sequence number that it had already "
+            "assigned when it became leader",
+        )
     if vote.sequence > core.horizon:
         _defer(core, message)
         return
     decision = core.decisions.get(vote.sequence)
     if decision is not None and decision.certificate.digest != vote.digest:
         raise ConsensusError(
-            "decided-otherwise", "a different operation is already decided for this slot"
+            "decided-otherwise",
+            "the validators have already committed a different operation at the proposal's "
+            "sequence number",
         )
     # A pending operation has been validated in this epoch already.
     reason = None
@@ -132,12 +143,14 @@ def _require_current(core: Core, vote: Vote) -> None:
     if vote.view != core.view or not core.active:
         raise ConsensusError(
             "other-view",
-            f"the message is for view {vote.view}, but this node is in view {core.view} or "
-            "changing views",
+            f"the proposal belongs to leader term (PBFT view) {vote.view}, but this node is in "
+            f"term {core.view} or is waiting for a new leader",
         )
     if not core.in_window(vote.sequence):
         raise ConsensusError(
-            "outside-window", f"sequence number {vote.sequence} is outside this node's window"
+            "outside-window",
+            f"the vote is for consensus decision {vote.sequence}, which is too old or too far "
+            "ahead for this node",
         )
 
 
@@ -186,14 +199,22 @@ def on_prepare(core: Core, vote: Vote) -> None:
     """Handle a backup's PREPARE, of our view or of one that we have not entered yet."""
     if vote.view < core.view:
         raise ConsensusError(
-            "old-view", "the message is for a view that has already started or ended"
+            "old-view",
+            "the consensus message is outdated: it belongs to a leader's term (PBFT view) that "
+            "has already started or ended",
         )
     if not core.in_window(vote.sequence):
         raise ConsensusError(
-            "outside-window", f"sequence number {vote.sequence} is outside this node's window"
+            "outside-window",
+            f"the vote is for consensus decision {vote.sequence}, which is too old or too far "
+            "ahead for this node",
         )
     if vote.view == core.view and core.active and vote.signer == core.proposer(vote.sequence):
-        raise ConsensusError("primary-does-not-prepare", "the primary must not send a PREPARE")
+        raise ConsensusError(
+            "primary-does-not-prepare",
+            "the consensus leader sent a PREPARE vote for its own proposal; only the other "
+            "validators may do that",
+        )
     certified = core.prepared.get(vote.sequence)
     if certified is not None and (certified.view, certified.digest) == (vote.view, vote.digest):
         # The certificate is complete without it.
@@ -242,7 +263,9 @@ def on_commit(core: Core, vote: Vote) -> None:
     """Handle a COMMIT of any view: Q of them prove the decision, whatever our current view."""
     if not core.in_window(vote.sequence):
         raise ConsensusError(
-            "outside-window", f"sequence number {vote.sequence} is outside this node's window"
+            "outside-window",
+            f"the vote is for consensus decision {vote.sequence}, which is too old or too far "
+            "ahead for this node",
         )
     if _decided_digest(core, vote.sequence) == vote.digest:
         return

@@ -75,7 +75,10 @@ class Pending:
         theirs = sum(origin(waiting.operation) == whose for waiting in self._waiting.values())
         full = len(self._waiting) >= PENDING_MAX or self._bytes + len(data) > PENDING_BYTES_MAX
         if full or theirs >= PENDING_PER_ORIGIN_MAX:
-            raise ConsensusError("queue-full", "too many operations are pending")
+            raise ConsensusError(
+                "queue-full",
+                "too many operations are already waiting for the validators to commit them",
+            )
         self._waiting[digest] = Waiting(operation, data)
         self._bytes += len(data)
 

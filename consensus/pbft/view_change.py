@@ -36,7 +36,9 @@ def on_view_change(core: Core, change: ViewChange) -> None:
     """Check and store a peer's VIEW-CHANGE; Replica._settle acts on it."""
     if change.view < core.view or (change.view == core.view and core.active):
         raise ConsensusError(
-            "old-view", "the message is for a view that has already started or ended"
+            "old-view",
+            "the consensus message is outdated: it belongs to a leader's term (PBFT view) that "
+            "has already started or ended",
         )
     if core.safety is None:
         return
@@ -54,25 +56,36 @@ def require_view_change(core: Core, change: ViewChange) -> None:
     """Raise ConsensusError unless the VIEW-CHANGE and all its certificates are valid."""
     validators = core.validators
     if change.epoch != validators.epoch:
-        raise ConsensusError("wrong-epoch", "the message was signed in another epoch")
+        raise ConsensusError(
+            "wrong-epoch",
+            "the message about a change of consensus leader was signed in a validator epoch other "
+            "than the current one",
+        )
     message = sealed_bytes(VIEW_CHANGE_DOMAIN, validators.mesh_id, change.body())
     if not core.verifier.check(change.signer, message, change.signature):
-        raise ConsensusError("bad-signature", "the VIEW-CHANGE message has an invalid signature")
+        raise ConsensusError(
+            "bad-signature",
+            "the request for a new consensus leader (VIEW-CHANGE) has an invalid signature",
+        )
     proof = change.stability
     if change.low % core.interval or change.low < core.start:
         raise ConsensusError(
-            "not-a-stability-point", f"sequence number {change.low} is not a valid stability point"
+            "not-a-stability-point",
+            "the request for a new consensus leader refers to a ledger snapshot after decision "
+            f"{change.low}, but no snapshot is taken there",
         )
     if (proof is None) != (change.low == core.start):
         raise ConsensusError(
             "stability-proof-missing",
-            "the VIEW-CHANGE's stability certificate is missing or unexpected",
+            "the request for a new consensus leader lacks the certificate of its ledger snapshot, "
+            "or includes one although no snapshot has been taken",
         )
     if proof is not None:
         if proof.kind is not VoteKind.STABLE or proof.sequence != change.low:
             raise ConsensusError(
                 "stability-proof-of-something-else",
-                "the VIEW-CHANGE's stability certificate does not match its watermark",
+                "the request for a new consensus leader names one ledger snapshot, but includes a "
+                "certificate for something else",
             )
         check_certificate(proof, core.verifier)
     last = change.low
@@ -80,13 +93,14 @@ def require_view_change(core: Core, change: ViewChange) -> None:
         if certificate.kind is not VoteKind.PREPARE or certificate.view >= change.view:
             raise ConsensusError(
                 "prepared-proof-of-something-else",
-                "the VIEW-CHANGE contains a certificate of the wrong type or view",
+                "the request for a new consensus leader includes a certificate that does not "
+                "consist of PREPARE votes under an earlier leader",
             )
         if not last < certificate.sequence <= change.low + core.window:
             raise ConsensusError(
                 "prepared-out-of-order",
-                "the VIEW-CHANGE's certificates are unsorted, or their sequence numbers are out "
-                "of range",
+                "the certificates in the request for a new consensus leader are unsorted, or "
+                "their sequence numbers are out of range",
             )
         last = certificate.sequence
         check_certificate(certificate, core.verifier)
@@ -171,16 +185,28 @@ def on_new_view(core: Core, message: NewView) -> None:
     """Check a NEW-VIEW's sender, proof and every slot; enter the view, or leave it if invalid."""
     if message.view < core.view or (message.view == core.view and core.active):
         raise ConsensusError(
-            "old-view", "the message is for a view that has already started or ended"
+            "old-view",
+            "the consensus message is outdated: it belongs to a leader's term (PBFT view) that "
+            "has already started or ended",
         )
     validators = core.validators
     if message.epoch != validators.epoch:
-        raise ConsensusError("wrong-epoch", "the message was signed in another epoch")
+        raise ConsensusError(
+            "wrong-epoch",
+            "the message about a change of consensus leader was signed in a validator epoch other "
+            "than the current one",
+        )
     if message.signer != validators.leader(message.view):
-        raise ConsensusError("not-the-primary", "the message is not signed by the primary")
+        raise ConsensusError(
+            "not-the-primary",
+            "the message must be signed by the consensus leader, but another validator signed it",
+        )
     signed = sealed_bytes(NEW_VIEW_DOMAIN, validators.mesh_id, message.body())
     if not core.verifier.check(message.signer, signed, message.signature):
-        raise ConsensusError("bad-signature", "the NEW-VIEW message has an invalid signature")
+        raise ConsensusError(
+            "bad-signature",
+            "the new consensus leader's announcement (NEW-VIEW) has an invalid signature",
+        )
     try:
         require_new_view(core, message)
     except ConsensusError:
@@ -197,18 +223,25 @@ def require_new_view(core: Core, message: NewView) -> None:
     """Q distinct valid VIEW-CHANGEs, and exactly the proposals that follow from them."""
     signers = [change.signer for change in message.view_changes]
     if signers != sorted(set(signers)) or len(signers) < core.validators.quorum:
-        raise ConsensusError("no-quorum", "the NEW-VIEW lacks a quorum of distinct VIEW-CHANGEs")
+        raise ConsensusError(
+            "no-quorum",
+            "the new consensus leader's announcement does not show that a quorum of distinct "
+            "validators requested the change of leader",
+        )
     for change in message.view_changes:
         if change.view != message.view:
             raise ConsensusError(
                 "view-change-of-another-view",
-                "the NEW-VIEW contains a VIEW-CHANGE for another view",
+                "the new consensus leader's announcement includes a request for a different "
+                "change of leader",
             )
         require_view_change(core, change)
     start, digests = plan_of(list(message.view_changes))
     if [digest for digest, _ in message.proposals] != digests:
         raise ConsensusError(
-            "new-view-differs", "the NEW-VIEW's proposals do not follow from its VIEW-CHANGEs"
+            "new-view-differs",
+            "the new consensus leader does not repeat exactly the unfinished proposals that the "
+            "validators reported",
         )
     for sequence, (digest, signature) in enumerate(message.proposals, start + 1):
         vote = Vote(
@@ -222,7 +255,8 @@ def require_new_view(core: Core, message: NewView) -> None:
         )
         if not vote.verified_by(core.verifier):
             raise ConsensusError(
-                "bad-signature", "a proposal in the NEW-VIEW has an invalid signature"
+                "bad-signature",
+                "a proposal in the new consensus leader's announcement has an invalid signature",
             )
 
 

@@ -112,14 +112,18 @@ def parse_message(frame: bytes, schema: ModelSchema) -> Message:
         return _parse_update(frame, schema)
     if frame[:1] == _KEYS:
         return _parse_keys(frame)
-    raise DeltaError("bad-frame", "the frame is neither a key message nor a masked update")
+    raise DeltaError(
+        "bad-frame", "the secure aggregation message is neither a key exchange nor a masked update"
+    )
 
 
 def _parse_update(frame: bytes, schema: ModelSchema) -> Update:
     width, parameters = frame[1] if len(frame) > 1 else 0, schema.layout.total
     start = 2 + 4 * len(schema.tensors)
     if not 1 <= width <= width_for(GROUP_MAX):
-        raise DeltaError("bad-frame", f"the masked update has an unsupported width of {width} bits")
+        raise DeltaError(
+            "bad-frame", f"the masked update uses {width} bits per value, which is not supported"
+        )
     if len(frame) != start + packed_bytes(parameters, width):
         raise DeltaError(
             "bad-frame",
@@ -132,24 +136,37 @@ def _parse_update(frame: bytes, schema: ModelSchema) -> Update:
 
 def _parse_keys(frame: bytes) -> Keys:
     if len(frame) <= _HEAD.size:
-        raise DeltaError("bad-frame", "the key message is truncated")
+        raise DeltaError(
+            "bad-frame", "the key exchange message for secure aggregation is truncated"
+        )
     _, plan, mask_key, seed_print, dealt = _HEAD.unpack_from(frame)
     end = _HEAD.size + dealt * _DEALT.size
     revealed = frame[end] if dealt <= GROUP_MAX and end < len(frame) else GROUP_MAX + 1
     if revealed > GROUP_MAX or len(frame) != end + 1 + revealed * _REVEALED.size:
         raise DeltaError(
-            "bad-frame", f"the key message has an invalid length of {len(frame)} bytes"
+            "bad-frame",
+            "the key exchange message for secure aggregation has an invalid length of "
+            f"{len(frame)} bytes",
         )
     if plan > max(RoundIntent):
         raise DeltaError(
-            "bad-frame", f"the key message announces an unknown action ({plan}) for the round"
+            "bad-frame",
+            f"the key exchange message for secure aggregation has an unknown code ({plan}) for "
+            "how its sender takes part in the round",
         )
     if not is_sound(mask_key):
-        raise DeltaError("bad-frame", "the mask key is not usable for key agreement")
+        raise DeltaError(
+            "bad-frame",
+            "the sender's public key for secure aggregation is not usable for key agreement",
+        )
     shares = list(_REVEALED.iter_unpack(frame[end + 1 :]))
     places = [place for place, _ in shares]
     if places != sorted(set(places)) or any(place >= GROUP_MAX for place in places):
-        raise DeltaError("bad-frame", "the revealed shares are unsorted or out of range")
+        raise DeltaError(
+            "bad-frame",
+            "the secret shares that the sender revealed for secure aggregation are unsorted, or "
+            "name a member outside the group",
+        )
     return Keys(
         plan=RoundIntent(plan),
         mask_key=mask_key,

@@ -158,7 +158,9 @@ class Round:
         name = self.group[place].hex()[:8]
         if len(shares) < needed(len(self.group)):
             raise NotOpened(
-                "too-few-shares", f"only {len(shares)} shares of the secret of {name} were revealed"
+                "too-few-shares",
+                f"only {len(shares)} members revealed their share of member {name}'s masking "
+                "secret, too few to unmask the sum",
             )
         secret = combine(dict(list(shares.items())[: needed(len(self.group))]))
         keys = self.keys_at(place)
@@ -167,7 +169,10 @@ class Round:
         else:
             is_valid = public_key(secret) == keys.mask_key
         if not is_valid:
-            raise NotOpened("wrong-shares", f"the shares from {name} do not reconstruct its secret")
+            raise NotOpened(
+                "wrong-shares",
+                f"the shares that member {name} distributed do not reconstruct its masking secret",
+            )
         return secret
 
 

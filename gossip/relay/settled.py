@@ -61,24 +61,30 @@ class SettledState:
 
     def __post_init__(self) -> None:
         if not 0 <= self.staleness <= STALENESS_MAX or not 0 <= self.height <= COUNTER_MAX:
-            raise GossipError("bad-settled", "the height or staleness is out of range")
+            raise GossipError(
+                "bad-settled",
+                "the checkpoint's height, or its setting for when deltas expire (staleness), is "
+                "out of range",
+            )
         heights = [terms.height for terms in self.recent_terms]
         if heights != list(range(max(0, self.height - self.staleness), self.height + 1)):
             raise GossipError(
                 "bad-settled",
-                "the stored aggregation parameters do not match the checkpoints that deltas may "
-                "refer to",
+                "the checkpoint must store one set of aggregation parameters for itself and for "
+                "each recent checkpoint, but the stored sets have other heights",
             )
         if len(self.recent) != min(self.staleness, self.height):
             raise GossipError(
                 "bad-settled",
-                "the number of recent checkpoints does not match the mesh parameter staleness",
+                "the checkpoint lists the deltas of more or fewer recent checkpoints than the "
+                "mesh parameter `staleness` requires",
             )
         members = [member for member, _ in self.floors]
         if not _ascending(members) or not all(1 <= n <= COUNTER_MAX for _, n in self.floors):
             raise GossipError(
                 "bad-settled",
-                "the members' last committed sequence numbers are unsorted or out of range",
+                "the checkpoint's list of each member's last committed delta is unsorted, or has "
+                "a sequence number out of range",
             )
         for cut in self.recent:
             if len(cut) > CUT_MAX or not _ascending(cut):
@@ -86,7 +92,10 @@ class SettledState:
                     "bad-settled", "a recent checkpoint's list of deltas is too long or unsorted"
                 )
             if not all(1 <= sequence <= COUNTER_MAX for _, sequence in cut):
-                raise GossipError("bad-settled", "a sequence number is out of range")
+                raise GossipError(
+                    "bad-settled",
+                    "a delta listed for a recent checkpoint has a sequence number out of range",
+                )
 
     @classmethod
     def genesis(cls, terms: DeltaTerms, *, staleness: int) -> "SettledState":
@@ -190,7 +199,8 @@ class SettledState:
         if len(data) > SETTLED_BYTES_MAX:
             raise GossipError(
                 "bad-settled",
-                f"the record of applied and expired deltas is too large ({len(data)} bytes)",
+                f"the checkpoint's list of already processed deltas is too large ({len(data)} "
+                "bytes)",
             )
         try:
             state = _read(data)
@@ -198,7 +208,8 @@ class SettledState:
             raise GossipError("bad-settled", str(problem)) from None
         if state.to_bytes() != data:
             raise GossipError(
-                "bad-settled", "the record of applied and expired deltas is not canonically encoded"
+                "bad-settled",
+                "the checkpoint's list of already processed deltas is not canonically encoded",
             )
         return state
 

@@ -85,24 +85,39 @@ class DeltaTerms:
         ids = [member for member, _ in self.weights]
         ascending = all(a < b for a, b in pairwise(ids))
         if not 1 <= len(ids) <= MEMBERS_MAX or not ascending or {len(i) for i in ids} != {32}:
-            raise GossipError("bad-parameters", "the member ids are invalid, repeated or unsorted")
+            raise GossipError(
+                "bad-parameters",
+                "the member ids in the aggregation parameters are invalid, repeated or unsorted",
+            )
         if len(self.trust) != len(ids) or not all(1 <= t <= FULL_PERMILLE for t in self.trust):
-            raise GossipError("bad-parameters", "each member's trust must be between 1 and 1000")
+            raise GossipError(
+                "bad-parameters", "each member's trust score must be between 1 and 1000 thousandths"
+            )
         # Chained comparisons are false for NaN, so NaN is refused as well.
         if not all(0.0 <= weight <= 1.0 for _, weight in self.weights):
             raise GossipError("bad-parameters", "a member's weight is not between 0 and 1")
         if not 1 <= len(self.clip) <= TENSORS_MAX or not all(
             0.0 < c <= math.inf for c in self.clip
         ):
-            raise GossipError("bad-parameters", "a clip radius is not positive")
+            raise GossipError(
+                "bad-parameters", "a clipping radius in the aggregation parameters is not positive"
+            )
         if not 0.0 < self.alpha < math.inf or not 1 <= self.kept_per_chunk <= CHUNK:
             raise GossipError(
-                "bad-parameters", "the outer learning rate or the density is out of range"
+                "bad-parameters",
+                "the outer learning rate or the top-k density in the aggregation parameters is "
+                "out of range",
             )
         if not 0 <= self.height <= COUNTER_MAX or not 0 <= self.tokens <= COUNTER_MAX:
-            raise GossipError("bad-parameters", "the height or token count is out of range")
+            raise GossipError(
+                "bad-parameters",
+                "the checkpoint height or token count in the aggregation parameters is out of "
+                "range",
+            )
         if not 0 <= self.steps < 1 << 32:
-            raise GossipError("bad-parameters", "the step count is out of range")
+            raise GossipError(
+                "bad-parameters", "the step count in the aggregation parameters is out of range"
+            )
 
     @cached_property
     def members(self) -> frozenset[bytes]:

@@ -102,8 +102,8 @@ def port_above(address: str, above: int, *, host: str = "") -> str:
     own, port = split_address(address)
     if port + above > 65535:
         raise ValueError(
-            f"port {port} + {above} is above 65535; choose a lower port, or set the address "
-            "explicitly"
+            f"the node also needs port {port + above} (port {port} + {above}), which is above "
+            "65535; choose a lower port, or set each address under [node]"
         )
     name = host or bracketed(own)
     return f"{name}:{port + above if port else 0}"

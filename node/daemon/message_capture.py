@@ -117,6 +117,6 @@ def read_capture(path: Path) -> Iterator[Captured]:
 def read_decision(data: bytes) -> CapturedDecision:
     """Parse a DECIDED record; raises ValueError if it is too short."""
     if len(data) < _DECIDED.size:
-        raise ValueError("the record of a decision is truncated")
+        raise ValueError("a consensus decision in the capture file is truncated")
     sequence, epoch, digest = _DECIDED.unpack_from(data)
     return CapturedDecision(sequence, epoch, digest, data[_DECIDED.size :])

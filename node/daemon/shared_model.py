@@ -284,7 +284,9 @@ class SharedModel:
         async with self._lock:
             if self.index.settled.digest != base.settled.digest:
                 raise DeltaError(
-                    "stale", f"checkpoint {base.height + 1} has been committed in the meantime"
+                    "stale",
+                    f"checkpoint {base.height + 1} was committed while this node was still "
+                    "computing it",
                 )
             committed = self._committed_reader()
             shortcut = await self.compute(lambda: self.tally.shortcut(cut))
@@ -309,7 +311,8 @@ class SharedModel:
         if not isinstance(operation, Checkpoint):
             raise DeltaError(
                 "unknown-cut",
-                f"the deltas of checkpoint {height} were committed before this node joined",
+                f"this node needs the deltas of checkpoint {height}, but does not have them "
+                "because it joined later",
             )
         return await self._load_all(cut_of(operation.record))
 

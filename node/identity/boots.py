@@ -81,7 +81,8 @@ class Boots:
         boot = parse_boot(statement, self._mesh_id)
         if boot is None or boot.node_id != peer:
             raise PeerError(
-                "bad-signature", "the record that the peer signed at startup is invalid"
+                "bad-signature",
+                "the peer's signed record of how often it has been started is invalid",
             )
         known, proof = self._known.get(peer, (boot, statement))
         if boot.nonce == known.nonce:

@@ -204,7 +204,10 @@ def _smaller(
         model = copy_of(config, dict(model.module.named_parameters()), model.device)
     if options.low_rank:
         if precision not in DTYPES:
-            raise UserError(f"low-rank factors cannot be stored in {precision}; use bf16 or f32")
+            raise UserError(
+                f"a model compressed with --low-rank cannot be stored in {precision}; use bf16 or "
+                "f32"
+            )
         report_progress("splitting matrices")
         ranks = low_rank.factorise(model, int((1 - options.low_rank) * model.size), texts)
         model, config = FlatModel(model.module, model.device), low_rank.configuration(config, ranks)

@@ -192,7 +192,7 @@ def _listed(file: Path) -> dict[str, Stored]:
         with file.open("rb") as opened:
             length = int.from_bytes(opened.read(8), "little")
             if length > HEADER_BYTES_MAX:
-                raise ValueError(f"its header has an invalid size of {length} bytes")
+                raise ValueError(f"the safetensors header has an invalid size of {length} bytes")
             header = json.loads(opened.read(length))
         found = {}
         for name, each in header.items():

@@ -61,4 +61,6 @@ def _require_memory(directories: set[Path]) -> None:
     files = (file for each in directories for file in each.glob("*.safetensors"))
     needed = MEMORY_FACTOR * sum(file.stat().st_size for file in files)
     if needed > (free := memory_facts().available):
-        raise UserError(f"it may need {gib(needed)} of memory, but only {gib(free)} are free")
+        raise UserError(
+            f"loading the model may need {gib(needed)} of memory, but only {gib(free)} are free"
+        )

@@ -95,8 +95,8 @@ class LookServicer(look_pb2_grpc.LookServicer):
         if caller == self._admitted.identity.node_id:
             raise PeerError(
                 "own-key",
-                f"node {short(caller)} asked itself for a dial-back; only other members can do "
-                "that",
+                f"node {short(caller)} asked itself to test whether it is reachable; only another "
+                "member can test that",
             )
         outcome, address = await self._lookout.look(caller, time.monotonic())
         return make_looked_back(

@@ -62,9 +62,14 @@ def parse_looked_back(reply: look_pb2.LookReply) -> LookedBack:
         (reply.address, ADDRESS_BYTES_MAX),
     ):
         if len(text.encode()) > limit or not text.isprintable():
-            raise PeerError("malformed-message", "the dial-back reply has an invalid outcome")
+            raise PeerError(
+                "malformed-message",
+                "the peer's reply to a reachability check has an invalid result code",
+            )
     if max(reply.received_us, reply.answered_us) > SEQUENCE_MAX:
-        raise PeerError("malformed-message", "the dial-back reply has an invalid timestamp")
+        raise PeerError(
+            "malformed-message", "the peer's reply to a reachability check has an invalid timestamp"
+        )
     return LookedBack(
         outcome=reply.outcome,
         address=reply.address,

@@ -190,7 +190,7 @@ def parse_frame(frame: Frame) -> LinkMessage:
         return Pong(frame.pong.stamp)
     if kind == "liveness":
         return parse_liveness(frame.liveness)
-    raise PeerError("malformed-message", "a frame has an unknown type")
+    raise PeerError("malformed-message", "the peer sent a message of an unknown type")
 
 
 def kind_of(frame: Frame) -> str:

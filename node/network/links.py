@@ -375,8 +375,8 @@ class Links:
             if theirs.node_id == self._identity.node_id:
                 raise PeerError(
                     "own-key",
-                    "the peer has this node's own key: another process uses it, or the node "
-                    "dialled itself",
+                    "the peer uses this node's own key; either a copy of this node is running, or "
+                    "this node connected to its own address",
                 )
             if theirs.node_id != expected:
                 proved = (

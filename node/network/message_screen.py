@@ -177,4 +177,6 @@ def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
         shift += 7
         if shift == 7 * _VARINT_BYTES_MAX:
             break
-    raise PeerError("malformed-message", "a varint is not terminated")
+    raise PeerError(
+        "malformed-message", "an integer (protobuf varint) in the peer's message is incomplete"
+    )

@@ -260,7 +260,7 @@ def parse_fetch(request: mesh_pb2.FetchRequest) -> Want:
         return WantContacts()
     if kind == "epochs":
         return WantEpochs()
-    raise PeerError("malformed-message", "the request does not name any data")
+    raise PeerError("malformed-message", "the download request does not say what to download")
 
 
 def _height(height: int, *, least: int = 1) -> int:

@@ -90,8 +90,8 @@ class CheckpointWriter:
         if outcome.settled.digest != found.settled_digest:
             raise PeerError(
                 "checkpoint-settled",
-                "the certified record of applied and expired deltas does not follow from the "
-                "checkpoint's deltas",
+                "applying the checkpoint's deltas does not reproduce its certified list of "
+                "processed deltas (settled.bin)",
             )
         epochs = self.certifier.epochs(described)
         blobs = [delta.to_bytes() for delta in deltas]

@@ -224,7 +224,7 @@ def _base(
     files = read_checkpoint(before, record.height - 1)
     parent = _record(before)
     if parent.digest != record.parent:
-        raise DamagedError(f"{before} is not the parent of {directory}")
+        raise DamagedError(f"{before} is not the checkpoint directly before {directory}")
     try:
         settled = SettledState.from_bytes(files.settled)
         anchor = anchor_from_bytes(genesis.schema, files.anchor)
@@ -234,7 +234,10 @@ def _base(
         raise DamagedError(f"{before} is damaged: its content does not match its certificate")
     tensors = {len(terms.clip) for terms in settled.recent_terms}
     if settled.height != parent.height or tensors != {len(genesis.schema.trainable.tensors)}:
-        raise DamagedError(f"{before} was certified with an invalid state")
+        raise DamagedError(
+            f"{before} is certified, but its settled.bin does not match its height or the model's "
+            "tensors"
+        )
     return anchor, settled
 
 
@@ -296,7 +299,9 @@ def _valid(
             if (head := delta.header).reference != entry:
                 found = f"{head.sequence} of {head.sender.hex()[:16]}, id {head.id.hex()[:16]}"
                 raise DeltaError(
-                    "out-of-place", f"a different delta is stored at this position: number {found}"
+                    "out-of-place",
+                    f"the stored delta (number {found}) is not the one that the checkpoint lists "
+                    "at this position",
                 )
             rule.open(delta, base)
             yield delta

@@ -81,7 +81,8 @@ def certified(operation: bytes, certificate: bytes, epochs: EpochChain) -> Certi
     proof = parse_certificate(certificate)
     if proof.kind is not VoteKind.COMMIT or proof.digest != operation_digest(operation):
         raise ConsensusError(
-            "bad-certificate", "the commit certificate is for a different operation"
+            "bad-certificate",
+            "the validators' certificate was signed for something other than this checkpoint",
         )
     verify_certificate(proof, epochs.validators(proof.epoch), verify)
     parsed = parse_operation(operation)
@@ -101,7 +102,7 @@ def _require_settled(found: CertifiedCheckpoint, settled: bytes) -> SettledState
     if state.digest != found.settled_digest or state.height != found.height:
         raise PeerError(
             "checkpoint-settled",
-            "the checkpoint's record of applied and expired deltas does not match its certificate",
+            "the checkpoint's list of already processed deltas does not match its certificate",
         )
     return state
 
@@ -129,7 +130,8 @@ class CertificateCache:
             # A node that later receives these links has no other way to prove the epoch.
             raise ConsensusError(
                 "unknown-epoch",
-                f"a chain of {len(links)} epoch certificates does not match the checkpoint's epoch",
+                f"the checkpoint was signed in validator epoch {found.certificate.epoch}, but the "
+                f"history sent with it ends at validator epoch {len(links)}",
             )
         if found.height != described.height:
             raise PeerError(

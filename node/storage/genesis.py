@@ -353,7 +353,8 @@ def _check_genesis(genesis: Genesis) -> None:
     for initial_member in genesis.initial_members:
         if len(initial_member.node_id) != 32 or not 1 <= initial_member.share_permille <= 1000:
             raise PeerError(
-                "genesis-founders", "an initial member has an invalid id or resource share"
+                "genesis-founders",
+                "an initial member has an invalid id or an invalid train.share_permille",
             )
         if initial_member.shard_tokens < 1:
             raise PeerError("genesis-founders", "an initial member has no training data")
@@ -369,16 +370,15 @@ def _check_genesis(genesis: Genesis) -> None:
     if genesis.privacy is not None and genesis.parameters.evict_harmful:
         raise PeerError(
             "genesis-privacy",
-            "evict_harmful cannot be combined with privacy, because its votes reveal "
-            "information about private data",
+            "evict_harmful cannot be combined with [privacy], because the votes to expel a member "
+            "would reveal information about private data",
         )
     keeps_sizes = genesis.budget is not None or not is_by_epochs(genesis.model_config)
     if genesis.privacy is not None and genesis.parameters.ends and keeps_sizes:
         raise PeerError(
             "genesis-privacy",
-            "a run of fixed length (mesh.ends) cannot be combined with privacy, because members "
-            "do not reveal how much data "
-            "they have left",
+            "mesh.ends = true cannot be combined with these [privacy] settings: to end the run, "
+            "members would have to reveal how much data they have left to train on",
         )
     if problems := genesis.parameters.problems():
         raise PeerError("genesis-parameters", "; ".join(problems))

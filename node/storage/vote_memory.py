@@ -46,7 +46,7 @@ def _marked_boots(path: Path) -> int:
     if not path.exists():
         starts = f"has started {boots} times" if boots else "has started before"
         raise DamagedError(
-            f"{path} is missing, but this key {starts}. A node that has lost the record of its "
+            f"{path} is missing, but this node {starts}. A node that has lost the record of its "
             f"votes must not vote again; {new_key(path.parent)}"
         )
     # A marker torn by a power cut is rewritten, since the database has the same number.
@@ -143,8 +143,9 @@ def _require_memory(
     boots = int.from_bytes(read_meta(connection, "boots") or b"", "big")
     if boots < known_boots:
         raise DamagedError(
-            f"{path} is older than this key's last start (boot {boots} < {known_boots}), "
-            f"and a restored backup must not vote; {new_key(path.parent)}"
+            f"{path} is an outdated copy: it records {boots} starts of this node, but there have "
+            f"been {known_boots}. The node could contradict its later votes, so it must not vote "
+            f"again; {new_key(path.parent)}"
         )
     start = read_meta(connection, RUNNING) or bytes(RUNNING_START.size)
     running, least = RUNNING_START.unpack(start)

@@ -156,7 +156,9 @@ async def fetch_explanation(
         except grpc.aio.AioRpcError as error:
             raise explain_failure(address, error, deadline_s) from None
         except PeerError as error:
-            raise UnreachableError(f"{address} sent an invalid explanation: {error}") from None
+            raise UnreachableError(
+                f"{address} sent an invalid reply to `shoal explain`: {error}"
+            ) from None
 
 
 async def ask_status(

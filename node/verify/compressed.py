@@ -66,7 +66,8 @@ class Compressed:
         if self.parent != expected:
             claimed = "no certified model" if self.parent is None else _named(self.parent)
             raise DamagedError(
-                f"{self.directory} names {claimed} as its parent, not {_named(expected)}"
+                f"{self.directory} names {claimed} as the model that it was compressed from, not "
+                f"{_named(expected)}"
             )
 
     def to_json(self, *, parent_proved: bool) -> dict[str, Any]:

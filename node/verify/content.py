@@ -151,7 +151,7 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
 
     length = int.from_bytes(file.read(8), "little")
     if length > min(_WEIGHTS_HEADER_MAX, size - 8):
-        raise wrong(f"its header has an invalid size of {length} bytes")
+        raise wrong(f"the safetensors header has an invalid size of {length} bytes")
     header = file.read(length)
     facts = {
         "format": "pt",
@@ -164,7 +164,9 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
         metadata = {key: facts[key] for key in content.pop("__metadata__")}
         order = [tensors[name] for name in content]
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise wrong(f"its header does not match this checkpoint ({error!r:.80})") from None
+        raise wrong(
+            f"the safetensors header does not match this checkpoint ({error!r:.80})"
+        ) from None
     places: dict[str, int] = {}
     expected: dict[str, object] = {"__metadata__": metadata}
     at = 0
@@ -180,7 +182,7 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
     canonical = json.dumps(expected, separators=(",", ":")).encode()
     complete = len(metadata) == len(facts) and len(places) == len(tensors)
     if not complete or header != canonical.ljust(-(-len(canonical) // 8) * 8):
-        raise wrong("its header does not list exactly the tensors in genesis.json")
+        raise wrong("the safetensors header does not list exactly the tensors in genesis.json")
     if size != 8 + length + at:
         due = 8 + length + at
         raise Refused("weights-size", f"{genesis.weights_name} has {size} bytes; expected {due}")

@@ -101,7 +101,7 @@ class Fields:
         """The next `size` bytes."""
         piece = self._data[self._at : self._at + size]
         if len(piece) != size:
-            raise self.wrong("it is truncated")
+            raise self.wrong("the data is truncated")
         self._at += size
         return piece
 
@@ -123,7 +123,7 @@ class Fields:
     def end(self) -> None:
         """Raise Refused if any bytes are left."""
         if self._at != len(self._data):
-            raise self.wrong(f"it has {len(self._data) - self._at} extra bytes")
+            raise self.wrong(f"the data has {len(self._data) - self._at} extra bytes at its end")
 
     def wrong(self, why: str) -> Refused:
         """The error for malformed bytes."""
@@ -149,7 +149,7 @@ def parse_certificate(fields: Fields) -> Certificate:
         fields.take(_CERTIFICATE.size)
     )
     if bitmap >> VALIDATORS_MAX:
-        raise fields.wrong("it lists a signer beyond the limit of 31 validators")
+        raise fields.wrong("the certificate lists a signer beyond the limit of 31 validators")
     signers = tuple(index for index in range(VALIDATORS_MAX) if bitmap >> index & 1)
     signatures = tuple(fields.take(64) for _ in signers)
     return Certificate(kind, epoch, view, sequence, digest, signers, signatures)
@@ -202,10 +202,12 @@ def parse_link(data: bytes) -> Link:
     )
     count = fields.number(1)
     if not 1 <= count <= VALIDATORS_MAX:
-        raise fields.wrong(f"it lists {count} validators; expected 1 to {VALIDATORS_MAX}")
+        raise fields.wrong(
+            f"a validator epoch lists {count} validators; expected 1 to {VALIDATORS_MAX}"
+        )
     validators = tuple(fields.take(32) for _ in range(count))
     if list(validators) != sorted(set(validators)):
-        raise fields.wrong("its validators are repeated or unsorted")
+        raise fields.wrong("the validators of a validator epoch are repeated or unsorted")
     parameters = fields.blob(EPOCH_PARAMETERS_MAX)
     epoch = Epoch(number, epoch_digest(fields.since(0)), start, validators, parameters)
     link = Link(mesh_id, parent, epoch, fields.take(32), parse_certificate(fields))
@@ -262,21 +264,23 @@ def parse_operation(data: bytes) -> tuple[Record, Certificate]:
     """Parse a checkpoint operation: its record and attestation; raises Refused."""
     fields = Fields(data, "operation")
     if fields.number(1) != 1:
-        raise fields.wrong("the record in it is not a checkpoint record")
+        raise fields.wrong("the file describes a consensus operation other than a checkpoint")
     mesh_id, height, parent = fields.take(32), fields.number(8), fields.take(32)
     round_, proposer, attempt = fields.number(8), fields.take(32), fields.number(4)
     anchor_root, count = fields.take(32), fields.number(2)
     if count > CUT_MAX:
-        raise fields.wrong(f"it lists {count} deltas; the limit is {CUT_MAX}")
+        raise fields.wrong(f"the checkpoint lists {count} deltas; the limit is {CUT_MAX}")
     cut = tuple((fields.take(32), fields.number(8), fields.take(32)) for _ in range(count))
     parameters = fields.blob(RECORD_PARAMETERS_MAX)
     keys = [(member, sequence) for member, sequence, _ in cut]
     if keys != sorted(set(keys)):
-        raise fields.wrong("its deltas are repeated or unsorted")
+        raise fields.wrong("the checkpoint's deltas are repeated or unsorted")
     if round_ != max((sequence for _, sequence in keys), default=0):
-        raise fields.wrong("its round is not the largest sequence number of its deltas")
+        raise fields.wrong(
+            "the checkpoint's round number differs from the latest round among its deltas"
+        )
     if len(parameters) < 40:
-        raise fields.wrong("its parameters are truncated")
+        raise fields.wrong("the checkpoint's aggregation parameters are truncated")
     digest = hash_of(b"SHOAL-RECORD\x01", fields.since(1))
     attestation = parse_certificate(fields)
     fields.end()
@@ -382,13 +386,13 @@ def _parse_privacy(content: Any) -> tuple[float, float] | None:
         return None
     epsilon, delta = (float(content["privacy"][name]) for name in ("epsilon", "delta"))
     if not (0 < epsilon <= 100 and 0 < delta < 1):
-        raise ValueError("its epsilon or delta is out of range")
+        raise ValueError("the mesh's privacy.epsilon or privacy.delta is out of range")
     return epsilon, delta
 
 
 def _parse_tensors(content: Any) -> tuple[Tensor, ...]:
     if not 1 <= len(content) <= TENSORS_MAX:
-        raise ValueError(f"it lists {len(content)} tensors; expected 1 to {TENSORS_MAX}")
+        raise ValueError(f"the model has {len(content)} tensors; expected 1 to {TENSORS_MAX}")
     tensors: list[Tensor] = []
     start = 0
     for entry in content:

@@ -387,7 +387,8 @@ def _check_record(directory: Path, genesis: Genesis, epoch: Epoch, record: Recor
         raise Refused("record-mesh", "the checkpoint belongs to another mesh")
     if record.height == 1 and record.parent != genesis.mesh_id:
         raise Refused(
-            "record-parent", "the first checkpoint does not have the genesis as its parent"
+            "record-parent",
+            "the first checkpoint does not name this mesh's genesis as its starting point",
         )
     turn = (record.height + record.attempt) % len(epoch.validators)
     if record.proposer != epoch.validators[turn]:
@@ -438,13 +439,17 @@ def _require_certificate(
     if certificate.epoch != epoch.number:
         raise Refused(
             f"{reason}-epoch",
-            f"{what} was signed in epoch {certificate.epoch}, but the chain of epochs ends at "
-            f"{epoch.number}",
+            f"{what} was signed in validator epoch {certificate.epoch}, but the last one in "
+            f"epochs.bin is {epoch.number}",
         )
     if certificate.digest != digest:
         raise Refused(f"{reason}-subject", f"{what} does not match the content of this directory")
     if (certificate.view, certificate.sequence) != (view, sequence):
-        raise Refused(f"{reason}-position", f"{what} has the wrong view or sequence number")
+        raise Refused(
+            f"{reason}-position",
+            f"{what} was signed for a different consensus decision (wrong PBFT view or sequence "
+            "number)",
+        )
     if any(signer >= n for signer in certificate.signers):
         raise Refused(f"{reason}-signer", f"{what} names a signer that is not a validator")
     if len(certificate.signers) < quorum(n):

@@ -210,7 +210,7 @@ def test_a_round_starts_a_share_of_the_residual_away_from_the_model(monkeypatch)
 def test_weights_that_do_not_fit_are_refused(bad: float) -> None:
     weights = hashed_weights("start")
     weights[5] = bad
-    with pytest.raises(ValueError, match="too large for its tensor"):
+    with pytest.raises(ValueError, match="too large to store in the shared model"):
         Anchor.from_weights(SCHEMA, weights)
 
 

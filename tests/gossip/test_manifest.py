@@ -65,8 +65,8 @@ def test_addresses_in_another_order_do_not_give_the_root() -> None:
 
 def test_bytes_that_are_no_manifest_are_refused_by_what_is_wrong() -> None:
     data = Manifest.of(anchor_of(PER_CHUNK + 1)).to_bytes()
-    assert "does not begin with a manifest header" in reason_of(b"")
-    assert "does not begin with a manifest header" in reason_of(b"X" + data[1:])
+    assert "does not begin with a valid header" in reason_of(b"")
+    assert "does not begin with a valid header" in reason_of(b"X" + data[1:])
     assert "version 2" in reason_of(data[:14] + b"\x02" + data[15:])
     assert "does not match its 2 chunks" in reason_of(data[:-1])
     assert "does not match its 2 chunks" in reason_of(data + bytes(32))

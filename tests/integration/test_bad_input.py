@@ -120,7 +120,7 @@ def test_a_database_from_a_backup(node: Path) -> None:
     (node / "safety.db").write_bytes(backup)
     code, line = shoal("run", node)
     assert code == 4
-    assert "restored backup" in line
+    assert "is an outdated copy" in line
 
 
 def test_a_corrupt_genesis(node: Path) -> None:

@@ -245,7 +245,9 @@ def test_a_directory_without_text_says_what_is_read(tmp_path: Path) -> None:
 def test_text_that_is_shorter_than_a_sequence_says_how_much_is_needed() -> None:
     corpus = Corpus("notes.txt", np.zeros(500, np.uint8), np.zeros(20, np.uint8))
     corpus.require(sequence=19, vocabulary_size=256)
-    with pytest.raises(TrainingError, match=r"notes\.txt: too short: it has 20 .* but 21"):
+    with pytest.raises(
+        TrainingError, match=r"notes\.txt: the data is too short: it has 20 .* but 21"
+    ):
         corpus.require(sequence=20, vocabulary_size=256)
 
 

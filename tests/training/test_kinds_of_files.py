@@ -364,4 +364,6 @@ def test_files_that_programs_cannot_open_are_named(tmp_path: Path) -> None:
     assert [each for each in documents if each.strip()] == ["Text."]
     why = {Path(name).name: each for name, each in documents.report.left_out.items()}
     assert why.pop("scan.pdf") == "it contains no text; if it is a scan, run OCR on it first"
-    assert len(why) == 3 and all(each.startswith("cannot be opened: ") for each in why.values())
+    assert len(why) == 3 and all(
+        each.startswith("the file cannot be opened: ") for each in why.values()
+    )

@@ -150,7 +150,7 @@ def test_evaluation_leaves_training_as_it_was() -> None:
         ({"learning_rate": "fast"}, "learning_rate must be a number, not 'fast'"),
         ({"learning_rate": float("nan")}, "learning_rate must be from 0.0 to 10.0, not nan"),
         ({"data": None}, "data must be a string, not None"),
-        ({"model": "llama"}, "model must be a model configuration"),
+        ({"model": "llama"}, "`model` must be a model configuration"),
     ],
 )
 def test_a_wrong_setting_is_named(changes: dict[str, Any], message: str) -> None:

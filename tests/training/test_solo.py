@@ -82,7 +82,7 @@ def test_what_is_not_runs_by_name_is_one_line(
     [
         ({"weights": "/nowhere/w.bin"}, "/nowhere/w.bin: No such file"),
         ({"steps": -1}, "steps must be 0 or more"),
-        ({"evaluate": "builtin:0/4"}, "evaluate must be a list"),
+        ({"evaluate": "builtin:0/4"}, "`evaluate` must be a list"),
         ({"data": "/nowhere"}, "/nowhere does not exist"),
         ({"speed": 3}, "unknown training setting speed"),
     ],

@@ -113,7 +113,7 @@ def test_without_a_version_the_source_is_what_is_compared(place: Path) -> None:
 def test_a_strange_name_is_refused(content: object) -> None:
     with pytest.raises(TrainingError):
         TaskName.of({"shoal_task": content, "config": {}})
-    with pytest.raises(TrainingError, match="needs config"):
+    with pytest.raises(TrainingError, match="must have the key config"):
         TaskName.of({"shoal_task": {"name": "line", "version": "1"}})
 
 

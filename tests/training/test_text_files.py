@@ -156,7 +156,7 @@ def test_everything_in_a_directory_is_read_or_named(tmp_path: Path) -> None:
             r"a\.csv:3: the row has 3 fields, but the table has 2 columns.* quotes",
         ),
         ("a.csv", 'text,n\na,1\n"b,2\n', "a.csv:3: not valid CSV"),
-        ("a.xlsx", "PK", "a.xlsx: cannot be opened: .*; save it again"),
+        ("a.xlsx", "PK", "a.xlsx: the file cannot be opened: .*; save it again"),
         ("a.doc", "x", "unsupported document format; save it as .docx"),
         ("a.csv", "id,score\n1,2\n", "a.csv: found no column with text .* among id, score;"),
     ],

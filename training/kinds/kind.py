@@ -107,9 +107,9 @@ class Kind(ABC):
 def text_of(value: Any) -> str:
     """Return a table cell as text; raises ValueError if it is empty or not a single value."""
     if isinstance(value, list | dict | bytes):
-        raise ValueError("expected one text, but the cell has several values")
+        raise ValueError("a cell of the table must hold a single text, but has several values")
     text = "" if value is None else as_seen(value).replace("\r\n", "\n").strip()
     if not text:
-        raise ValueError("a text or a label is missing")
+        raise ValueError("the row's text or label is empty")
     # Tokenizers reject lone surrogates, such as half of an emoji.
     return text.encode(errors="ignore").decode()

@@ -159,7 +159,7 @@ class Pairs:
         rows = ((number, _flat(row)) for number, row in rows)
         first = [*islice(rows, HEAD_ROWS)]
         if not first:
-            raise Unreadable("it has no rows")
+            raise Unreadable("the table has no rows")
         record = FileDocuments.of(self.source).record
         names = [*dict.fromkeys(name for _, row in first for name in row)]
         if record and record not in names:

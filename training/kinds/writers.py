@@ -81,7 +81,7 @@ class SpeechToText(Writer):
         text = text_of(wanted)
         if 2 * self._labels([text]).shape[1] > self.config["max_target_positions"]:
             raise ValueError(
-                "the transcript is longer than the model can generate for one audio file"
+                "the audio file's transcript has more tokens than the model's maximum output length"
             )
         return given, text
 

@@ -90,8 +90,8 @@ class SimulationPlan:
             )
         if self.degree % 2 or self.degree < 2:
             raise UserError(
-                f"--degree {self.degree}: must be even and at least 2, because the graph is built "
-                "from cycles"
+                f"--degree {self.degree}: must be even and at least 2, because the peer graph is "
+                "a union of rings, and each ring gives a peer two neighbours"
             )
         if self.attack == "dissensus" and not self.mixes:
             raise UserError(

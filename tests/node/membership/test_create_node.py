@@ -202,7 +202,7 @@ def test_a_node_does_not_join_twice(tmp_path: Path) -> None:
     ("changes", "expected"),
     [
         ({"address": "nowhere"}, "use host:port"),
-        ({"listen": "127.0.0.1:65500"}, r"port 65500 \+ 100 is above 65535"),
+        ({"listen": "127.0.0.1:65500"}, r"needs port 65600 .*above 65535"),
         ({"flags": {"node.inspect": "0.0.0.0:7600"}}, "not encrypted"),
         ({"trust_id": "ab"}, "64 hexadecimal digits"),
         ({"trust_id": "ab" * 32, "first_use": True}, "not both"),

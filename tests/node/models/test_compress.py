@@ -143,7 +143,7 @@ def test_a_model_whose_sizes_must_stay_gets_fewer_bits(tmp_path, text, capsys) -
     [
         (["--to", "tiny"], "a ratio such as 6x"),
         (["--to", "5x", "--prune", "0.5"], "cannot be combined"),
-        (["--low-rank", "0.5", "--quantize", "q8_0"], "low-rank factors cannot be stored in"),
+        (["--low-rank", "0.5", "--quantize", "q8_0"], "with --low-rank cannot be stored in"),
         (["--quantize", "q3"], "unknown precision q3; use one of f32, bf16, q8_0"),
         (["--to", "1000x", "--quantize", "bf16"], "too small for this architecture"),
         (["--quantize", "bf16", "--steps", "5"], "needs no distillation"),

@@ -346,7 +346,7 @@ def test_the_checkpoint_before_may_lie_elsewhere(node: Path, tmp_path: Path) -> 
     assert audit_checkpoint(second, first).reproduced
     with pytest.raises(UserError, match="pass its path with --previous"):
         audit_checkpoint(second)
-    with pytest.raises(DamagedError, match="is not the parent of"):
+    with pytest.raises(DamagedError, match="is not the checkpoint directly before"):
         audit_checkpoint(second, second)
     with pytest.raises(UserError, match="genesis"):
         audit_checkpoint(first)

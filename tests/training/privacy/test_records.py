@@ -107,7 +107,7 @@ def test_long_records_give_a_random_part_and_what_is_not_learned_is_not_asked(tm
 def test_one_record_is_refused(tmp_path) -> None:
     path = tmp_path / "one.txt"
     path.write_text("all of it is one file\n" * 5000)
-    with pytest.raises(TrainingError, match="belongs to one record"):
+    with pytest.raises(TrainingError, match="counts as one record"):
         read(str(path))
 
 
