@@ -49,7 +49,7 @@ class MeshParameters:
     local_steps: int = _declare(0, Declared(0, 100_000, "I"))
     """optimiser steps per round; 0 means automatic (5 steps, or more if the budget is small)"""
     rounds_per_checkpoint: int = _declare(8, Declared(1, 1024, "H"))
-    """rounds per member between checkpoints; if local_steps is 0, every 5 steps count as a round"""
+    """rounds per member between checkpoints; with automatic local_steps, in units of 5 steps"""
     # The density of deltas follows from it and the number of members
     # (gossip/weighting/density.py).
     budget: float = _declare(0.06, Declared(0.0001, 1000.0, "d"))
@@ -95,11 +95,11 @@ class MeshParameters:
     )
     """Muon's learning rate for hidden matrices, as a multiple of AdamW's; 0 disables Muon"""
     warmup_tokens: int = _declare(100_000, Declared(0, 2**62, "Q"))
-    """warm-up of the learning rate, in tokens of the whole mesh"""
+    """length of the learning rate warm-up, in training tokens summed over all members"""
     schedule_tokens: int = _declare(100_000_000, Declared(1, 2**62, "Q"))
-    """end of the learning rate's decay, in tokens of the whole mesh"""
+    """training tokens, summed over all members, after which the learning rate decay ends"""
     normalise_steps: bool = _declare(False, Declared(False, True, "B"))
-    """scale each delta as if it came from the mesh's usual number of steps"""
+    """rescale each delta as if all members had taken the same number of local steps"""
     trust: bool = _declare(True, Declared(False, True, "B"))
     """reduce a member's weight, down to a tenth, if its deltas oppose those of the others"""
     evict_harmful: bool = _declare(False, Declared(False, True, "B"))

@@ -43,7 +43,8 @@ def leave(
     """Leave the mesh permanently.
 
     Other members first copy this node's share of the archived checkpoints. The node then announces
-    its departure, and stops once the mesh can continue without it.
+    its departure, and stops. A validator keeps running until the remaining validators have taken
+    over.
 
     Example: shoal leave runs/fifth
     """
@@ -67,8 +68,8 @@ def promote(
     member: Annotated[
         str | None,
         typer.Argument(
-            help="The member's id, or its first four or more digits. Default: as many members "
-            "as the mesh needs."
+            help="The member's id, or its first four or more digits. Default: enough eligible "
+            "members to reach 3, 4 or 7 validators."
         ),
     ] = None,
     as_json: AsJson = False,
@@ -76,8 +77,9 @@ def promote(
     """Vote to promote a member to validator.
 
     Only validators can vote, and the change requires a quorum of them. Without MEMBER, the command
-    votes for enough members to raise the mesh's fault tolerance. For example, three validators
-    tolerate one crash, and four tolerate one Byzantine node.
+    votes for eligible members until the mesh has 3, 4 or 7 validators, whichever is the most that
+    it can reach. Three validators tolerate one crash, four tolerate one Byzantine node, and seven
+    tolerate two.
 
     Example: shoal promote runs/mesh/node0
     """

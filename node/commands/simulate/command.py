@@ -25,8 +25,7 @@ EpochRounds = Annotated[
     int | None,
     typer.Option(
         min=1,
-        help="rounds between checkpoints (one epoch); default: 5, or 20 for strategies that "
-        "average with neighbours",
+        help="rounds between checkpoints; default: 5, or 20 for choco, gasloc, noloco and dpsgd",
     ),
 ]
 NormaliseSteps = Annotated[
@@ -41,9 +40,9 @@ def simulate(
     strategy: Annotated[
         str,
         typer.Option(
-            help="algorithm: Shoal's own (delta-log), or one of the baselines choco, gasloc, "
-            "noloco, diloco, dpsgd "
-            "(decentralized SGD) or isolated (no communication)"
+            help="training algorithm. delta-log is the one that Shoal uses. The baselines are "
+            "choco, gasloc, noloco, diloco, dpsgd (decentralized SGD) and isolated (no "
+            "communication)"
         ),
     ] = "delta-log",
     peers: Annotated[int, typer.Option(min=2, max=1024, help="number of peers")] = 16,
@@ -83,10 +82,10 @@ def simulate(
     robust: Annotated[
         str,
         typer.Option(
-            help="defence against attacks: auto or none; for delta-log, clip (clipping only), "
-            "aligned (clipping and trust scores, as in a real mesh) or trust (peers first agree "
-            "on each round's updates, then weight them); for strategies that average with "
-            "neighbours, cs+ or clipped-gossip"
+            help="defence against attacks. Every strategy accepts auto and none. delta-log also "
+            "accepts clip (clipping only), aligned (clipping and trust scores, as in a real mesh) "
+            "and trust (peers first agree on each round's updates, then weight them). choco, "
+            "gasloc and dpsgd also accept cs+ and clipped-gossip"
         ),
     ] = "auto",
     hidden: Annotated[int, typer.Option(min=4, max=4096, help="hidden size of the model")] = 64,
