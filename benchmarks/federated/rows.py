@@ -118,7 +118,7 @@ MOVIES = Workload(
     "movietweetings",
     example_tasks.movietweetings,
     example_tasks.Movies("movies", epochs=5, batch=512),
-    first_rate=3e-2,
+    first_rate=3e-3,
 )
 
 _SECURE = ("privacy.mode=none", "privacy.aggregation=masked")

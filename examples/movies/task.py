@@ -22,10 +22,11 @@ Query = tuple[int, list[tuple[int, int]]]
 
 HISTORY = 32
 TYPICAL_RATING = 7.0
+# Parameters are fractions of the rating scale. In points, they would need a learning rate at
+# which AdamW's weight decay erases them.
+SCALE = 10.0
 # Ratings of the average user that are added to each history, so that short ones count for less.
 SHRINKAGE = 2.0
-# The weight of the L2 penalty, which keeps the biases of rarely rated movies small.
-PENALTY = 4e-5
 MOVIES_MAX = 10_000_000
 HELD_OUT_EVERY = 10
 
@@ -35,14 +36,14 @@ class Recommender(nn.Module):
 
     def __init__(self, movies: int) -> None:
         super().__init__()
-        self.mean = nn.Parameter(torch.tensor([TYPICAL_RATING]))
+        self.offset = nn.Parameter(torch.zeros(1))
         self.bias = nn.Parameter(torch.zeros(movies))
 
     def forward(self, batch: dict[str, torch.Tensor]) -> torch.Tensor:
-        mask = batch["mask"]
-        deviations = mask * (batch["seen_ratings"] - self.mean - self.bias[batch["seen"]])
+        mean, bias, mask = TYPICAL_RATING + SCALE * self.offset, SCALE * self.bias, batch["mask"]
+        deviations = mask * (batch["seen_ratings"] - mean - bias[batch["seen"]])
         user_bias = deviations.sum(1) / (mask.sum(1) + SHRINKAGE)
-        return self.mean + self.bias[batch["movie"]] + user_bias
+        return mean + bias[batch["movie"]] + user_bias
 
 
 class Movies(shoal.Task):
@@ -64,10 +65,10 @@ class Movies(shoal.Task):
         del train[::HELD_OUT_EVERY]
         return _encoded(train, train), _encoded(held_out, train)
 
-    def loss(self, module: Any, batch: Any) -> torch.Tensor:
-        errors = module(batch) - batch["rating"]
-        loss: torch.Tensor = errors.square().mean() + PENALTY * module.bias.square().sum()
-        return loss
+    def loss(self, module: nn.Module, batch: Any) -> torch.Tensor:
+        # There is no L2 penalty. A member's AdamW would scale its gradient up to full-size steps
+        # for every movie that its own users have not rated, and undo what the others learned.
+        return nn.functional.mse_loss(module(batch), batch["rating"])
 
     def evaluate(self, module: nn.Module, batches: Iterable[Any]) -> dict[str, float]:
         errors = torch.cat([module(batch) - batch["rating"] for batch in batches])
