@@ -144,8 +144,8 @@ def decode(data: bytes, layout: Layout, *, kept_per_chunk: int | None = None) ->
     if not np.array_equal(count_codes(codes, kept_per_tensor), delta.counts):
         raise FrameError(
             "bad-counts",
-            "the delta's quantized values do not match the number of each value that its header "
-            "declares",
+            "the delta's header declares how often each quantization level occurs, but the "
+            "delta's values do not match those counts",
         )
     return delta
 

@@ -57,7 +57,8 @@ def bytes_to_gaps(stream: bytes, kept: int, total: int) -> Positions:
     if int(np.count_nonzero(finishes)) != kept or not finishes[-1]:
         raise FrameError(
             "bad-gaps",
-            f"the delta does not contain the positions of exactly {kept} values, as it should",
+            f"the delta's list of positions is incomplete or does not have the expected {kept} "
+            "entries",
         )
     positions, filled, last = np.empty(kept, dtype=position_type(total)), 0, -1
     for span in pieces(0, raw.size):

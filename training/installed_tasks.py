@@ -121,7 +121,9 @@ def _import(name: str, named: str | None) -> type[Task]:
             "directory on PYTHONPATH"
         ) from None
     except Exception as error:
-        raise TrainingError(f'the task "{name}": {type(error).__name__}: {error!s:.300}') from error
+        raise TrainingError(
+            f'importing the task "{name}" failed with {type(error).__name__}: {error!s:.300}'
+        ) from error
     return _require_task(name, found)
 
 

@@ -270,8 +270,9 @@ def _parse_config(config: Mapping[str, Any], masked: bool) -> Any:
     elif looks_both_ways and not getattr(parsed, "is_decoder", False):
         # It would see the tokens that it has to predict, and only learn to copy them.
         raise TrainingError(
-            f'a {model_type} is bidirectional: write "architectures": '
-            f'["{masked_names[model_type]}"], or "is_decoder": true to make it a causal model'
+            f'a {model_type} is bidirectional; in config.json, set "architectures": '
+            f'["{masked_names[model_type]}"] to train a masked language model, or "is_decoder": '
+            "true to train a causal one"
         )
     return parsed
 

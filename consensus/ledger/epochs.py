@@ -193,8 +193,9 @@ class EpochChain:
         if record.start <= before.start or record.start % self._interval:
             raise ConsensusError(
                 "epoch-start",
-                f"the validator epoch claims to start at consensus decision {record.start}, but "
-                "it must start at a ledger snapshot later than the previous epoch's start",
+                f"the validator epoch cannot start at consensus decision {record.start}; expected "
+                f"a multiple of {self._interval} that is greater than {before.start}, where the "
+                "previous epoch started",
             )
         claim = (
             VoteKind.STABLE,

@@ -175,7 +175,8 @@ def read_issued(reader: Reader) -> Issued:
         if number <= below or times == 0:
             raise ConsensusError(
                 "bad-invitations",
-                "a member's used invitations are unsorted or have a count of zero",
+                "the ledger's list of a member's used invitations is unsorted, or includes an "
+                "invitation that was never used",
             )
         below = number
     return Issued(floor, used)

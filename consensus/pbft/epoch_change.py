@@ -141,8 +141,8 @@ def on_ready(core: Core, vote: Vote) -> None:
     if vote.digest != core.epochs.link(core.epoch).certificate.digest:
         raise ConsensusError(
             "ready-with-another-ledger",
-            "the vote to start a new validator epoch names a membership ledger other than the "
-            "certified one",
+            "the validator voted to start the new validator epoch with a membership ledger that "
+            "differs from the one that the previous validators signed",
         )
     if vote.signer in core.ready_votes:
         return

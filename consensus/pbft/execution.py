@@ -83,8 +83,8 @@ def on_stable(core: Core, vote: Vote) -> None:
     if vote.sequence % core.interval or vote.view != 0:
         raise ConsensusError(
             "not-a-stability-point",
-            f"the vote is for a ledger snapshot after decision {vote.sequence}, but no such "
-            "snapshot is taken",
+            f"the vote is for a ledger snapshot at decision {vote.sequence} in PBFT view "
+            f"{vote.view}; expected a multiple of {core.interval} and view 0",
         )
     require_signature(vote, core.verifier)
     known = core.stable_votes.get(vote.signer, {}).get(vote.sequence)
@@ -119,8 +119,8 @@ def on_stability_certificate(core: Core, certificate: Certificate) -> None:
     if certificate.sequence % core.interval:
         raise ConsensusError(
             "not-a-stability-point",
-            f"the certificate is for a ledger snapshot after decision {certificate.sequence}, but "
-            "no such snapshot is taken",
+            f"the certificate is for a ledger snapshot at decision {certificate.sequence}, but "
+            f"snapshots are taken only every {core.interval} decisions",
         )
     if certificate.sequence > core.low:
         core.epochs.require_within(certificate.epoch, certificate.sequence)

@@ -86,8 +86,8 @@ def on_pre_prepare(core: Core, message: PrePrepare) -> None:
     if vote.sequence <= core.plan_end:
         raise ConsensusError(
             "not-in-the-new-view",
-            "the consensus leader sent a proposal for a sequence number that it had already "
-            "assigned when it became leader",
+            f"the consensus leader made a new proposal for decision {vote.sequence}, which was "
+            "already settled or assigned a proposal during the change of leader",
         )
     if vote.sequence > core.horizon:
         _defer(core, message)
@@ -96,8 +96,8 @@ def on_pre_prepare(core: Core, message: PrePrepare) -> None:
     if decision is not None and decision.certificate.digest != vote.digest:
         raise ConsensusError(
             "decided-otherwise",
-            "the validators have already committed a different operation at the proposal's "
-            "sequence number",
+            f"the proposal for consensus decision {vote.sequence} conflicts with what the "
+            "validators have already committed for that decision",
         )
     # A pending operation has been validated in this epoch already.
     reason = None
@@ -143,8 +143,8 @@ def _require_current(core: Core, vote: Vote) -> None:
     if vote.view != core.view or not core.active:
         raise ConsensusError(
             "other-view",
-            f"the proposal belongs to leader term (PBFT view) {vote.view}, but this node is in "
-            f"term {core.view} or is waiting for a new leader",
+            f"the proposal is for PBFT view {vote.view}, but this node is in view {core.view} or "
+            "is still waiting for that view's leader",
         )
     if not core.in_window(vote.sequence):
         raise ConsensusError(
@@ -200,8 +200,7 @@ def on_prepare(core: Core, vote: Vote) -> None:
     if vote.view < core.view:
         raise ConsensusError(
             "old-view",
-            "the consensus message is outdated: it belongs to a leader's term (PBFT view) that "
-            "has already started or ended",
+            "the vote is outdated: it was cast under an earlier consensus leader",
         )
     if not core.in_window(vote.sequence):
         raise ConsensusError(

@@ -37,8 +37,8 @@ def on_view_change(core: Core, change: ViewChange) -> None:
     if change.view < core.view or (change.view == core.view and core.active):
         raise ConsensusError(
             "old-view",
-            "the consensus message is outdated: it belongs to a leader's term (PBFT view) that "
-            "has already started or ended",
+            "the message is outdated: it is about a change of consensus leader that this node "
+            "has already completed or moved past",
         )
     if core.safety is None:
         return
@@ -71,8 +71,9 @@ def require_view_change(core: Core, change: ViewChange) -> None:
     if change.low % core.interval or change.low < core.start:
         raise ConsensusError(
             "not-a-stability-point",
-            "the request for a new consensus leader refers to a ledger snapshot after decision "
-            f"{change.low}, but no snapshot is taken there",
+            "the request for a new consensus leader refers to a ledger snapshot at decision "
+            f"{change.low}, but snapshots are taken only every {core.interval} decisions, "
+            f"starting at decision {core.start}",
         )
     if (proof is None) != (change.low == core.start):
         raise ConsensusError(
@@ -186,8 +187,8 @@ def on_new_view(core: Core, message: NewView) -> None:
     if message.view < core.view or (message.view == core.view and core.active):
         raise ConsensusError(
             "old-view",
-            "the consensus message is outdated: it belongs to a leader's term (PBFT view) that "
-            "has already started or ended",
+            "the message is outdated: it is about a change of consensus leader that this node "
+            "has already completed or moved past",
         )
     validators = core.validators
     if message.epoch != validators.epoch:
@@ -232,16 +233,16 @@ def require_new_view(core: Core, message: NewView) -> None:
         if change.view != message.view:
             raise ConsensusError(
                 "view-change-of-another-view",
-                "the new consensus leader's announcement includes a request for a different "
-                "change of leader",
+                f"the new consensus leader announced PBFT view {message.view}, but its proof "
+                f"includes a request for view {change.view}",
             )
         require_view_change(core, change)
     start, digests = plan_of(list(message.view_changes))
     if [digest for digest, _ in message.proposals] != digests:
         raise ConsensusError(
             "new-view-differs",
-            "the new consensus leader does not repeat exactly the unfinished proposals that the "
-            "validators reported",
+            "the new consensus leader must propose again what was unfinished under the previous "
+            "leader, but its proposals differ from those that the validators reported",
         )
     for sequence, (digest, signature) in enumerate(message.proposals, start + 1):
         vote = Vote(

@@ -151,8 +151,8 @@ def _parse_keys(frame: bytes) -> Keys:
     if plan > max(RoundIntent):
         raise DeltaError(
             "bad-frame",
-            f"the key exchange message for secure aggregation has an unknown code ({plan}) for "
-            "how its sender takes part in the round",
+            "the key exchange message for secure aggregation must say whether its sender will "
+            f"send an update, but that field has the unknown value {plan}",
         )
     if not is_sound(mask_key):
         raise DeltaError(

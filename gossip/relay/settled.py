@@ -70,14 +70,14 @@ class SettledState:
         if heights != list(range(max(0, self.height - self.staleness), self.height + 1)):
             raise GossipError(
                 "bad-settled",
-                "the checkpoint must store one set of aggregation parameters for itself and for "
-                "each recent checkpoint, but the stored sets have other heights",
+                "the checkpoint stores aggregation parameters for the wrong heights; expected "
+                "one set for its own height and one for each recent checkpoint",
             )
         if len(self.recent) != min(self.staleness, self.height):
             raise GossipError(
                 "bad-settled",
-                "the checkpoint lists the deltas of more or fewer recent checkpoints than the "
-                "mesh parameter `staleness` requires",
+                f"the checkpoint lists the deltas of {len(self.recent)} recent checkpoints; "
+                f"expected {min(self.staleness, self.height)}",
             )
         members = [member for member, _ in self.floors]
         if not _ascending(members) or not all(1 <= n <= COUNTER_MAX for _, n in self.floors):

@@ -285,8 +285,8 @@ class SharedModel:
             if self.index.settled.digest != base.settled.digest:
                 raise DeltaError(
                     "stale",
-                    f"checkpoint {base.height + 1} was committed while this node was still "
-                    "computing it",
+                    f"this node's computation of checkpoint {base.height + 1} is obsolete, "
+                    "because the mesh committed a checkpoint at that height in the meantime",
                 )
             committed = self._committed_reader()
             shortcut = await self.compute(lambda: self.tally.shortcut(cut))

@@ -82,7 +82,7 @@ class Boots:
         if boot is None or boot.node_id != peer:
             raise PeerError(
                 "bad-signature",
-                "the peer's signed record of how often it has been started is invalid",
+                "the peer's signed restart counter is invalid",
             )
         known, proof = self._known.get(peer, (boot, statement))
         if boot.nonce == known.nonce:
@@ -91,8 +91,8 @@ class Boots:
         if boot.count < known.count:
             raise PeerError(
                 "stale-boot",
-                f"this is an outdated process of node {short(peer)}, which has been started "
-                "again since",
+                f"node {short(peer)} has been restarted, but this connection is from an older "
+                "process or an old copy of its directory",
                 proof=proof,
             )
         if answers and boot.count > known.count:

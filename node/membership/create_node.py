@@ -509,7 +509,7 @@ def with_masked_sums(preset: Preset, where: str) -> Preset:
     if preset.mesh.get("staleness", MASKED_STALENESS) < MASKED_STALENESS:
         raise UserError(
             f"{where}: [mesh] staleness must be {MASKED_STALENESS} or more with secure "
-            "aggregation, because each sum spans three checkpoints"
+            "aggregation, so that updates do not expire before their sum is revealed"
         )
     # A finite run waits for each sum, so longer rounds would only cost accuracy.
     defaults = {"local_steps": USUAL_STEPS if preset.mesh.get("ends") else MASKED_STEPS}

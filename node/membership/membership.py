@@ -271,10 +271,9 @@ class Membership:
         successor = self._links.boots.successor
         if successor is not None:
             raise DamagedError(
-                "this node has been replaced by another process that uses the same key (start "
-                "number "
-                f"{successor.count}); if this directory is a copy or an old backup, run `shoal "
-                "join` with a new directory instead"
+                "this node has been replaced by another process that uses the same key (restart "
+                f"counter {successor.count}); if this directory is a copy or an old backup, run "
+                "`shoal join` with a new directory instead"
             )
         now = asyncio.get_running_loop().time()
         if self._links.boots.rival is None:

@@ -507,6 +507,8 @@ def _expect(kind: type[M], read: object) -> M:
     message = parse_frame(sound(read))
     if not isinstance(message, kind):
         raise PeerError(
-            "handshake", f"expected {kind.__name__}, but received {type(message).__name__}"
+            "handshake",
+            f"the peer sent a {type(message).__name__} message during the handshake; "
+            f"expected {kind.__name__}",
         )
     return message

@@ -267,7 +267,9 @@ def _earlier(place: Path, record: CheckpointRecord, rule: Rule) -> Iterator[tupl
             )
         parent, record = record.parent, _record(place)
         if record.digest != parent:
-            raise DamagedError(f"{place} is not an ancestor of the audited checkpoint")
+            raise DamagedError(
+                f"{place} is not one of the checkpoints that the audited checkpoint was built on"
+            )
         cut = list(read_delta_log(record, log, frame_bytes_max=rule.frame_bytes_max()))
         for delta in cut:
             delta.require_signature(verify)
@@ -300,8 +302,8 @@ def _valid(
                 found = f"{head.sequence} of {head.sender.hex()[:16]}, id {head.id.hex()[:16]}"
                 raise DeltaError(
                     "out-of-place",
-                    f"the stored delta (number {found}) is not the one that the checkpoint lists "
-                    "at this position",
+                    f"deltas.bin contains delta {found}, but the checkpoint lists a different "
+                    "delta at this position",
                 )
             rule.open(delta, base)
             yield delta

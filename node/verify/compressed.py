@@ -64,10 +64,10 @@ class Compressed:
         """Raise DamagedError unless this is the parent."""
         expected = {"mesh": mesh.hex(), "height": height, "root": root.hex()}
         if self.parent != expected:
-            claimed = "no certified model" if self.parent is None else _named(self.parent)
+            claimed = "an uncertified model" if self.parent is None else _named(self.parent)
             raise DamagedError(
-                f"{self.directory} names {claimed} as the model that it was compressed from, not "
-                f"{_named(expected)}"
+                f"the source recorded in {self.directory} is {claimed}, but the given checkpoint "
+                f"is {_named(expected)}"
             )
 
     def to_json(self, *, parent_proved: bool) -> dict[str, Any]:

@@ -66,7 +66,9 @@ class Pairs:
     def __iter__(self) -> Iterator[Pair]:
         tables, media = self.files()
         if not tables and not media:
-            raise TrainingError(f"{self.source} contains no table and no other examples")
+            raise TrainingError(
+                f"{self.source} contains no table and no media files that this task can read"
+            )
         for path in tables:
             try:
                 for rows in self._sheets(path):
