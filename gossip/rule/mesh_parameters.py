@@ -49,7 +49,7 @@ class MeshParameters:
     local_steps: int = _declare(0, Declared(0, 100_000, "I"))
     """optimiser steps per round; 0 means automatic (5 steps, or more if the budget is small)"""
     rounds_per_checkpoint: int = _declare(8, Declared(1, 1024, "H"))
-    """rounds per member between checkpoints; with automatic local_steps, in units of 5 steps"""
+    """rounds per member between checkpoints; if local_steps is 0, 5 steps count as one round"""
     # The density of deltas follows from it and the number of members
     # (gossip/weighting/density.py).
     budget: float = _declare(0.06, Declared(0.0001, 1000.0, "d"))

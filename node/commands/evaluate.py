@@ -13,7 +13,8 @@ def evaluate(
     checkpoint: Annotated[
         Path,
         typer.Argument(
-            help="A checkpoint, a transformers model, or a node directory for its best checkpoint."
+            help="A checkpoint or a transformers model. Given a node directory, the command "
+            "evaluates that node's best checkpoint."
         ),
     ],
     data: Annotated[

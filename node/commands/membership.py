@@ -77,8 +77,8 @@ def promote(
     """Vote to promote a member to validator.
 
     Only validators can vote, and the change requires a quorum of them. Without MEMBER, the command
-    votes for eligible members until the mesh has 3, 4 or 7 validators, whichever is the most that
-    it can reach. Three validators tolerate one crash, four tolerate one Byzantine node, and seven
+    votes for eligible members until the mesh has 7 validators, or 4 or 3 if too few members are
+    eligible. Three validators tolerate one crash, four tolerate one Byzantine node, and seven
     tolerate two.
 
     Example: shoal promote runs/mesh/node0

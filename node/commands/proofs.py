@@ -175,8 +175,8 @@ def average(
 
     Averaging reduces noise while the learning rate is high, so the result is often better than any
     single checkpoint. It can be worse if the model is still improving quickly. Each checkpoint is
-    verified first. The result loads like a checkpoint, but has no certificate. The setting
-    retention.keep_whole determines how many checkpoints a node has available.
+    verified first. The result loads like a checkpoint, but has no certificate. To average more
+    checkpoints than the node keeps, increase the setting retention.keep_whole.
 
     Example: shoal average runs/mesh/node0 runs/averaged
     """

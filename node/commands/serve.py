@@ -89,8 +89,8 @@ def serve(
     """Serve a node's best checkpoint over an OpenAI-compatible API.
 
     The checkpoint is verified before it is served. While the node trains, the server verifies and
-    switches to each better checkpoint. Clients use the base URL http://ADDRESS/v1 and the model
-    name shoal.
+    switches to each better checkpoint. Clients use the model name shoal and the base URL
+    http://HOST:PORT/v1, with the address from --listen.
 
     Use --also to compare the served model with an older checkpoint, the base model or a compressed
     model.

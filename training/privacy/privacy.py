@@ -40,9 +40,9 @@ class Privacy:
     """
 
     mode: str = EXAMPLES
-    """examples: train with DP-SGD, which protects each record; none: no differential privacy"""
+    """use "examples" to protect each record with DP-SGD, or "none" for no differential privacy"""
     aggregation: str = CLEAR
-    """stored form of secure_aggregation: "masked" for true, "clear" for false"""
+    """older name of secure_aggregation: "masked" means true, and "clear" means false"""
     epsilon: float = 8.0
     """privacy budget of each member; a smaller value gives more privacy and lower accuracy"""
     delta: float = 1e-5

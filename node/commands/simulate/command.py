@@ -40,9 +40,9 @@ def simulate(
     strategy: Annotated[
         str,
         typer.Option(
-            help="training algorithm. delta-log is the one that Shoal uses. The baselines are "
-            "choco, gasloc, noloco, diloco, dpsgd (decentralized SGD) and isolated (no "
-            "communication)"
+            help="training algorithm: delta-log (Shoal's algorithm), or one of the baselines "
+            "choco (CHOCO-SGD), gasloc (GASLoC), noloco (NoLoCo), diloco (DiLoCo), dpsgd "
+            "(decentralized SGD) and isolated (no communication)"
         ),
     ] = "delta-log",
     peers: Annotated[int, typer.Option(min=2, max=1024, help="number of peers")] = 16,
@@ -82,10 +82,11 @@ def simulate(
     robust: Annotated[
         str,
         typer.Option(
-            help="defence against attacks. Every strategy accepts auto and none. delta-log also "
-            "accepts clip (clipping only), aligned (clipping and trust scores, as in a real mesh) "
-            "and trust (peers first agree on each round's updates, then weight them). choco, "
-            "gasloc and dpsgd also accept cs+ and clipped-gossip"
+            help="defence against attacks. Every strategy accepts auto and none. With --strategy "
+            "delta-log, clip only clips updates, and aligned adds trust scores, as a real "
+            "mesh does. trust is a variant in which peers agree on each round's updates "
+            "before they weight them. The strategies choco, gasloc and dpsgd also accept "
+            "cs+ and clipped-gossip"
         ),
     ] = "auto",
     hidden: Annotated[int, typer.Option(min=4, max=4096, help="hidden size of the model")] = 64,
