@@ -253,7 +253,9 @@ def test_text_that_is_shorter_than_a_sequence_says_how_much_is_needed() -> None:
 
 def test_a_tokenizer_and_a_model_that_do_not_belong_together_are_refused() -> None:
     tokens: Tokens = np.array([1, 2, 300], dtype=np.uint16)
-    with pytest.raises(TrainingError, match="gives token 300, but the model's vocabulary has 256"):
+    with pytest.raises(
+        TrainingError, match="gives token 300, but the model's vocabulary has only 256"
+    ):
         Corpus("x", tokens, tokens).require(sequence=1, vocabulary_size=256)
 
 
