@@ -58,8 +58,13 @@ def total(parts: Iterable[QuantizedUpdate]) -> QuantizedUpdate:
 
 def pack(levels: Levels, width: int) -> bytes:
     """Encode values below 2^width in `width` bits each."""
-    planes = np.unpackbits(levels[:, None], axis=1, count=width, bitorder="little")
-    return np.packbits(planes, bitorder="little").tobytes()
+    # Eight values fill `width` bytes, which are the low bytes of one 64-bit word.
+    groups = np.pad(levels & np.uint8((1 << width) - 1), (0, -len(levels) % 8)).reshape(-1, 8)
+    words = np.zeros(len(groups), dtype="<u8")
+    for index in range(8):
+        words |= groups[:, index].astype("<u8") << np.uint64(index * width)
+    data = words.view(np.uint8).reshape(-1, 8)[:, :width].tobytes()
+    return data[: packed_bytes(len(levels), width)]
 
 
 def packed_bytes(count: int, width: int) -> int:
@@ -69,7 +74,10 @@ def packed_bytes(count: int, width: int) -> int:
 
 def unpack(data: bytes, count: int, width: int) -> Levels:
     """Decode `count` values, the inverse of `pack`."""
-    planes = np.unpackbits(
-        np.frombuffer(data, dtype=np.uint8), count=count * width, bitorder="little"
-    )
-    return np.packbits(planes.reshape(count, width), axis=1, bitorder="little")[:, 0]
+    groups = -(-count // 8)
+    # Overlapping words, each of which begins with one group of eight values.
+    words = np.ndarray(groups, "<u8", data.ljust(groups * width + 8, b"\0"), strides=(width,))
+    levels = np.empty((groups, 8), dtype=np.uint8)
+    for index in range(8):
+        levels[:, index] = words >> np.uint64(index * width)
+    return levels.reshape(-1)[:count] & np.uint8((1 << width) - 1)
