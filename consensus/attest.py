@@ -268,8 +268,8 @@ class Attestor:
         if record.attempt > (self._attempt or 0) + 2 * self._validators.n:
             raise ConsensusError(
                 "attempt-too-far",
-                f"the checkpoint proposal claims to be retry {record.attempt}, but this node has "
-                "seen far fewer retries for this checkpoint",
+                f"the checkpoint proposal is marked as retry {record.attempt}, which is too "
+                "far ahead of the retries that this node has seen for this checkpoint",
             )
         signer = self._validators.proposer(record.height, record.attempt)
         if vote.signer != signer or record.proposer != self._validators.keys[signer]:

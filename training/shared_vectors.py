@@ -39,8 +39,9 @@ class SharedVectors:
         size = os.fstat(descriptor).st_size
         if size != file_bytes(parameters):
             raise TrainingError(
-                f"the model has {parameters} parameters, which need {file_bytes(parameters)} bytes "
-                f"of shared memory, but the node provided {size}; their models differ"
+                f"the training process and the node have different models: {parameters} "
+                f"parameters need {file_bytes(parameters)} bytes of shared memory, but the "
+                f"node provided {size}"
             )
         self._map = mmap.mmap(descriptor, size)
         values = torch.frombuffer(self._map, dtype=torch.float32)

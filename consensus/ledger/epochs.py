@@ -193,9 +193,9 @@ class EpochChain:
         if record.start <= before.start or record.start % self._interval:
             raise ConsensusError(
                 "epoch-start",
-                f"the validator epoch cannot start at consensus decision {record.start}; expected "
-                f"a multiple of {self._interval} that is greater than {before.start}, where the "
-                "previous epoch started",
+                f"the validator epoch cannot start at sequence number {record.start}; the "
+                f"start must be a multiple of {self._interval} and come after the previous "
+                f"epoch's start ({before.start})",
             )
         claim = (
             VoteKind.STABLE,

@@ -83,8 +83,9 @@ def on_stable(core: Core, vote: Vote) -> None:
     if vote.sequence % core.interval or vote.view != 0:
         raise ConsensusError(
             "not-a-stability-point",
-            f"the vote is for a ledger snapshot at decision {vote.sequence} in PBFT view "
-            f"{vote.view}; expected a multiple of {core.interval} and view 0",
+            f"the vote to confirm a ledger snapshot has sequence number {vote.sequence} and "
+            f"view {vote.view}; its sequence number must be a multiple of {core.interval}, "
+            "and its view must be 0",
         )
     require_signature(vote, core.verifier)
     known = core.stable_votes.get(vote.signer, {}).get(vote.sequence)
@@ -119,8 +120,9 @@ def on_stability_certificate(core: Core, certificate: Certificate) -> None:
     if certificate.sequence % core.interval:
         raise ConsensusError(
             "not-a-stability-point",
-            f"the certificate is for a ledger snapshot at decision {certificate.sequence}, but "
-            f"snapshots are taken only every {core.interval} decisions",
+            "the certificate of a ledger snapshot has sequence number "
+            f"{certificate.sequence}, but snapshots are taken only at multiples of "
+            f"{core.interval}",
         )
     if certificate.sequence > core.low:
         core.epochs.require_within(certificate.epoch, certificate.sequence)

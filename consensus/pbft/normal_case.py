@@ -86,8 +86,8 @@ def on_pre_prepare(core: Core, message: PrePrepare) -> None:
     if vote.sequence <= core.plan_end:
         raise ConsensusError(
             "not-in-the-new-view",
-            f"the consensus leader made a new proposal for decision {vote.sequence}, which was "
-            "already settled or assigned a proposal during the change of leader",
+            f"the new consensus leader made a proposal for sequence number {vote.sequence}, "
+            "but the change of leader had already determined the operation for that number",
         )
     if vote.sequence > core.horizon:
         _defer(core, message)

@@ -71,15 +71,16 @@ def require_view_change(core: Core, change: ViewChange) -> None:
     if change.low % core.interval or change.low < core.start:
         raise ConsensusError(
             "not-a-stability-point",
-            "the request for a new consensus leader refers to a ledger snapshot at decision "
-            f"{change.low}, but snapshots are taken only every {core.interval} decisions, "
-            f"starting at decision {core.start}",
+            "the request for a new consensus leader names a ledger snapshot with sequence "
+            f"number {change.low}, but snapshots are taken only at multiples of "
+            f"{core.interval}, starting at {core.start}",
         )
     if (proof is None) != (change.low == core.start):
         raise ConsensusError(
             "stability-proof-missing",
-            "the request for a new consensus leader lacks the certificate of its ledger snapshot, "
-            "or includes one although no snapshot has been taken",
+            "the request for a new consensus leader has a missing or unexpected snapshot "
+            "certificate; it needs one only if it names a ledger snapshot taken after the "
+            "validator epoch began",
         )
     if proof is not None:
         if proof.kind is not VoteKind.STABLE or proof.sequence != change.low:

@@ -49,7 +49,7 @@ class MeshParameters:
     local_steps: int = _declare(0, Declared(0, 100_000, "I"))
     """optimiser steps per round; 0 means automatic (5 steps, or more if the budget is small)"""
     rounds_per_checkpoint: int = _declare(8, Declared(1, 1024, "H"))
-    """rounds per member between checkpoints; if local_steps is 0, 5 steps count as one round"""
+    """rounds per member between checkpoints; with local_steps = 0, measured in units of 5 steps"""
     # The density of deltas follows from it and the number of members
     # (gossip/weighting/density.py).
     budget: float = _declare(0.06, Declared(0.0001, 1000.0, "d"))
@@ -77,8 +77,9 @@ class MeshParameters:
             0,
             16,
             fixed=(
-                "members track committed deltas only for this many checkpoints, so a larger value "
-                "could count a delta twice or revive an expired one"
+                "members keep a record of committed deltas for only `staleness` "
+                "checkpoints, so after an increase they could apply a committed or expired "
+                "delta again"
             ),
         ),
     )

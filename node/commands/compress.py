@@ -81,7 +81,8 @@ def compress(
 
     The model is quantized, and also pruned if that is needed to reach --to. It is then distilled
     from the original model on local text. Ctrl-C stops the distillation early and saves the result.
-    Without --to, only the methods that you select, such as --prune, are applied.
+    Without --to, only the methods that you select, such as --prune, are applied. If you select
+    none, the model is quantized to about 8 bits.
 
     Example: shoal compress runs/mesh/node0 runs/small --to 6x
     """

@@ -76,10 +76,13 @@ def promote(
 ) -> None:
     """Vote to promote a member to validator.
 
-    Only validators can vote, and the change requires a quorum of them. Without MEMBER, the command
-    votes for eligible members until the mesh has 7 validators, or 4 or 3 if too few members are
-    eligible. Three validators tolerate one crash, four tolerate one Byzantine node, and seven
-    tolerate two.
+    Only validators can vote, and the change requires a quorum of them. With up to three validators,
+    run the command on one of them; the others add their votes automatically if the member is
+    connected and up to date. With four or more, run it on a quorum of them.
+
+    Without MEMBER, the command votes for enough eligible members to reach 3, 4 or 7 validators,
+    whichever is the largest number possible. Three validators tolerate one crash, four tolerate one
+    Byzantine node, and seven tolerate two.
 
     Example: shoal promote runs/mesh/node0
     """

@@ -345,9 +345,9 @@ class RoundLoop:
         settled = self._model.index.settled.floor(self._me)
         if max(settled, self._newest_at_peers) > self.facts.sequence:
             raise TrainingFailed(
-                "this node's directory is an outdated copy or a backup: peers hold updates that "
-                "it does not record. The privacy budget spent is therefore unknown; join again "
-                "with a new directory"
+                "this node's directory is an outdated copy or a backup: other members hold "
+                "updates from this node that the directory has no record of. The privacy "
+                "budget spent is therefore unknown; join again with a new directory"
             )
         # Rounded up as in delta headers, so that all reports agree.
         epsilon = max(self.facts.epsilon, math.ceil(1000 * spent["epsilon"]) / 1000)

@@ -312,7 +312,7 @@ class SharedModel:
             raise DeltaError(
                 "unknown-cut",
                 f"this node needs the deltas of checkpoint {height}, but does not have them "
-                "because it joined later",
+                "because it joined after that checkpoint was committed",
             )
         return await self._load_all(cut_of(operation.record))
 

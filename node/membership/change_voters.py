@@ -148,7 +148,7 @@ def _require_lost(lost: str, status: StatusReply, directory: Path) -> bool:
     if validators.spare < 0:
         raise UserError(
             f"{validators.sentence}, so the mesh cannot decide anything; restart the missing "
-            f"validators, or create a new mesh from this one's model: {new_mesh(directory)}"
+            f"validators, or create a new mesh from the latest checkpoint: {new_mesh(directory)}"
         )
     found = next((peer for peer in status.peers if peer.node_id == lost), None)
     if found is None:

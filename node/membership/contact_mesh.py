@@ -100,7 +100,9 @@ async def fetch_mesh(
             if part is not None and (described := part.description()) is not None:
                 require_same_history(certifier.epochs(described), invitation)
         except transfers.FetchFailed as error:
-            raise UnreachableError(f"cannot download the mesh from {address}: {error}") from None
+            raise UnreachableError(
+                f"cannot download the mesh's files from {address}: {error}"
+            ) from None
         except (PeerError, GossipError, ConsensusError) as error:
             raise UserError(f"{address} sent invalid data: {error}") from None
     return FetchedMesh(genesis, anchor, tokenizer, certifier, others, known, part)

@@ -280,10 +280,10 @@ class Membership:
             self._alone_at = now
         elif now - self._alone_at > REFUSED_S:
             raise DamagedError(
-                "all members reject this node, because another process is using its key or has "
-                "used it since this directory was copied. That process remains the member. If "
-                "this directory is a copy or an old backup, run `shoal join` with a new "
-                "directory instead"
+                "all members reject this node, because another process is using its key or "
+                "has used it since this directory was copied. The mesh accepts only that "
+                "process. If this directory is a copy or an old backup, run `shoal join` "
+                "with a new directory instead"
             )
 
     def _approve_validators(self) -> None:

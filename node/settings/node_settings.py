@@ -207,7 +207,7 @@ class ConsensusSettings(_Section):
     willing: bool = True
     """whether this node offers to become a validator when it joins"""
     validators_wanted: Annotated[int, Field(ge=0, le=31)] = 0
-    """automatically vote to promote candidates until there are this many validators; 0: never"""
+    """automatically vote for eligible members until there are this many validators; 0: never"""
     capture: bool = False
     """record all consensus messages and decisions in capture/ for audits; grows without limit"""
 
@@ -315,8 +315,8 @@ def load_settings(path: Path | None, overrides: Mapping[str, object] | None = No
         raise UserError(f"{_origin(path, flags, 'node', 'listen')}: {error}") from None
     if inspect and not is_loopback(inspect):
         raise UserError(
-            f"{_origin(path, flags, 'node', 'inspect')} = {inspect} can be reached from other "
-            "machines and is not encrypted; use 127.0.0.1"
+            f"{_origin(path, flags, 'node', 'inspect')} = {inspect} would expose the inspection "
+            "port, which is not encrypted, to other machines; use 127.0.0.1"
         )
     return settings
 

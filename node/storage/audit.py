@@ -120,8 +120,9 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
     record = _record(directory)
     if not (directory / "deltas.bin").exists():
         raise UserError(
-            f"{directory} has no deltas.bin, because its node downloaded the finished "
-            "checkpoint; run the audit on a node that took part in creating it"
+            f"{directory} has no deltas.bin, because its node downloaded this checkpoint "
+            "instead of computing it from the deltas; run the audit on a node that took part "
+            "in creating it"
         )
     genesis = _genesis(directory)
     anchor, settled = _base(directory, genesis, record, previous)

@@ -207,7 +207,7 @@ def read_checkpoint(directory: Path, height: int) -> CheckpointFiles:
     if (directory / "anchor.bin").exists():
         raise DamagedError(
             f"the checkpoint {directory} is in the format of an older Shoal (anchor.bin); "
-            "`shoal run` fetches it again from its neighbours"
+            "`shoal run` fetches it again from other members"
         )
     try:
         return CheckpointFiles(
@@ -223,7 +223,7 @@ def read_checkpoint(directory: Path, height: int) -> CheckpointFiles:
     except GossipError as error:
         why = f"is damaged ({error})"
     raise DamagedError(
-        f"the checkpoint {directory} {why}; `shoal run` fetches it again from its neighbours"
+        f"the checkpoint {directory} {why}; `shoal run` fetches it again from other members"
     )
 
 

@@ -277,8 +277,8 @@ def _require_a_checkpoint(directory: Path) -> None:
     names = set(os.listdir(directory))
     if "anchor.bin" in names and "manifest.bin" not in names:
         raise UserError(
-            f"{directory} is in the format of an older Shoal (anchor.bin), which does not contain "
-            "a proof; use a checkpoint from a newer node"
+            f"{directory} is in the format of an older Shoal (anchor.bin), which lacks the "
+            "data needed for verification; use a checkpoint from a newer node"
         )
     if not names & {"certificate.bin", "operation.bin", "manifest.bin"}:
         raise UserError(

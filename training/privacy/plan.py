@@ -68,8 +68,8 @@ class Spending(NamedTuple):
                 "more records, not individual facts"
             )
         return (
-            f"{given}, the model cannot learn anything: that needs at least {self.pattern:,} "
-            "similar records"
+            f"{given}, the model cannot learn anything: the noise hides any pattern that "
+            f"fewer than {self.pattern:,} records share"
         )
 
 

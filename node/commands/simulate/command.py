@@ -82,11 +82,11 @@ def simulate(
     robust: Annotated[
         str,
         typer.Option(
-            help="defence against attacks. Every strategy accepts auto and none. With --strategy "
-            "delta-log, clip only clips updates, and aligned adds trust scores, as a real "
-            "mesh does. trust is a variant in which peers agree on each round's updates "
-            "before they weight them. The strategies choco, gasloc and dpsgd also accept "
-            "cs+ and clipped-gossip"
+            help="defence against attacks. Every strategy accepts 'auto' and 'none'. The strategy "
+            "delta-log also accepts 'clip' (clipping only), 'aligned' (clipping and trust "
+            "scores, as in a real mesh) and 'trust' (peers first agree on each round's "
+            "updates, then weight them by trust). The strategies choco, gasloc and dpsgd "
+            "also accept 'cs+' and 'clipped-gossip'"
         ),
     ] = "auto",
     hidden: Annotated[int, typer.Option(min=4, max=4096, help="hidden size of the model")] = 64,

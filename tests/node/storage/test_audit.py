@@ -328,7 +328,7 @@ def test_heights_that_cannot_be_audited_are_named_and_the_others_audited(
 ) -> None:
     (node / "checkpoints" / "1" / "deltas.bin").unlink()
     audits, skipped = audit_all(node)
-    assert 1 in skipped and "downloaded the finished checkpoint" in skipped[1]
+    assert 1 in skipped and "downloaded this checkpoint" in skipped[1]
     assert audits[0].height == 2 and audits[0].reproduced
     assert "checkpoint 1 was not audited" in shoal("audit", node).out
     shutil.rmtree(node / "checkpoints" / "1")
