@@ -34,7 +34,8 @@ class Experiment:
             own = Counter(groups[index] for index in indices)
             weights = [own[each.group] / max(1, totals[each.group]) for each in self.data.test]
             values.append(self.learner.value(scored, np.array(weights)))
+        worst = max(values, key=self.learner.badness)
         return {
             "value": round(self.learner.value(scored), 4),
-            "worst_member": round(max(values, key=self.learner.badness), 4),
+            "worst_member": round(worst, 4),
         }

@@ -197,7 +197,7 @@ class Chat(Pretrained):
 
     def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
         logits, labels, counts = self.answers(model, batch)
-        losses = cross_entropy(logits, labels, reduction="none").split(counts)
+        losses = torch.split(cross_entropy(logits, labels, reduction="none"), counts)
         return torch.tensor([(each.sum(), len(each), each.sum()) for each in losses])
 
     def answers(self, model: Any, batch: Tensors) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
@@ -237,8 +237,8 @@ class Instruction(Chat):
 
     def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
         logits, labels, counts = self.answers(model, batch)
-        hits = (logits.argmax(-1) == labels).split(counts)
-        losses = cross_entropy(logits, labels, reduction="none").split(counts)
+        hits = torch.split(logits.argmax(-1) == labels, counts)
+        losses = torch.split(cross_entropy(logits, labels, reduction="none"), counts)
         return torch.tensor(
             [(float(hit.all()), 1, loss.sum()) for hit, loss in zip(hits, losses, strict=True)]
         )

@@ -17,7 +17,7 @@ import zstandard
 from PIL import Image
 
 from benchmarks import public
-from benchmarks.federated import datasets, pooled, processes, sources
+from benchmarks.federated import datasets, example_tasks, pooled, processes, sources
 from benchmarks.federated.activations import cached, skip_frozen_layers
 from benchmarks.federated.baselines import RATES, Baselines, search
 from benchmarks.federated.datasets import Example, divided
@@ -185,6 +185,31 @@ def test_fedavg_sends_the_trained_tensors_both_ways(experiment, tmp_path):
     assert result["bytes"] == pytest.approx(2 * 4 * rounds * 4 * trained, rel=0.1)
 
 
+def test_the_heart_example_reads_what_the_benchmark_writes(tmp_path):
+    lines = [f"{30 + n},1,4,120,200,0,0,150,0,1.5,?,?,?,{n % 3}" for n in range(30)]
+    (tmp_path / "a.data").write_text("\n".join([*lines, "50,1,4,?,200,0,0,150,0,0,1,0,3,0"]))
+    data, learner = example_tasks.heart_disease(tmp_path), example_tasks.Heart("heart", 1, 4)
+    assert [*map(len, data)] == [18, 2, 0, 10]
+    learner.write(data.owned, tmp_path / "member.csv")
+    train, held_out = learner.task_class({}).read(str(tmp_path / "member.csv"))
+    assert (len(train), len(held_out)) == (18, 2)
+    assert {float(each["label"]) for each in train} == {0, 1}
+    assert learner.score(learner.build(), train).shape == (18, 3)
+
+
+def test_a_movie_history_has_only_training_ratings_of_other_movies(tmp_path):
+    (tmp_path / "movies.dat").write_text("".join(f"0{n}::Title::Drama\n" for n in range(10)))
+    ratings = (f"{user}::0{n}::{(user + n) % 11}::0\n" for user in range(5) for n in range(10))
+    (tmp_path / "ratings.dat").write_text("".join(ratings))
+    data, learner = example_tasks.movietweetings(tmp_path), example_tasks.Movies("movies", 1, 4)
+    known = {(each.group, each.input[0], each.target) for each in data.train}
+    for (movie, history), _, user in data.owned + data.test:
+        assert history and all(seen != movie and (user, seen, r) in known for seen, r in history)
+    learner.write(data.owned, tmp_path / "member.csv")
+    train, _ = learner.task_class({}).read(str(tmp_path / "member.csv"))
+    assert 0 < learner.value(learner.score(learner.build(), train)) < 10
+
+
 def test_the_cpu_time_of_a_command_includes_its_children(tmp_path, monkeypatch):
     child = "import time\nwhile time.process_time() < 0.3: pass"
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"
@@ -202,4 +227,4 @@ def test_real_nodes_train_a_row(experiment, monkeypatch):
     assert result["bytes"] > 0 and result["height"] >= 1
     assert 0 < result["worst_member"] <= result["value"] <= 1
     assert result["milestone_cpu_s"] <= result["cpu_s"]
-    json.dumps(result)
+    assert json.loads(json.dumps(result))["reported_count"] > 0
