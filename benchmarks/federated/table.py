@@ -39,10 +39,10 @@ def table(rows: Sequence[Row], results: Results) -> str:
                 *(_mean(runs[method], "bytes", _megabytes) for method in ("fedavg", "shoal")),
             ]
         )
-        if any("milestone_cpu_s" in each for each in runs["shoal"]):
+        if timed := [each for each in runs["shoal"] if "milestone_cpu_s" in each]:
             times = (
-                _mean(runs[method], "milestone_cpu_s", "{:,.0f}".format, "not reached")
-                for method in ("pooled", "shoal")
+                _mean(each, "milestone_cpu_s", "{:,.0f}".format, "not reached")
+                for each in (runs["pooled"], timed)
             )
             milestones.append([title, number(row.workload.milestone or 0), *times])
     names = [*NAMES.values()]

@@ -43,7 +43,7 @@ EXAMPLES = [Example(" ".join(words), words[2], words[2]) for words in PHRASES]
 @pytest.fixture
 def experiment(tmp_path):
     learner = TextClassifier(str(pretrained(tmp_path / "bert", "bert")), epochs=3, batch=4)
-    workload = Workload("things", "Things", "none", None, learner, 1e-2, milestone=0.01)
+    workload = Workload("things", "Things", "none", None, learner, 1e-2, "iid", milestone=0.01)
     return Experiment(workload, divided(EXAMPLES * 3, [], EXAMPLES), tmp_path / "work")
 
 
