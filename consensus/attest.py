@@ -277,8 +277,8 @@ class Attestor:
         if (vote.sequence, vote.view) != (record.height, record.attempt):
             raise ConsensusError(
                 "header-differs",
-                "the proposer's signature is for a different checkpoint number or retry number "
-                "than its proposal",
+                f"the proposal is for checkpoint {record.height}, attempt {record.attempt}, but "
+                f"the proposer signed checkpoint {vote.sequence}, attempt {vote.view}",
             )
         if vote.digest != record.digest:
             raise ConsensusError(

@@ -301,7 +301,7 @@ def _explained(entry: Entry) -> Iterator[None]:
     except OSError as error:
         elsewhere = "set token_cache under [train] to a directory on "
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            elsewhere = f"free some room, or {elsewhere}a larger disk"
+            elsewhere = f"free some disk space, or {elsewhere}a larger disk"
         else:
             elsewhere += "this machine's own disk that can be written to"
         raise TrainingError(

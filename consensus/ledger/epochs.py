@@ -212,8 +212,8 @@ class EpochChain:
         if proof != claim:
             raise ConsensusError(
                 "epoch-proof-of-something-else",
-                f"the certificate sent with validator epoch {record.number} was signed for "
-                "something else",
+                f"the certificate sent with validator epoch {record.number} does not show "
+                "that the previous validators approved this epoch",
             )
         verify_certificate(certificate, self._sets[-1], verify)
 

@@ -92,8 +92,8 @@ def read_invitation(reader: Reader, roles: Collection[int] = JOINING) -> Invitat
     if role not in roles:
         raise ConsensusError(
             "bad-invitation",
-            f"the invitation is for a role (number {role}) that is unknown or does not permit "
-            "this request",
+            f"the invitation grants role number {role}, but only the role numbers "
+            f"{sorted(map(int, roles))} are accepted here",
         )
     epoch, epoch_digest = reader.u64(), reader.take(DIGEST_BYTES)
     expires_ms = reader.u64()

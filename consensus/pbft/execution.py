@@ -83,9 +83,9 @@ def on_stable(core: Core, vote: Vote) -> None:
     if vote.sequence % core.interval or vote.view != 0:
         raise ConsensusError(
             "not-a-stability-point",
-            f"the vote to confirm a ledger snapshot has sequence number {vote.sequence} and "
-            f"view {vote.view}; its sequence number must be a multiple of {core.interval}, "
-            "and its view must be 0",
+            "a validator's vote to confirm a ledger snapshot is malformed: expected PBFT view 0 "
+            f"and a sequence number divisible by {core.interval} (the snapshot interval), but got "
+            f"view {vote.view} and sequence number {vote.sequence}",
         )
     require_signature(vote, core.verifier)
     known = core.stable_votes.get(vote.signer, {}).get(vote.sequence)

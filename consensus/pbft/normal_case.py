@@ -96,8 +96,8 @@ def on_pre_prepare(core: Core, message: PrePrepare) -> None:
     if decision is not None and decision.certificate.digest != vote.digest:
         raise ConsensusError(
             "decided-otherwise",
-            f"the proposal for consensus decision {vote.sequence} conflicts with what the "
-            "validators have already committed for that decision",
+            "the proposal is rejected because the validators have already committed a different "
+            f"operation at sequence number {vote.sequence}",
         )
     # A pending operation has been validated in this epoch already.
     reason = None

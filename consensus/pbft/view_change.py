@@ -242,8 +242,8 @@ def require_new_view(core: Core, message: NewView) -> None:
     if [digest for digest, _ in message.proposals] != digests:
         raise ConsensusError(
             "new-view-differs",
-            "the new consensus leader must propose again what was unfinished under the previous "
-            "leader, but its proposals differ from those that the validators reported",
+            "the new consensus leader's proposals do not match the unfinished operations that "
+            "the validators reported when the leader changed",
         )
     for sequence, (digest, signature) in enumerate(message.proposals, start + 1):
         vote = Vote(

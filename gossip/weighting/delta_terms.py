@@ -91,7 +91,7 @@ class DeltaTerms:
             )
         if len(self.trust) != len(ids) or not all(1 <= t <= FULL_PERMILLE for t in self.trust):
             raise GossipError(
-                "bad-parameters", "each member's trust score must be between 1 and 1000 thousandths"
+                "bad-parameters", "a member's trust score is missing or not between 0.001 and 1"
             )
         # Chained comparisons are false for NaN, so NaN is refused as well.
         if not all(0.0 <= weight <= 1.0 for _, weight in self.weights):

@@ -81,9 +81,9 @@ def with_budget(
     if rounds.budget < minimum:
         longer = "raise mesh.local_steps or " if mesh.local_steps else ""
         raise UserError(
-            f"--budget {text} allows {rounds.budget:.2g} bytes per parameter in a round of "
-            f"{rounds.local_steps} steps, but with {members} members an update needs at least "
-            f"{minimum:.2g}; {longer}use a smaller model"
+            f"--budget {text} is too small: it allows {rounds.budget:.2g} bytes per parameter in a "
+            f"round of {rounds.local_steps} steps. A mesh of {members} members needs at least "
+            f"{minimum:.2g} bytes per parameter; {longer}use a smaller model"
         )
     if problems := after.problems():
         raise UserError(f"--budget {text}: {problems[0]}")

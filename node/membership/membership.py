@@ -281,9 +281,9 @@ class Membership:
         elif now - self._alone_at > REFUSED_S:
             raise DamagedError(
                 "all members reject this node, because another process is using its key or "
-                "has used it since this directory was copied. The mesh accepts only that "
-                "process. If this directory is a copy or an old backup, run `shoal join` "
-                "with a new directory instead"
+                "has used it more recently. This happens when a node is started from a copy "
+                "or an old backup of its directory. Use the original directory, or run "
+                "`shoal join` with a new directory instead"
             )
 
     def _approve_validators(self) -> None:

@@ -245,9 +245,9 @@ def own_text(directory: Path, parent: Parent) -> str:
         return BUILTIN
     if parent.proof is not None and parent.proof.privacy is not None:
         raise UserError(
-            "this mesh uses privacy protection, but distilling on this node's data could "
-            "leak that data into the compressed model; pass public data with --data, such as "
-            "builtin:0/1"
+            "cannot distill on this node's data: the mesh uses differential privacy or secure "
+            "aggregation, and the compressed model could leak the data; pass public data with "
+            "--data, such as builtin:0/1"
         )
     return load_settings(directory).train.data
 

@@ -236,8 +236,8 @@ def _base(
     tensors = {len(terms.clip) for terms in settled.recent_terms}
     if settled.height != parent.height or tensors != {len(genesis.schema.trainable.tensors)}:
         raise DamagedError(
-            f"{before} is certified, but its settled.bin does not match its height or the model's "
-            "tensors"
+            f"{before} is certified but inconsistent: settled.bin (the list of processed deltas) "
+            "was written for a different checkpoint height or a different number of tensors"
         )
     return anchor, settled
 

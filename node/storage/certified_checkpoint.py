@@ -82,7 +82,7 @@ def certified(operation: bytes, certificate: bytes, epochs: EpochChain) -> Certi
     if proof.kind is not VoteKind.COMMIT or proof.digest != operation_digest(operation):
         raise ConsensusError(
             "bad-certificate",
-            "the validators' certificate was signed for something other than this checkpoint",
+            "the certificate does not show that the validators committed this checkpoint",
         )
     verify_certificate(proof, epochs.validators(proof.epoch), verify)
     parsed = parse_operation(operation)

@@ -186,8 +186,8 @@ def anchor_from_bytes(schema: ModelSchema, data: bytes | bytearray | memoryview)
     if len(data) != 4 * schema.layout.total:
         raise PeerError(
             "anchor-size",
-            f"the weights have {len(data)} bytes, which does not match {schema.layout.total} "
-            "parameters",
+            f"the weights have {len(data)} bytes; expected {4 * schema.layout.total} bytes "
+            f"for {schema.layout.total} parameters",
         )
     values = np.frombuffer(data, dtype="<i4")
     own = values.astype(np.int32, copy=not values.flags.writeable)
@@ -377,8 +377,9 @@ def _check_genesis(genesis: Genesis) -> None:
     if genesis.privacy is not None and genesis.parameters.ends and keeps_sizes:
         raise PeerError(
             "genesis-privacy",
-            "mesh.ends = true cannot be combined with these [privacy] settings: to end the run, "
-            "members would have to reveal how much data they have left to train on",
+            "mesh.ends = true would make members reveal how much training data they have left. "
+            "Differential privacy never allows this, and secure aggregation allows it only when "
+            "fine-tuning in epochs; set mesh.ends = false",
         )
     if problems := genesis.parameters.problems():
         raise PeerError("genesis-parameters", "; ".join(problems))

@@ -305,7 +305,9 @@ def _check_delta(
     if not signed(member, b"SHOAL-DELTA\x01" + header, signature):
         raise Refused("delta-signature", f"deltas.bin: {what} is not signed by that member")
     if length != _DELTA.size + 64 + frame_bytes:
-        raise Refused("deltas-size", f"deltas.bin: {what} does not have the length in its header")
+        raise Refused(
+            "deltas-size", f"deltas.bin: the size of {what} differs from what its header declares"
+        )
     digest = hashlib.sha256()
     for piece in _stream(file, frame_bytes):
         digest.update(piece)

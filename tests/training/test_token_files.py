@@ -164,7 +164,9 @@ def test_a_disk_that_takes_no_more_is_one_line(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(os, "fsync", full)
-    with pytest.raises(TrainingError, match=r"No space left.*; free some room, or set token_cache"):
+    with pytest.raises(
+        TrainingError, match=r"No space left.*; free some disk space, or set token_cache"
+    ):
         read(book, cache)
     assert not list(cache.iterdir())
     with pytest.raises(TrainingError, match=r"Not a directory; set token_cache under \[train\]"):

@@ -107,7 +107,7 @@ class Kind(ABC):
 def text_of(value: Any) -> str:
     """Return a table cell as text; raises ValueError if it is empty or not a single value."""
     if isinstance(value, list | dict | bytes):
-        raise ValueError("a cell of the table must hold a single text, but has several values")
+        raise ValueError("a table cell contains a list, an object or binary data instead of text")
     text = "" if value is None else as_seen(value).replace("\r\n", "\n").strip()
     if not text:
         raise ValueError("the row's text or label is empty")

@@ -90,8 +90,8 @@ class SimulationPlan:
             )
         if self.degree % 2 or self.degree < 2:
             raise UserError(
-                f"--degree {self.degree}: must be even and at least 2, because the peer graph is "
-                "a union of rings, and each ring gives a peer two neighbours"
+                f"--degree {self.degree}: must be even and at least 2, because the simulator "
+                "gives each peer its neighbours in pairs"
             )
         if self.attack == "dissensus" and not self.mixes:
             raise UserError(

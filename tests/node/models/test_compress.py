@@ -194,7 +194,7 @@ def test_a_node_distils_on_its_own_data_unless_the_mesh_uses_privacy(
     (tmp_path / "node.toml").write_text(f'[train]\ndata = "{text}"\n')
     assert own_text(tmp_path, parent) == text
     proof: Any = SimpleNamespace(privacy=(1.0, 1e-5))
-    with pytest.raises(UserError, match="uses privacy protection"):
+    with pytest.raises(UserError, match="cannot distill on this node's data"):
         own_text(tmp_path, replace(parent, proof=proof))
 
 
