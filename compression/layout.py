@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -94,7 +94,7 @@ class Layout:
     @cached_property
     def positions(self) -> Positions:
         """Every position of the flat vector, read-only. All dense deltas share this array."""
-        positions = np.arange(self.total, dtype=position_type(self.total))
+        positions = cast(Positions, np.arange(self.total, dtype=position_type(self.total)))
         positions.setflags(write=False)
         return positions
 
