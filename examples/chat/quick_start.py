@@ -1,6 +1,6 @@
 """Run the README's quick start on a table of facts, then ask for them in other words.
 
-Usage: python examples/chat/quick_start.py shop|campsite [--directory DIR] [OPTIONS OF shoal init]
+Usage: python -m examples.chat.quick_start shop|campsite [--directory DIR] [OPTIONS OF shoal init]
 
 NAME.csv is the training data. NAME_questions.csv has questions that do not occur in it, each with a
 phrase that the answer must contain. The output is one JSON line.
@@ -15,8 +15,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from facts import GENERAL, SMOLLM2, Asked, right, served, shoal
-
+from examples.chat.facts import GENERAL, SMOLLM2, Asked, right, served, shoal
 from shoal.node.common.free_ports import free_ports
 
 HERE = Path(__file__).parent
