@@ -19,7 +19,7 @@ from shoal.serving.generation_settings import GENERATION_CONFIG
 from shoal.training.flat_model import KEPT_TENSORS, tensors_to_keep
 from shoal.training.installed_tasks import blaming
 from shoal.training.kinds.examples import Read, read_examples
-from shoal.training.kinds.fixed_head import NEW_HEAD, output_layer_name
+from shoal.training.kinds.fixed_head import output_layer_name
 from shoal.training.kinds.kind import Kind
 from shoal.training.kinds.kind_task import KindTask
 from shoal.training.kinds.kinds import KINDS, recognised
@@ -54,7 +54,6 @@ _FORMER = (
     BY_PROGRAMS,
     BY_EPOCHS,
     BATCH,
-    NEW_HEAD,
 )
 
 
@@ -139,8 +138,6 @@ def plan_kind(
     # DP-SGD samples its own batches, and has too few steps to train features for a fixed head.
     output = None if is_private else output_layer_name(module, head)
     fixed = [] if output is None else _weights_of(module, output)
-    if output is not None and kind.labels != _pretrained_labels(kind):
-        extra_config[NEW_HEAD] = output
     if adapters is not None:
         defaults = {
             **USUAL_ADAPTERS,
@@ -169,6 +166,8 @@ def plan_kind(
     extra_config["architectures"] = [type(module).__name__]
     task = KindTask(type(kind)({**kind.config, **extra_config}, kind.files), kind.files, lora)
     task.sources = found
+    if kind.labels != _pretrained_labels(kind):
+        task.new_output_layer = output
     which = f"the top {count} of {total} layers" if count < total else f"all {total} layers"
     how = f"{'' if lora is None else 'LoRA on '}{which}, for {kind.name}{language_note}"
     return TaskPlan(task, files, recipe.mesh, f"{how}; change the number with --layers (0 for all)")

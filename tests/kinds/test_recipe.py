@@ -11,6 +11,7 @@ import transformers
 
 from shoal.node.membership.plan_kind import BATCH, kind_settings
 from shoal.node.membership.task_recipe import task_recipe
+from shoal.node.models.open_model import open_kind
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.kinds.classifiers import TextClassifier
@@ -31,6 +32,7 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     member.train(5)
     weight = member.model.module.classifier.weight
     torch.testing.assert_close(weight @ weight.T, ROW_NORM**2 * torch.eye(3), atol=1e-4, rtol=0)
+    member.says_like(open_kind(member.written(), tmp_path / "base")[1])
     schema = member.genesis.schema
     assert not any("classifier" in each.name for each in schema.trainable.tensors)
     assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total

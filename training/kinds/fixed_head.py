@@ -11,8 +11,6 @@ from typing import Any
 
 import torch
 
-# The configuration key with the name of the output layer to initialise.
-NEW_HEAD = "shoal_new_head"
 # The length of each label's weight vector. The layer cannot grow during training, so it starts
 # long enough for confident predictions.
 ROW_NORM = 2.0

@@ -10,6 +10,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from shoal.training.flat_model import ADAPTER_PREFIX, KEPT_TENSORS
 from shoal.training.kinds.examples import Read, read_examples
+from shoal.training.kinds.fixed_head import initialise
 from shoal.training.kinds.kind import Kind, Tensors
 from shoal.training.kinds.modules import module_of
 from shoal.training.kinds.remembered import RememberedStates, is_frozen
@@ -36,6 +37,8 @@ class KindTask(Task):
     def __init__(self, kind: Kind, weights: Path | None = None, lora: Lora | None = None) -> None:
         super().__init__(kind.config)
         self.kind, self._weights, self.lora = kind, weights, lora
+        # The name of the layer to initialise. It is set only while a mesh is being created.
+        self.new_output_layer: str | None = None
         # Keyed by data source.
         self.sources: dict[str, Read] = {}
         self._remembered: RememberedStates | None = None
@@ -46,7 +49,10 @@ class KindTask(Task):
 
     def build(self) -> Any:
         self._remembered = None
-        return module_of(self.kind, self._weights, self.lora)
+        module = module_of(self.kind, self._weights, self.lora)
+        if self.new_output_layer is not None:
+            initialise(module.get_submodule(self.new_output_layer))
+        return module
 
     def read(self, source: str) -> Any:
         if source not in self.sources:

@@ -12,7 +12,6 @@ import torch
 
 from shoal.training.adapters import add_adapters
 from shoal.training.errors import TrainingError
-from shoal.training.kinds.fixed_head import NEW_HEAD, initialise
 from shoal.training.kinds.kind import Kind
 from shoal.training.lora import Lora
 from shoal.training.model import PARAMETERS_MAX, offline, one_line, parsed_config
@@ -44,8 +43,6 @@ def module_of(kind: Kind, weights: Path | None, lora: Lora | None) -> Any:
     if kind.config.get(UNTIED) and is_tied(module):
         output = module.get_output_embeddings()
         output.weight = torch.nn.Parameter(output.weight.detach().clone())
-    if weights is not None and NEW_HEAD in kind.config:
-        initialise(module.get_submodule(kind.config[NEW_HEAD]))
     if kind.labels and is_by_epochs(kind.config):
         # Dropout is slow on a CPU, and a few epochs with a fixed output layer do not need it.
         for layer in module.modules():
