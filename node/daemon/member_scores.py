@@ -98,7 +98,8 @@ class MemberScores:
         known = self._scores.get(member, {})
         scores = {**new, **known}
         sampled = sorted(each for each in scores if not each.full)[-SAMPLED_KEPT:]
-        full = sorted(each for each in scores if each.full)[-FULL_KEPT:]
+        # In order of arrival, because the best checkpoint may be older than all that were scored.
+        full = [each for each in dict.fromkeys((*known, *new)) if each.full][-FULL_KEPT:]
         self._scores[member] = {each: scores[each] for each in (*sampled, *full)}
         self.version += self._scores[member].keys() != known.keys()
 

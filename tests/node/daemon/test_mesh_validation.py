@@ -128,3 +128,10 @@ def test_with_secure_aggregation_no_score_leaves_a_node(tmp_path, monkeypatch):
     assert not (shared.HasField("validation") or shared.scores or own.validation.by_member)
     assert not any(each.held_out_loss for each in shared.checkpoints)
     assert "metrics are left out" in (tmp_path / "node0" / CARD).read_text()
+
+
+def test_the_score_of_an_old_best_checkpoint_is_kept_after_newer_ones():
+    scores = MemberScores(A, GENESIS)
+    for height in (1, 2, 3, 4, 5, 6, 1):
+        scores.add_own(ScoreKey(height, True), Score({"loss": 1.0}, count=10))
+    assert scores.has(A, ScoreKey(1, True)) and scores.has(A, ScoreKey(6, True))
