@@ -158,7 +158,7 @@ class Identity:
             key = serialization.load_pem_private_key(pem, password=None)
         except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):
             raise DamagedError(
-                f"the identity key {path} is damaged. To restore it from a backup, run `rm "
+                f"the identity key {path} is damaged; to restore it from a backup, run `rm "
                 f"{path}` and `shoal identity import FILE {path.parent}`. Without a backup, "
                 "replace the node: run `shoal replace` on another member and `shoal join` here"
             ) from None

@@ -107,7 +107,7 @@ def test_bug_14_a_restarted_replica_votes_again_only_as_it_did_before() -> None:
     core = mesh.core(2)
     assert core.safety is not None
     assert core.safety.recall(VoteKind.PREPARE, view=0, sequence=1) is not None
-    with pytest.raises(AssertionError, match="second PREPARE"):
+    with pytest.raises(AssertionError, match="conflicting PREPARE"):
         core.safety.vote(VoteKind.PREPARE, view=0, sequence=1, digest=bytes(32))
     assert core.prepared[1].digest == digest_of(mesh.join())
     mesh.gossip(2)

@@ -74,5 +74,5 @@ def test_a_mesh_agrees_on_them_in_its_configuration():
     "said", [None, {"begin": [1]}, {"begin": [], "end": 3}, {"begin": [], "end": [-1]}, "</s>"]
 )
 def test_what_cannot_be_tokens_is_refused(said):
-    with pytest.raises(TrainingError, match=r"^document_tokens must have .*"):
+    with pytest.raises(TrainingError, match=r"^document_tokens must (have|contain token ids).*"):
         DocumentTokens.agreed({"document_tokens": said})

@@ -276,7 +276,7 @@ KINDS: dict[str, dict[str, Callable[[Path], Path]]] = {
         ".csv": partial(table, name="rows.csv", separator=";"),
         ".tsv": partial(table, name="rows.tsv", separator="\t"),
     },
-    "Excel's text": {".txt": excel_text},
+    "Text exported from Excel": {".txt": excel_text},
     "Excel, LibreOffice": {".xlsx": workbook, ".xls": older_workbook, ".ods": open_document},
     "Parquet": {".parquet": parquet},
     "Data sets": {"": dataset},

@@ -72,7 +72,7 @@ def test_a_peers_word_alone_imports_nothing(place: Path) -> None:
             "json:JSONDecoder",
             '"json:JSONDecoder" is not a task: it must be a subclass of shoal.Task',
         ),
-        ("broken:Line", '"broken:Line": ZeroDivisionError: division by zero'),
+        ("broken:Line", '"broken:Line" failed with ZeroDivisionError: division by zero'),
     ],
 )
 def test_what_is_no_task_is_one_line(place: Path, name: str, message: str) -> None:

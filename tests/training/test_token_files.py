@@ -79,7 +79,7 @@ def test_windows_are_the_same_from_files(book: Path, cache: Path) -> None:
     where = {"seed": 1, "round": 2, "step": 3, "batch": 4, "sequence": 16}
     assert small.batch(**where).equal(large.batch(**where))
     large.require(sequence=16, vocabulary_size=112)
-    with pytest.raises(TrainingError, match="token 111, but the model's vocabulary has 111"):
+    with pytest.raises(TrainingError, match="token 111, but the model's vocabulary has only 111"):
         large.require(sequence=16, vocabulary_size=111)
 
 

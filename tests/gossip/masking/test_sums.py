@@ -184,7 +184,7 @@ def test_a_wrong_share_is_left_out_and_a_wrong_dealer_named() -> None:
         MESH, 5, story.group, {**keys, story.group[0]: _other_seed(keys[story.group[0]])},
         opened.updates,
     )  # fmt: skip
-    with pytest.raises(NotOpened, match=f"shares from {story.group[0].hex()[:8]} do not"):
+    with pytest.raises(NotOpened, match=f"member {story.group[0].hex()[:8]} distributed do not"):
         wrong.open(revealed)
 
 

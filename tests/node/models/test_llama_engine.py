@@ -149,5 +149,5 @@ def test_what_it_cannot_run_is_served_by_torch(tmp_path: Path) -> None:
     certify(tmp_path, 5, model=ENDLESS)
     served = make_follower(tmp_path, engine=ENGINE).look()
     assert served is not None and served.engine is None
-    with pytest.raises(UserError, match="0 end tokens"):
+    with pytest.raises(UserError, match="0 end-of-sequence tokens"):
         make_follower(tmp_path, engine=ENGINE, engine_required=True).look()

@@ -112,7 +112,9 @@ class Process:
         self.model.on_anchor_change.append(self._on_change)
         self.is_ready = True
         await asyncio.gather(
-            self.driver.run(), self._train(), self.publisher.send_keys(trains=True)
+            self.driver.run(),
+            self._train(),
+            self.publisher.send_keys(trains=True, length=lambda: 0),
         )
 
     def _ended(self, task):

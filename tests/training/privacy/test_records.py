@@ -114,7 +114,9 @@ def test_one_record_is_refused(tmp_path) -> None:
 def test_a_row_without_an_owner_is_named(tmp_path) -> None:
     path = tmp_path / "rows.jsonl"
     path.write_text('{"patient": "1", "text": "a"}\n{"patient": " ", "text": "b"}\n')
-    with pytest.raises(TrainingError, match=r"rows.jsonl:2: \"patient\" is empty"):
+    with pytest.raises(
+        TrainingError, match=r"rows.jsonl:2: the record column \"patient\" is empty"
+    ):
         read(f"{path}?record=patient")
     with pytest.raises(TrainingError, match='no column "doctor"'):
         read(f"{path}?record=doctor")
