@@ -15,7 +15,7 @@ import numpy as np
 
 from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.fedavg import LOCAL_STEPS
-from benchmarks.federated.pretrained import Encoder, Pretrained
+from benchmarks.federated.pretrained import Encoder
 from benchmarks.federated.processes import Process
 from benchmarks.federated.results import Result
 from benchmarks.federated.rows import MEMBERS, Row
@@ -201,14 +201,14 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
 def _scored(experiment: Experiment, checkpoint: Path) -> np.ndarray:
     learner = experiment.learner
     if isinstance(learner, Encoder) and (checkpoint / "adapter_config.json").exists():
-        checkpoint = _merged(learner, checkpoint)
+        checkpoint = _merged(checkpoint)
     return learner.score_checkpoint(checkpoint, experiment.data.test)
 
 
-def _merged(learner: Pretrained, checkpoint: Path) -> Path:
+def _merged(checkpoint: Path) -> Path:
     """Export adapters and their base as one model for transformers."""
     merged = checkpoint.parents[1] / f"merged-{checkpoint.name}"
-    words = ("export", checkpoint, "--transformers", merged, "--base", learner.location)
+    words = ("export", checkpoint, "--transformers", merged)
     process = Process(merged.with_suffix(".log"), *words)
     while process.is_running():
         time.sleep(POLL_S)
