@@ -101,7 +101,7 @@ CLOTHING = Workload(
     "Clothing (341 photos), ViT",
     "clothing",
     datasets.clothing,
-    ImageClassifier("google/vit-base-patch16-224", epochs=4, batch=8),
+    ImageClassifier("google/vit-base-patch16-224", epochs=8, batch=8),
     first_rate=1e-3,
 )
 HEART = Workload(
