@@ -74,5 +74,6 @@ def test_a_mesh_agrees_on_them_in_its_configuration():
     "said", [None, {"begin": [1]}, {"begin": [], "end": 3}, {"begin": [], "end": [-1]}, "</s>"]
 )
 def test_what_cannot_be_tokens_is_refused(said):
-    with pytest.raises(TrainingError, match=r"^document_tokens must (have|contain token ids).*"):
+    expected = "contain token ids" if said == {"begin": [], "end": [-1]} else "have "
+    with pytest.raises(TrainingError, match=f"^document_tokens must {expected}"):
         DocumentTokens.agreed({"document_tokens": said})
