@@ -5,8 +5,9 @@ from typing import Any
 
 from shoal.training.column_names import COMPLETION, NAMES, PROMPT, TEXT
 from shoal.training.kinds.kind import TOKENS_MAX, Kind, Tensors, text_of
-from shoal.training.kinds.media import SOUNDS, cut_at_pauses, library, sound
+from shoal.training.kinds.media import SOUNDS, cut_at_pauses, sound
 from shoal.training.kinds.tables import Columns
+from shoal.training.kinds.text_metrics import error_rates, translation_scores
 from shoal.training.masking import NOT_ASKED
 from shoal.training.scores import Score
 from shoal.training.task_training import moved
@@ -50,9 +51,7 @@ class TextToText(Writer):
         return {**self.tokenized(given), "labels": _asked(self.tokenized(text_target=list(wanted)))}
 
     def metrics(self, said: Sequence[str], right: Sequence[str]) -> Score:
-        scores = library("sacrebleu")
-        chrf = scores.corpus_chrf(said, [right]).score
-        return Score({"chrf": chrf, "bleu": scores.corpus_bleu(said, [right]).score})
+        return Score(translation_scores(said, right))
 
     def answer(self, module: Any, given: str) -> list[dict[str, str]]:
         most = min(TOKENS_MAX, self.config.get("max_position_embeddings", TOKENS_MAX))
@@ -96,9 +95,7 @@ class SpeechToText(Writer):
         )
 
     def metrics(self, said: Sequence[str], right: Sequence[str]) -> Score:
-        scores, plain = library("jiwer"), self.processor.tokenizer.basic_normalize
-        texts = [[*map(plain, each)] for each in (right, said)]
-        return Score({"wer": scores.wer(*texts), "cer": scores.cer(*texts)})
+        return Score(error_rates(said, right, self.config.get(LANGUAGE)))
 
     def answer(self, module: Any, given: bytes) -> dict[str, str]:
         hear, texts = self.processor.feature_extractor, []
