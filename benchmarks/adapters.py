@@ -21,10 +21,10 @@ from typing import Any
 import torch
 
 from shoal.node.membership.create_mesh import Start
-from shoal.training.data import Corpus
-from shoal.training.lora import Lora, base_files
-from shoal.training.model import hidden_layers, layer_count
-from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.lm.corpus import Corpus
+from shoal.training.models.build import hidden_layers, layer_count
+from shoal.training.models.lora import Lora, base_files
+from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
 
 RANK = 8
 SEQUENCE = 128

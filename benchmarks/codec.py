@@ -27,11 +27,11 @@ from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
 from shoal.compression.streams import codes_to_planes, compress
-from shoal.training.data import load
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
-from shoal.training.model_config import default_config
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.corpus import load
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.build import build_model
+from shoal.training.models.config import default_config
+from shoal.training.models.flat_model import FlatModel
 
 DENSITIES = (16, 32, 64, 128, 256)
 LIMIT_BITS = 8.6

@@ -28,14 +28,14 @@ from typing import Any, Self
 import numpy as np
 import torch
 
-from shoal.training.builtin_text import named_documents
-from shoal.training.data import load
-from shoal.training.evaluate import held_out_loss
-from shoal.training.flat_model import FlatModel
-from shoal.training.local_steps import LocalTrainer, Schedule
-from shoal.training.model import build_model
-from shoal.training.tokenizer import SEPARATOR, ByteTokenizer
-from shoal.training.weights_file import read_weights, write_weights
+from shoal.training.data.builtin_text import named_documents
+from shoal.training.lm.corpus import load
+from shoal.training.lm.evaluation import held_out_loss
+from shoal.training.lm.tokenizer import SEPARATOR, ByteTokenizer
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.weights_file import read_weights, write_weights
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
 
 WORKERS = 4
 BATCH = 8

@@ -23,7 +23,7 @@ from shoal.node.models.gguf_file import export
 from shoal.node.models.gguf_writer import PRECISIONS
 from shoal.node.models.llama_process import LlamaProcess
 from shoal.node.models.open_model import open_model
-from shoal.training.flat_model import FlatModel
+from shoal.training.models.flat_model import FlatModel
 
 GREEDY_TOKENS = 200
 PROMPT_TOKENS = 20

@@ -58,7 +58,7 @@ def prepare(directory: Path, base: Path, steps: int, local_steps: int) -> None:
     """Write the model, each member's text and the held-out text."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    from shoal.training.builtin_text import named_documents
+    from shoal.training.data.builtin_text import named_documents
 
     (directory / "work.json").write_text(json.dumps({"steps": steps, "local_steps": local_steps}))
     AutoModelForCausalLM.from_pretrained(base).save_pretrained(directory / "model")

@@ -25,13 +25,13 @@ from benchmarks.sizes import running, shoal
 from shoal.node.common.free_ports import free_ports
 from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
-from shoal.training.data import load
-from shoal.training.flat_model import FlatModel
-from shoal.training.local_steps import LocalTrainer, Schedule
-from shoal.training.masking import NOT_ASKED
-from shoal.training.model import build_model, load_model
-from shoal.training.model_config import default_config
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.corpus import load
+from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.build import build_model, load_model
+from shoal.training.models.config import default_config
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
 
 NODES, NOTES, LOT, STEPS, ROUND = 4, 4000, 64, 24, 4
 DELTA = 1e-5
@@ -154,10 +154,10 @@ def loss(model: FlatModel, notes: Sequence[str]) -> float:
             logits = model.module(input_ids=input_ids).logits.flatten(0, 1)
             total += float(
                 torch.nn.functional.cross_entropy(
-                    logits, labels.flatten(), ignore_index=NOT_ASKED, reduction="sum"
+                    logits, labels.flatten(), ignore_index=IGNORE_INDEX, reduction="sum"
                 )
             )
-            count += int((labels != NOT_ASKED).sum())
+            count += int((labels != IGNORE_INDEX).sum())
     return total / count
 
 
@@ -167,7 +167,7 @@ def _rows(notes: Sequence[str]) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
         length = max(map(len, texts))
         tokens = torch.tensor([[*text, *bytes(length - len(text))] for text in texts])
         lengths = torch.tensor([[len(text)] for text in texts])
-        labels = tokens.masked_fill(torch.arange(length)[None] >= lengths, NOT_ASKED)
+        labels = tokens.masked_fill(torch.arange(length)[None] >= lengths, IGNORE_INDEX)
         yield tokens[:, :-1], labels[:, 1:]
 
 

@@ -38,7 +38,7 @@ from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_ch
 from shoal.node.storage.checkpoints import read_list
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.privacy.budget import noise_for
-from shoal.training.privacy.privacy import coarse
+from shoal.training.privacy.settings import coarse
 from testing.canaries import GENTLE, SEQUENCE, Canaries, learned, plant, write_base, write_model
 from testing.one_run_audit import audit
 

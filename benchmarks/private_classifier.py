@@ -25,10 +25,10 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.checkpoints import model_file
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.kinds.kind_task import KindModel
-from shoal.training.kinds.tables import Pair
-from shoal.training.session import SessionConfig, fresh_model
-from shoal.training.weights_file import read_weights
+from shoal.training.data.examples import Example
+from shoal.training.models.weights_file import read_weights
+from shoal.training.tasks.model import KindModel
+from shoal.training.worker.session import SessionConfig, fresh_model
 
 MODEL = Path("hub:distilbert/distilbert-base-uncased")
 # Keyed by WordNet's lexicographer file numbers.
@@ -36,7 +36,7 @@ CLASSES = {"04": "act", "05": "animal", "06": "artifact", "10": "communication",
 RECORDS, NEW, BATCH, WORDS_MAX = 2000, 1000, 50, 12
 
 
-def definitions(wordnet: Path) -> list[Pair]:
+def definitions(wordnet: Path) -> list[Example]:
     """Return the same number of short definitions from each class, shuffled."""
     path, rng = wordnet / "data.noun", random.Random(0)
     labels = {}
@@ -46,12 +46,12 @@ def definitions(wordnet: Path) -> list[Pair]:
             labels[text] = CLASSES.get(line.split()[1])
     found = []
     for label in CLASSES.values():
-        pairs = [Pair(text, label, path) for text, each in labels.items() if each == label]
+        pairs = [Example(text, label, path) for text, each in labels.items() if each == label]
         found += rng.sample(pairs, (NODES * RECORDS + NEW) // len(CLASSES))
     return rng.sample(found, len(found))
 
 
-def accuracies(node: Path, new: Sequence[Pair]) -> dict[str, float]:
+def accuracies(node: Path, new: Sequence[Example]) -> dict[str, float]:
     """Return the accuracy of a mesh's initial and final weights."""
     genesis, anchor, _ = load_genesis(node / "genesis")
     model = fresh_model(
@@ -68,13 +68,13 @@ def accuracies(node: Path, new: Sequence[Pair]) -> dict[str, float]:
     return {"before": accuracy(anchor.to_weights()), "accuracy": accuracy(last)}
 
 
-def run(epsilon: str, pairs: Sequence[Pair]) -> dict[str, Any]:
+def run(epsilon: str, pairs: Sequence[Example]) -> dict[str, Any]:
     """Train a mesh, and measure it."""
     with tempfile.TemporaryDirectory(prefix="shoal-privacy-") as scratch:
         place, began = Path(scratch), time.monotonic()
         for index in range(NODES):
             rows = (
-                {"text": each.given, "label": each.wanted} for each in pairs[NEW + index :: NODES]
+                {"text": each.inputs, "label": each.target} for each in pairs[NEW + index :: NODES]
             )
             (place / f"notes{index}.jsonl").write_text("\n".join(map(json.dumps, rows)))
         preset = "" if epsilon == NONE else f"[privacy]\nepsilon = {epsilon}"
@@ -82,7 +82,7 @@ def run(epsilon: str, pairs: Sequence[Pair]) -> dict[str, Any]:
             place, MODEL, NODES, preset, options=("--lora", "--labels", ",".join(CLASSES.values()))
         )
         line = {"epsilon": epsilon, "seconds": round(time.monotonic() - began)}
-        new = sorted(pairs[:NEW], key=lambda each: len(each.given))
+        new = sorted(pairs[:NEW], key=lambda each: len(each.inputs))
         return {"benchmark": "private_classifier", **line, **accuracies(nodes[0], new)}
 
 

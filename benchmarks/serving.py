@@ -31,7 +31,7 @@ from shoal.node.membership.create_mesh import create_mesh
 from shoal.node.models.gguf_file import export
 from shoal.node.models.llama_process import LlamaProcess
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
-from shoal.training.tokenizer import load_tokenizer
+from shoal.training.lm.tokenizer import load_tokenizer
 
 PROMPT_TOKENS = 200
 ANSWER_TOKENS = 32

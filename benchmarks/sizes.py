@@ -44,9 +44,9 @@ from shoal.node.common.free_ports import free_ports
 from shoal.node.identity.identity import Identity, verify
 from shoal.node.membership.create_mesh import first_anchor
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
-from shoal.training.flat_model import FlatModel
-from shoal.training.lora import USUAL_ADAPTERS
-from shoal.training.model import build_model
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.lora import USUAL_ADAPTERS
 
 BATCH, SEQUENCE = 1, 64
 STEPS_A_ROUND, ROUNDS_A_CHECKPOINT = 2, 2
@@ -248,7 +248,7 @@ def cut(size: str, place: Path) -> dict[str, Any]:
 PLAIN = """
 import json, sys, time, torch
 torch.set_num_threads(1)
-from shoal.training.model import build_model
+from shoal.training.models.build import build_model
 model = build_model(json.loads(sys.argv[1]), 0)
 optimiser = torch.optim.AdamW(model.parameters(), fused=True)
 tokens = torch.randint(0, 256, ({batch}, {sequence} + 1))

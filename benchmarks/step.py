@@ -34,16 +34,16 @@ from torch.nn.utils.rnn import pad_sequence
 from benchmarks.adapters import RANK, facts, tuning
 from benchmarks.common_work import BATCH, MODELS, SEQUENCE
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.training.data import Corpus, load
-from shoal.training.encoding import FIRST, LEARNED
-from shoal.training.flat_model import FlatModel
-from shoal.training.local_steps import LocalTrainer, Schedule
-from shoal.training.lora import last_layers
-from shoal.training.masking import NOT_ASKED
-from shoal.training.model import build_model, layer_count
-from shoal.training.model_config import default_config
-from shoal.training.packing import Packed
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.corpus import Corpus, load
+from shoal.training.lm.encoding import FIRST, LEARNED
+from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.packing import Packed
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.build import build_model, layer_count
+from shoal.training.models.config import default_config
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.lora import last_layers
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
 
 DEMO = "demo"
 LIMIT = 1.5
@@ -106,7 +106,7 @@ def usual_loop(model: Path, corpus: Corpus) -> Iterator[int]:
         chosen = draws.choice(len(tokens), BATCH, replace=False)
         input_ids = pad_sequence([tokens[each] for each in chosen], batch_first=True)
         is_target = pad_sequence([learned[each] for each in chosen], batch_first=True)
-        labels = torch.where(is_target, input_ids, NOT_ASKED)
+        labels = torch.where(is_target, input_ids, IGNORE_INDEX)
         module(input_ids=input_ids, labels=labels, use_cache=False).loss.backward()
         torch.nn.utils.clip_grad_norm_(trained, 1.0)
         optimiser.step()

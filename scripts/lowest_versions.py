@@ -20,12 +20,12 @@ NOT_FOR_USERS = ("dev", "docs", "fuzz")
 # exporting adapters, all file formats, privacy and trackers.
 TESTS = (
     "tests/integration/test_serving.py",
-    "tests/kinds/test_kinds.py::test_adapters_open_in_peft_and_answer_as_their_users_expect",
+    "tests/training/tasks/test_builtin_tasks.py::test_adapters_open_in_peft_and_answer_as_their_users_expect",
     "tests/node/test_adapters.py::test_a_mesh_is_founded_on_a_models_directory",
     "tests/node/models/test_open_files.py::test_adapters_are_added_to_their_base",
     "tests/node/telemetry/test_trackers.py",
     "tests/training/privacy/test_budget.py::test_the_noise_is_the_least_that_lasts",
-    "tests/training/test_kinds_of_files.py",
+    "tests/training/data/test_file_formats.py",
 )
 
 

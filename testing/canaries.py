@@ -15,10 +15,10 @@ import numpy.typing as npt
 import torch
 from torch.nn import functional
 
-from shoal.training.data import load
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
-from shoal.training.tokenizer import TOKENIZER_FILE, load_tokenizer
+from shoal.training.lm.corpus import load
+from shoal.training.lm.tokenizer import TOKENIZER_FILE, load_tokenizer
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
 
 # The number of a canary's tokens in one training sequence.
 SEQUENCE = 2

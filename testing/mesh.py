@@ -24,10 +24,10 @@ from shoal.node.membership.create_mesh import create_mesh
 from shoal.node.network.server import Server
 from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.storage.database import Database
-from shoal.training.lora import Lora
-from shoal.training.privacy.privacy import Privacy
+from shoal.training.models.lora import Lora
+from shoal.training.models.weights_file import read_checkpoint
+from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score
-from shoal.training.weights_file import read_checkpoint
 
 TINY_MODEL: dict[str, Any] = {
     "model_type": "llama",

@@ -55,7 +55,7 @@ def avoid_spinning() -> None:
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 
-def give_memory_back() -> None:
+def release_memory() -> None:
     """Return freed memory, such as that from loading the model, to the system. Needs glibc."""
     gc.collect()
     with suppress(AttributeError, OSError, TypeError):

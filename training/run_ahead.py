@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from shoal.training.sharded_base import layers_of
+from shoal.training.models.sharded_base import layers_of
 
 
 def sent(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
@@ -30,7 +30,7 @@ def compile_layers(module: torch.nn.Module) -> None:
 
 
 @contextmanager
-def knowing_documents(*, several: bool) -> Iterator[None]:
+def declaring_packing(*, several: bool) -> Iterator[None]:
     """Tell transformers whether sequences are packed, which it would otherwise read from the
     GPU."""
     from transformers import masking_utils

@@ -14,20 +14,20 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
-from shoal.training.data import Corpus, Source, windows
-from shoal.training.encoding import LEARNED, Marks
+from shoal.training.data.examples import Example
 from shoal.training.errors import TrainingError
-from shoal.training.evaluate import MASK_SEED, held_out_batches
-from shoal.training.flat_model import FlatModel
-from shoal.training.installed_tasks import blaming
-from shoal.training.kinds.kind_task import KindTask
-from shoal.training.kinds.tables import Pair
-from shoal.training.packing import Packed, Window, packed_windows, split_into_windows
-from shoal.training.remembered_text import RememberedText
+from shoal.training.lm.corpus import Corpus, Source, windows
+from shoal.training.lm.corpus_activations import CorpusActivations
+from shoal.training.lm.encoding import LEARNED, Marks
+from shoal.training.lm.evaluation import MASK_SEED, held_out_batches
+from shoal.training.lm.packing import Packed, Window, packed_windows, split_into_windows
+from shoal.training.lm.tokenizer import Tokens
+from shoal.training.models.flat_model import FlatModel
 from shoal.training.scores import Score
 from shoal.training.task import Task
-from shoal.training.task_training import Examples, TaskModel, moved
-from shoal.training.tokenizer import Tokens
+from shoal.training.tasks.model import KindTask
+from shoal.training.user.installed_tasks import task_errors
+from shoal.training.user.task_workload import Examples, TaskModel, moved
 
 T = TypeVar("T")
 
@@ -61,7 +61,7 @@ def score_validation(
 def score_examples(
     task: KindTask,
     module: Any,
-    examples: Sequence[Pair],
+    examples: Sequence[Example],
     *,
     batch: int,
     generated: int | None = None,
@@ -72,7 +72,7 @@ def score_examples(
         generated: Make predictions for only this many of the examples. None predicts all.
     """
     chosen = {*_spaced(len(examples), generated or len(examples))}
-    groups: dict[bool, list[Pair]] = {True: [], False: []}
+    groups: dict[bool, list[Example]] = {True: [], False: []}
     for index, example in enumerate(examples):
         groups[index in chosen].append(example)
     # Texts of similar length need little padding.
@@ -81,18 +81,18 @@ def score_examples(
         for group in groups.values()
         for part in _batched(sorted(group, key=_length), batch)
     )
-    with blaming(task.kind.name):
+    with task_errors(task.kind.name):
         score = task.evaluate(module, batches, len(chosen))
     return replace(score, means=_checked(score.means))
 
 
-def _length(example: Pair) -> int:
-    return len(example.given) if isinstance(example.given, str) else 0
+def _length(example: Example) -> int:
+    return len(example.inputs) if isinstance(example.inputs, str) else 0
 
 
 def score_task(task: Task, module: torch.nn.Module, batches: Iterable[Any], count: int) -> Score:
     """Score a user task's module on batches that hold `count` examples; raises TrainingError."""
-    with blaming(type(task).__name__):
+    with task_errors(type(task).__name__):
         found = {name: float(value) for name, value in dict(task.evaluate(module, batches)).items()}
     return Score(_checked(found), count)
 
@@ -113,7 +113,7 @@ def every_token(
     *,
     batch: int,
     sequence: int,
-    cache: RememberedText | None = None,
+    cache: CorpusActivations | None = None,
 ) -> Iterator[torch.Tensor | Packed]:
     """Yield batches in which each token that a model trains on is predicted exactly once.
 

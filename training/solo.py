@@ -28,8 +28,8 @@ from shoal.training.process import limit_threads
 if TYPE_CHECKING:
     import torch
 
-    from shoal.training.flat_model import FlatModel
-    from shoal.training.session import SessionConfig, TrainingSession
+    from shoal.training.models.flat_model import FlatModel
+    from shoal.training.worker.session import SessionConfig, TrainingSession
 
 PROGRESS_ROUNDS = 8
 
@@ -76,14 +76,14 @@ def main() -> int:
 def run(name: str, values: Mapping[str, Any]) -> dict[str, Any]:
     """Execute one run and return its result; raises TrainingError."""
     limit_threads(values.get("threads", 1))
-    from shoal.training.session import SessionConfig, TrainingSession
+    from shoal.training.worker.session import SessionConfig, TrainingSession
 
     own = {field.name for field in fields(SoloConfig)}
     solo = _solo_config({key: value for key, value in values.items() if key in own})
     config = SessionConfig.from_json(
         {key: value for key, value in values.items() if key not in own}
     )
-    from shoal.training.weights_file import write_weights
+    from shoal.training.models.weights_file import write_weights
 
     session = TrainingSession(config)
     # Nice values add up, and an earlier run may have set one.
@@ -112,10 +112,10 @@ def _solo_config(values: Mapping[str, Any]) -> SoloConfig:
 
 def _first_weights(solo: SoloConfig, config: "SessionConfig", model: "FlatModel") -> "torch.Tensor":
     if solo.weights is not None:
-        from shoal.training.weights_file import read_weights
+        from shoal.training.models.weights_file import read_weights
 
         return read_weights(Path(solo.weights), model)
-    from shoal.training.session import fresh_model
+    from shoal.training.worker.session import fresh_model
 
     return fresh_model(config, solo.model_seed).flat
 
@@ -130,7 +130,7 @@ def _train(
     """Train `weights` in place; each round's delta is applied unchanged."""
     import torch
 
-    from shoal.training.session import RoundOrder
+    from shoal.training.worker.session import RoundOrder
 
     delta = torch.empty_like(weights)
     step_tokens = solo.tokens_per_step or config.batch * config.sequence
@@ -177,7 +177,7 @@ def _sample(
     session: "TrainingSession",
     weights: "torch.Tensor",
 ) -> str:
-    from shoal.training.generate import sample
+    from shoal.training.lm.generate import sample
 
     if session.tokenizer is None:
         raise TrainingError("this model does not generate text")

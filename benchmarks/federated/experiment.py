@@ -8,7 +8,7 @@ import numpy as np
 
 from benchmarks.federated.datasets import Data
 from benchmarks.federated.rows import MEMBERS, Workload
-from shoal.training.partition import partition
+from shoal.training.data.partition import partition
 
 
 class Experiment:

@@ -16,7 +16,7 @@ from torch.nn.functional import cross_entropy
 from benchmarks.federated.datasets import Example
 from benchmarks.federated.learner import IGNORED, Learner, Tensors
 from shoal.training.device import multiplies_bfloat16
-from shoal.training.flat_model import BFLOAT16_WIDTH
+from shoal.training.models.flat_model import BFLOAT16_WIDTH
 
 LORA_RANK, LORA_ALPHA = 8, 16
 

@@ -29,11 +29,11 @@ from shoal.node.models.open_model import open_model
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.documents import FileDocuments
-from shoal.training.encoding import LEARNED, DocumentEncoder, Marks
-from shoal.training.flat_model import FlatModel
-from shoal.training.tokenizer import Tokens
-from shoal.training.weights_file import read_weights
+from shoal.training.data.documents import FileDocuments
+from shoal.training.lm.encoding import LEARNED, DocumentEncoder, Marks
+from shoal.training.lm.tokenizer import Tokens
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.weights_file import read_weights
 
 KINDS = ("sums", "dates", "shop", "words")
 STEPS_A_ROUND = 5

@@ -29,10 +29,10 @@ from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, newest_checkpo
 from shoal.node.storage.checkpoints import model_file
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.telemetry.run_store import read_run, runs_of
-from shoal.training.kinds.media import sound
-from shoal.training.local_steps import LocalTrainer, Schedule
-from shoal.training.session import SessionConfig, TrainingSession
-from shoal.training.weights_file import read_weights
+from shoal.training.data.media import sound
+from shoal.training.models.weights_file import read_weights
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.worker.session import SessionConfig, TrainingSession
 
 # The model and the metric of each example.
 EXAMPLES = {
@@ -110,7 +110,7 @@ def compared(nodes: Sequence[Path], metric: str, *, with_alone: bool) -> dict[st
         for step in range(steps):
             trainer.step(round=1, step=step, tokens=step)
         found[f"{node.name}_alone"] = measured(session.model.flat.clone())
-    sample = sources[1].held_out[0].given
+    sample = sources[1].held_out[0].inputs
     return {**found, "asked": str(sample), "answer": opened(nodes[0], genesis.kind, sample)}
 
 

@@ -229,9 +229,9 @@ def _read_base(answer: str) -> str | None:
 def _read_data(answer: str) -> str:
     from shoal.node.settings.data_sources import absolute_source
     from shoal.node.settings.hub import local_data
-    from shoal.training.data import documents_of
-    from shoal.training.documents import FileDocuments
+    from shoal.training.data.documents import FileDocuments
     from shoal.training.errors import TrainingError
+    from shoal.training.lm.corpus import documents_of
 
     source = absolute_source(os.path.expanduser(answer))
     try:

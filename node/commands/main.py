@@ -293,7 +293,7 @@ def run(
 
 
 def _running_program(directory: Path, program: Sequence[str]) -> AbstractContextManager[None]:
-    from shoal.training.file_program import beside
+    from shoal.training.client.command import beside
 
     return beside(directory, program)
 

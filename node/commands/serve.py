@@ -123,7 +123,7 @@ def serve(
     from shoal.node.models.open_text import TextOpener
     from shoal.node.models.serve import Serving, run
     from shoal.training.device import pick_device
-    from shoal.training.model_config import KIND
+    from shoal.training.models.config import KIND
 
     configure_logging(level="info", output_format="auto", node="serve")
     place = pick_device(device or "cpu")

@@ -58,9 +58,9 @@ from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
 from shoal.node.telemetry.trackers import open_trackers
-from shoal.training.model_config import is_by_epochs
+from shoal.training.models.config import is_by_epochs
 from shoal.training.process import return_large_blocks
-from shoal.training.task_name import TaskName
+from shoal.training.user.task_name import TaskName
 
 log = structlog.get_logger()
 
@@ -299,7 +299,7 @@ def worker_configuration(
 
 
 def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
-    """Return the configuration for a user program (training/program_session.py)."""
+    """Return the configuration for a user program (training/worker/program_session.py)."""
     if genesis.budget is not None:
         raise UserError(
             "this mesh uses differential privacy, which a user program cannot provide: "

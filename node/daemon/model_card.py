@@ -25,7 +25,7 @@ from shoal.node.telemetry.validation_text import (
     unit_of,
     validation_scope,
 )
-from shoal.training.model_config import is_masked_lm
+from shoal.training.models.config import is_masked_lm
 
 log = structlog.get_logger()
 

@@ -70,7 +70,7 @@ from shoal.node.storage.database import Database
 from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.telemetry.run_events import Rows
-from shoal.training.shared_text import PRIVATE
+from shoal.training.lm.shared_corpus import PRIVATE
 
 log = structlog.get_logger()
 

@@ -31,7 +31,7 @@ from shoal.node.telemetry.run_events import (
     Tracker,
 )
 from shoal.node.telemetry.run_store import RunStore, runs_of
-from shoal.training.privacy.privacy import RANGES
+from shoal.training.privacy.settings import RANGES
 
 log = structlog.get_logger()
 

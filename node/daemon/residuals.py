@@ -50,7 +50,8 @@ class InNode:
 
 
 class InTrainer:
-    """Like InNode, but run by training/residual_loop.py, so no dense delta leaves the GPU."""
+    """Like InNode, but run by training/worker/residual_loop.py, so no dense delta leaves the
+    GPU."""
 
     def __init__(self, sender: Sender, model: SharedModel, trainer: TrainerProcess) -> None:
         self._sender, self._model, self._trainer = sender, model, trainer

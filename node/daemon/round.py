@@ -40,7 +40,7 @@ from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.run_length import schedule
 from shoal.node.telemetry.loss_trend import RecentLosses
 from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
-from shoal.training.privacy.privacy import Privacy
+from shoal.training.privacy.settings import Privacy
 
 log = structlog.get_logger()
 

@@ -1,7 +1,7 @@
 """Tracks which members share this node's dataset, and how much of it each one trains on.
 
-Each document is assigned to one of the members that are present (training/shared_text.py). As in
-the archive, members that are leaving or have long been unreachable are skipped.
+Each document is assigned to one of the members that are present (training/lm/shared_corpus.py). As
+in the archive, members that are leaving or have long been unreachable are skipped.
 """
 
 import asyncio

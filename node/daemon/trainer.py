@@ -28,7 +28,7 @@ from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.trainer_process import TrainerChild, command_line
 from shoal.training.scores import Score
-from shoal.training.shared_vectors import (
+from shoal.training.worker.shared_vectors import (
     DELTA_OUT,
     EVALUATE_IN,
     WEIGHTS_IN,

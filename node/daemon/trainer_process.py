@@ -82,7 +82,7 @@ def _become_trainer(commands: tuple[int, int], events: tuple[int, int]) -> NoRet
     os.setpgid(0, 0)
     with suppress(OSError):
         Path("/proc/self/comm").write_text("shoal-trainer")
-    from shoal.training.worker import main
+    from shoal.training.worker.__main__ import main
 
     main()
 

@@ -34,17 +34,22 @@ from shoal.node.storage.genesis import (
     write_genesis,
 )
 from shoal.serving.generation_settings import read_generation_settings
-from shoal.training.adapters import adapted_model
-from shoal.training.data import Corpus, Source, load
-from shoal.training.document_tokens import KEY as DOCUMENT_TOKENS
-from shoal.training.document_tokens import DocumentTokens
 from shoal.training.errors import TrainingError
-from shoal.training.flat_model import FlatModel
-from shoal.training.installed_tasks import installed_task, task_config
-from shoal.training.kinds.examples import described
-from shoal.training.kinds.kind_task import KindModel, KindTask
-from shoal.training.lora import Lora
-from shoal.training.model import (
+from shoal.training.lm.corpus import Corpus, Source, load
+from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
+from shoal.training.lm.document_tokens import DocumentTokens
+from shoal.training.lm.shared_corpus import PRIVATE
+from shoal.training.lm.summary import Summary
+from shoal.training.lm.tokenizer import (
+    TOKENIZER_FILE,
+    ByteTokenizer,
+    FileTokenizer,
+    Tokenizer,
+    open_tokenizer,
+)
+from shoal.training.lm.trial import require_learning
+from shoal.training.models.adapters import adapted_model
+from shoal.training.models.build import (
     PARAMETERS_MAX,
     build_model,
     count_parameters,
@@ -52,22 +57,17 @@ from shoal.training.model import (
     with_kept_tensors,
     with_mask_token,
 )
-from shoal.training.model_config import BY_EPOCHS, KIND, default_config, is_by_epochs, is_masked_lm
-from shoal.training.model_files import as_trained, model_files
-from shoal.training.privacy.privacy import SHARD_TOKENS, Privacy, require_private
-from shoal.training.shared_text import PRIVATE
-from shoal.training.summary import Summary
+from shoal.training.models.config import BY_EPOCHS, KIND, default_config, is_by_epochs, is_masked_lm
+from shoal.training.models.files import as_trained, model_files
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.lora import Lora
+from shoal.training.models.weights_file import read_weights
+from shoal.training.privacy.settings import SHARD_TOKENS, Privacy, require_private
 from shoal.training.task import Task
-from shoal.training.task_training import Examples, TaskModel
-from shoal.training.tokenizer import (
-    TOKENIZER_FILE,
-    ByteTokenizer,
-    FileTokenizer,
-    Tokenizer,
-    open_tokenizer,
-)
-from shoal.training.trial import require_learning
-from shoal.training.weights_file import read_weights
+from shoal.training.tasks.dataset import described
+from shoal.training.tasks.model import KindModel, KindTask
+from shoal.training.user.installed_tasks import installed_task, task_config
+from shoal.training.user.task_workload import Examples, TaskModel
 
 
 def node_addresses(host: str, ports: Sequence[int]) -> list[str]:
@@ -118,8 +118,8 @@ class Start:
         config: the configuration for transformers or the task; None for the default model. base:
         the directory of a pretrained model, which provides the tokenizer and the weights. lora:
         adapters to train on that model. task: the name of a task to train instead of a language
-        model. token_cache: see training/token_files.py. tokenizer: the tokenizer directory of a new
-        model; None for one token per byte.
+        model. token_cache: see training/lm/token_files.py. tokenizer: the tokenizer directory of a
+        new model; None for one token per byte.
         """
         if task is not None:
             document = task_config(task, config or {})

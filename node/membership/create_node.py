@@ -45,13 +45,13 @@ from shoal.node.settings.run_length import usual_epochs
 from shoal.node.storage.checkpoints import ADAPTER_WEIGHTS
 from shoal.node.storage.genesis import Genesis, load_genesis, parse_document
 from shoal.training.errors import TrainingError
-from shoal.training.kinds.kinds import KINDS
-from shoal.training.lora import USUAL_ADAPTERS, Lora, base_files, last_layers, require_base
-from shoal.training.model import count_parameters, hidden_layers, layer_count
-from shoal.training.model_config import is_by_epochs, is_masked_lm
-from shoal.training.model_files import as_trained, has_tokenizer
+from shoal.training.models.build import count_parameters, hidden_layers, layer_count
+from shoal.training.models.config import is_by_epochs, is_masked_lm
+from shoal.training.models.files import as_trained, has_tokenizer
+from shoal.training.models.lora import USUAL_ADAPTERS, Lora, base_files, last_layers, require_base
 from shoal.training.privacy.plan import is_planned
-from shoal.training.privacy.privacy import Privacy
+from shoal.training.privacy.settings import Privacy
+from shoal.training.tasks.registry import KINDS
 
 _NAMED_BASE = "as train.base in the node.toml of the node that has the checkpoint"
 T = TypeVar("T")

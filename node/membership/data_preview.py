@@ -16,21 +16,21 @@ from shoal.node.membership.plan_kind import wanted_kind
 from shoal.node.membership.sequence_length import SETTING, fitting_sequence
 from shoal.node.settings.data_sources import absolute_source
 from shoal.node.settings.hub import local_data, local_model
-from shoal.training.data import batches, describe, documents_of
-from shoal.training.documents import FileDocuments
-from shoal.training.encoding import LEARNED, DocumentEncoder, Encoded
+from shoal.training.data.documents import FileDocuments
+from shoal.training.data.examples import Example
+from shoal.training.data.report import Report
 from shoal.training.errors import TrainingError
-from shoal.training.kinds.examples import Read, read_examples
-from shoal.training.kinds.kinds import KINDS
-from shoal.training.kinds.tables import Pair
-from shoal.training.model import room_of
-from shoal.training.model_config import is_by_epochs, is_masked_lm
-from shoal.training.report import Report
-from shoal.training.summary import Summary
-from shoal.training.tokenizer import Tokenizer
+from shoal.training.lm.corpus import batches, describe, documents_of
+from shoal.training.lm.encoding import LEARNED, DocumentEncoder, Encoded
+from shoal.training.lm.summary import Summary
+from shoal.training.lm.tokenizer import Tokenizer
+from shoal.training.models.build import context_length_of
+from shoal.training.models.config import is_by_epochs, is_masked_lm
+from shoal.training.tasks.dataset import Read, read_examples
+from shoal.training.tasks.registry import KINDS
 
 # The parts of an example's text, each with whether it is a training target.
-Example = list[tuple[str, bool]]
+Segments = list[tuple[str, bool]]
 # Quantiles of the document length, by their keys in the JSON output.
 LENGTHS = {"median": 0.5, "of 9 in 10": 0.9, "longest": 1.0}
 
@@ -42,7 +42,7 @@ class Preview:
     files: list[str]
     summary: Summary
     sequence: int
-    examples: list[Example]
+    examples: list[Segments]
 
     def lines(self) -> list[str]:
         """Return the facts as text."""
@@ -82,7 +82,7 @@ class KindPreview:
 
     task: str
     found: Read
-    examples: list[Example]
+    examples: list[Segments]
 
     def lines(self) -> list[str]:
         """Return the facts as text."""
@@ -108,7 +108,7 @@ def _remarks(found: Report | Summary) -> list[str]:
     return left_out + [f"note:      {file}: {why}" for file, why in found.notes.items()]
 
 
-def _plain(found: Report | Summary, examples: list[Example]) -> dict[str, Any]:
+def _plain(found: Report | Summary, examples: list[Segments]) -> dict[str, Any]:
     return {
         "left_out": [{"file": file, "why": why} for file, why in found.left_out.items()],
         "notes": [{"file": file, "why": why} for file, why in found.notes.items()],
@@ -148,7 +148,7 @@ def preview(
         encoder = DocumentEncoder(start.tokenizer, one_stream=is_masked_lm(start.config))
         summary = describe(documents, encoder)
         whole = is_by_epochs(start.config)
-        length = fitting_sequence(chosen, room_of(start.config), summary, whole=whole)
+        length = fitting_sequence(chosen, context_length_of(start.config), summary, whole=whole)
         first = itertools.islice(itertools.chain.from_iterable(batches(documents)), examples)
         previews = [_example(each, start.tokenizer) for each in encoder.encode([*first])]
         stamps = documents.stamps() if isinstance(documents, FileDocuments) else []
@@ -157,15 +157,15 @@ def preview(
     return Preview([name for name, _, _ in stamps], summary, length, previews)
 
 
-def _pair(pair: Pair) -> Example:
-    inputs = f"{pair.file}, row {pair.row}" if isinstance(pair.given, bytes) else str(pair.given)
-    target = pair.wanted
+def _pair(pair: Example) -> Segments:
+    inputs = f"{pair.file}, row {pair.row}" if isinstance(pair.inputs, bytes) else str(pair.inputs)
+    target = pair.target
     if isinstance(target, list):
         target = "; ".join(f"{label}: {inputs[start:end]}" for label, start, end in target)
     return [(f"{inputs}\n", False), (target, True)]
 
 
-def _example(encoded: Encoded, tokenizer: Tokenizer) -> Example:
+def _example(encoded: Encoded, tokenizer: Tokenizer) -> Segments:
     """Decode a document's tokens into runs that are training targets and runs that are not."""
     learned = (encoded.marks & LEARNED).astype(bool)
     changes = np.flatnonzero(np.diff(learned)) + 1

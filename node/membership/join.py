@@ -35,12 +35,12 @@ from shoal.node.settings.hub import PREFIX
 from shoal.node.settings.node_settings import CONFIG_NAME, document_settings, load_settings
 from shoal.node.settings.presets import Preset, with_preset
 from shoal.node.storage.genesis import Genesis
-from shoal.training.data import Corpus
 from shoal.training.errors import TrainingError
-from shoal.training.model import count_parameters
-from shoal.training.model_config import is_by_programs
-from shoal.training.summary import Summary
-from shoal.training.tokenizer import load_tokenizer
+from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.summary import Summary
+from shoal.training.lm.tokenizer import load_tokenizer
+from shoal.training.models.build import count_parameters
+from shoal.training.models.config import is_by_programs
 
 log = structlog.get_logger()
 

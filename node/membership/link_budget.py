@@ -24,11 +24,11 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.membership.create_mesh import Start
 from shoal.node.settings.node_settings import TrainSettings
-from shoal.training.data import Corpus
 from shoal.training.errors import TrainingError
-from shoal.training.local_steps import LocalTrainer, Schedule
-from shoal.training.lower_layers import LowerLayers
-from shoal.training.remembered_text import remembering
+from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.corpus_activations import remembering
+from shoal.training.lm.lower_layers import LowerLayers
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
 
 # Use half of a link: votes, checkpoints and other traffic need the rest, and a node could never
 # catch up after a burst that takes longer than a round.

@@ -1,4 +1,4 @@
-"""Convert a program's PEFT adapters to the mesh's description of them (training/lora.py)."""
+"""Convert a program's PEFT adapters to the mesh's description of them (training/models/lora.py)."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,8 +8,8 @@ import torch
 
 from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import PREFIX, local_model, model_name
-from shoal.training.flat_model import name_in_files
-from shoal.training.lora import Lora, base_files
+from shoal.training.models.flat_model import name_in_files
+from shoal.training.models.lora import Lora, base_files
 
 # PEFT settings that a mesh cannot represent, each with the only value that it supports.
 SUPPORTED = {

@@ -19,8 +19,8 @@ from shoal.node.membership.own_weights import Model, Saves, own_weights
 from shoal.node.settings.presets import Preset
 from shoal.node.storage.genesis import check_tokenizer_names
 from shoal.training.errors import TrainingError
-from shoal.training.model_config import is_statistic
-from shoal.training.privacy.privacy import SHARD_TOKENS
+from shoal.training.models.config import is_statistic
+from shoal.training.privacy.settings import SHARD_TOKENS
 
 PORT = 7400
 # A model with up to SMALL parameters is sent in full (about a megabyte), so that nothing is held

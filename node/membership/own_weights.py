@@ -19,9 +19,9 @@ from shoal.node.models.open_model import class_of
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG
 from shoal.serving.generation_settings import GENERATION_CONFIG
-from shoal.training.lora import Lora
-from shoal.training.model_config import BY_PROGRAMS
-from shoal.training.model_files import as_trained, has_tokenizer, model_files
+from shoal.training.models.config import BY_PROGRAMS
+from shoal.training.models.files import as_trained, has_tokenizer, model_files
+from shoal.training.models.lora import Lora
 
 Model = torch.nn.Module | Mapping[str, Any] | str | Path
 # Files that `pipeline` needs for images, audio and text generation.

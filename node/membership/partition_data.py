@@ -14,16 +14,16 @@ from typing import Any, NamedTuple
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 from shoal.node.settings.hub import local_data
-from shoal.training import chats
-from shoal.training.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT, plain
-from shoal.training.conversations import as_seen
-from shoal.training.documents import ENCODING, FILES, RECORD, SPLIT, FileDocuments, options_of
-from shoal.training.file_reader import suffix_of
-from shoal.training.kinds.media import PICTURES, SOUNDS
-from shoal.training.kinds.tables import WITH_ROWS, Columns, Pairs
-from shoal.training.kinds.tagger import OUTSIDE, spans_of
-from shoal.training.partition import COLUMN, IID, Scheme, partition
-from shoal.training.rows import HEAD_ROWS, Row
+from shoal.training.data import chats
+from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT, plain
+from shoal.training.data.conversations import as_seen
+from shoal.training.data.documents import ENCODING, FILES, RECORD, SPLIT, FileDocuments, options_of
+from shoal.training.data.examples import WITH_ROWS, Columns, ExampleReader
+from shoal.training.data.file_reader import suffix_of
+from shoal.training.data.media import PICTURES, SOUNDS
+from shoal.training.data.partition import COLUMN, IID, Scheme, partition
+from shoal.training.data.rows import HEAD_ROWS, Row
+from shoal.training.tasks.token_classification import OUTSIDE, spans_of
 
 FOLDER = "data"
 MEDIA = (*PICTURES, *SOUNDS)
@@ -97,7 +97,7 @@ def partitioned(
 
 
 def _read(source: str) -> list[Item]:
-    pairs = Pairs(source, COLUMNS)
+    pairs = ExampleReader(source, COLUMNS)
     tables, media = pairs.files()
     tables = [each for each in tables if each.is_dir() or suffix_of(each) in WITH_ROWS]
     if not tables and not media:

@@ -1,4 +1,4 @@
-"""Plan a new mesh for a built-in task (training/kinds): labels, trainable layers and run length."""
+"""Plan a new mesh for a built-in task (training/tasks): labels, trainable layers and run length."""
 
 import json
 import tempfile
@@ -16,14 +16,17 @@ from shoal.node.membership.task_recipe import task_recipe
 from shoal.node.membership.training_threads import LARGE_PARAMETERS, threads_setting
 from shoal.node.settings.hub import local_data, model_name
 from shoal.serving.generation_settings import GENERATION_CONFIG
-from shoal.training.flat_model import KEPT_TENSORS, tensors_to_keep
-from shoal.training.installed_tasks import blaming
-from shoal.training.kinds.examples import Read, read_examples
-from shoal.training.kinds.fixed_head import output_layer_name
-from shoal.training.kinds.kind import Kind
-from shoal.training.kinds.kind_task import KindTask
-from shoal.training.kinds.kinds import KINDS, recognised
-from shoal.training.kinds.modules import (
+from shoal.training.models.config import BY_EPOCHS, BY_PROGRAMS, KIND
+from shoal.training.models.files import as_trained
+from shoal.training.models.flat_model import KEPT_TENSORS, tensors_to_keep
+from shoal.training.models.lora import USUAL_ADAPTERS, Lora, base_files
+from shoal.training.models.sharded_base import layers_of
+from shoal.training.privacy.settings import require_private
+from shoal.training.tasks.base import Kind
+from shoal.training.tasks.dataset import Read, read_examples
+from shoal.training.tasks.fixed_head import output_layer_name
+from shoal.training.tasks.model import KindTask
+from shoal.training.tasks.modules import (
     UNTIED,
     head_of,
     is_tied,
@@ -31,12 +34,9 @@ from shoal.training.kinds.modules import (
     linear_layers,
     module_of,
 )
-from shoal.training.kinds.writers import LANGUAGE, SpeechToText
-from shoal.training.lora import USUAL_ADAPTERS, Lora, base_files
-from shoal.training.model_config import BY_EPOCHS, BY_PROGRAMS, KIND
-from shoal.training.model_files import as_trained
-from shoal.training.privacy.privacy import require_private
-from shoal.training.sharded_base import layers_of
+from shoal.training.tasks.registry import KINDS, recognised
+from shoal.training.tasks.seq2seq import LANGUAGE, SpeechToText
+from shoal.training.user.installed_tasks import task_errors
 
 LABELS_MAX = 4096
 # The configuration key with the default batch size, so that members who join use the same one.
@@ -112,7 +112,7 @@ def plan_kind(
     if wishes.labels:
         kind = _with_labels(kind, wishes.labels)
     report_progress("reading the examples")
-    with blaming(kind.name):
+    with task_errors(kind.name):
         files = _files(kind)
         found = {each: read_examples(kind, each) for each in map(local_data, sources)}
     if not wishes.labels and (
@@ -231,7 +231,7 @@ def _files(kind: Kind) -> dict[str, bytes]:
 
 def _language(kind: SpeechToText, module: Any, sources: Sequence[Read]) -> str:
     """Return the language that the model detects most often in the first audio files."""
-    audio_files = [each.given for each in sources[0].pairs[:LISTENED]]
+    audio_files = [each.inputs for each in sources[0].pairs[:LISTENED]]
     with torch.no_grad():
         tokens = module.detect_language(**kind.features(audio_files))
     return str(kind.processor.decode([Counter(tokens.tolist()).most_common(1)[0][0]])).strip("<|>")

@@ -8,12 +8,12 @@ from typing import Any
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.progress import report_progress
 from shoal.node.settings.presets import Preset
-from shoal.training.data import Source
-from shoal.training.flat_model import FlatModel
+from shoal.training.lm.corpus import Source
+from shoal.training.lm.trial import seconds_a_record
+from shoal.training.models.flat_model import FlatModel
 from shoal.training.privacy.plan import plan_spending
-from shoal.training.privacy.privacy import Privacy
 from shoal.training.privacy.record_gradients import record_gradients
-from shoal.training.trial import seconds_a_record
+from shoal.training.privacy.settings import Privacy
 
 # Every trainable parameter receives noise, so adapters are small and cover only this top fraction
 # of a language model's layers.

@@ -8,9 +8,9 @@ from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.storage.genesis import Genesis
 from shoal.training.errors import TrainingError
-from shoal.training.model import room_of
-from shoal.training.model_config import is_by_epochs
-from shoal.training.summary import Summary
+from shoal.training.lm.summary import Summary
+from shoal.training.models.build import context_length_of
+from shoal.training.models.config import is_by_epochs
 
 SETTING = "train.sequence"
 
@@ -68,6 +68,8 @@ def sequence_of_joiner(
         return USUAL
     try:
         config = genesis.model_config
-        return fitting_sequence(settings, room_of(config), data, whole=is_by_epochs(config))
+        return fitting_sequence(
+            settings, context_length_of(config), data, whole=is_by_epochs(config)
+        )
     except TrainingError as error:
         raise UserError(f"this mesh's model cannot be trained here: {error}") from None

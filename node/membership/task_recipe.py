@@ -5,8 +5,8 @@ from itertools import chain
 from typing import Any, Literal, NamedTuple
 
 from shoal.node.settings.run_length import WARMUP_SHARE
-from shoal.training.kinds.kind import Kind
-from shoal.training.kinds.tables import Pair
+from shoal.training.data.examples import Example
+from shoal.training.tasks.base import Kind
 
 Trains = Literal["all", "top", "adapters"]
 
@@ -35,11 +35,11 @@ class Recipe(NamedTuple):
 
 
 def task_recipe(
-    kind: Kind, members: Sequence[Sequence[Pair]], *, width: int | None, trains: Trains
+    kind: Kind, members: Sequence[Sequence[Example]], *, width: int | None, trains: Trains
 ) -> Recipe:
     """`members` has each initial member's examples. `width` is the hidden size, if any."""
     examples = sum(map(len, members))
-    characters = sum(len(each.given) for each in chain(*members) if isinstance(each.given, str))
+    characters = sum(len(each.inputs) for each in chain(*members) if isinstance(each.inputs, str))
     epochs = round(min(max(EXAMPLES / examples, EPOCHS_MIN), EPOCHS_MAX))
     fitting = round(epochs * examples / (len(members) * MEMBER_STEPS))
     least, most = kind.batch_range

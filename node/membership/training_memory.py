@@ -14,10 +14,10 @@ from shoal.node.membership.sequence_length import SETTING, USUAL
 from shoal.node.settings.node_settings import TrainSettings, load_settings
 from shoal.training.device import pick_device
 from shoal.training.errors import TrainingError
-from shoal.training.lora import Lora
-from shoal.training.model_config import is_by_epochs
-from shoal.training.shuffled_epochs import default_step_tokens
-from shoal.training.step_memory import step_bytes
+from shoal.training.lm.shuffled_epochs import default_step_tokens
+from shoal.training.lm.step_memory import step_bytes
+from shoal.training.models.config import is_by_epochs
+from shoal.training.models.lora import Lora
 
 # Ordered from the smallest slowdown to the largest; each is tried together with those before it.
 SAVINGS: tuple[dict[str, object], ...] = (

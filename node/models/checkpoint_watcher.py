@@ -27,9 +27,9 @@ from shoal.serving.answers import Origin
 from shoal.serving.errors import RequestError
 from shoal.serving.scheduler import ChatFormat, Engine, Served
 from shoal.serving.text_format import TextFormat
-from shoal.training.chat_template import PLAIN_CHAT_STOP, Render, TemplateRefusal, plain_chat
-from shoal.training.conversations import messages_of
+from shoal.training.data.conversations import messages_of
 from shoal.training.errors import TrainingError
+from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, Render, TemplateRefusal, plain_chat
 
 UNTUNED, NEWEST = "untuned", "newest"
 T = TypeVar("T")

@@ -31,10 +31,10 @@ from shoal.node.verify.compressed import FACTS
 from shoal.training.compress import low_rank, structured, zeros
 from shoal.training.compress.distil import distil
 from shoal.training.compress.structured import Sizes
-from shoal.training.data import Corpus, load
 from shoal.training.device import pick_device
-from shoal.training.evaluate import held_out_loss
-from shoal.training.flat_model import FlatModel
+from shoal.training.lm.corpus import Corpus, load
+from shoal.training.lm.evaluation import held_out_loss
+from shoal.training.models.flat_model import FlatModel
 
 BUILTIN = "builtin:0/1"
 BATCH, SEQUENCE = 8, 256

@@ -12,9 +12,9 @@ from shoal.node.models.gguf_file import source_of
 from shoal.node.models.gguf_writer import write_gguf
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS
-from shoal.training.flat_model import FlatModel
-from shoal.training.tokenizer import Tokenizer
-from shoal.training.weights_file import write_weights
+from shoal.training.lm.tokenizer import Tokenizer
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.weights_file import write_weights
 
 if TYPE_CHECKING:
     from gguf import GGUFWriter

@@ -14,19 +14,19 @@ from shoal.node.models.open_model import open_model, own_base
 from shoal.node.models.proofs import prove
 from shoal.node.storage.checkpoint_dirs import is_certified, reading
 from shoal.node.verify.verify import Proof
-from shoal.training.adapters import merged_parameters
-from shoal.training.document_tokens import KEY as DOCUMENT_TOKENS
-from shoal.training.document_tokens import DocumentTokens
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model, load_model
-from shoal.training.model_files import as_trained, model_files
-from shoal.training.tokenizer import (
+from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
+from shoal.training.lm.document_tokens import DocumentTokens
+from shoal.training.lm.tokenizer import (
     TOKENIZER_FILE,
     FileTokenizer,
     Tokenizer,
     load_tokenizer,
     open_tokenizer,
 )
+from shoal.training.models.adapters import merged_parameters
+from shoal.training.models.build import build_model, load_model
+from shoal.training.models.files import as_trained, model_files
+from shoal.training.models.flat_model import FlatModel
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,21 +16,21 @@ from shoal.node.models.open_model import open_kind, open_model, own_base, own_se
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.telemetry.validation_text import describe_metrics
-from shoal.training.conversations import Conversation
-from shoal.training.data import batches, documents_of
-from shoal.training.documents import FileDocuments
-from shoal.training.encoding import DocumentEncoder
-from shoal.training.installed_tasks import blaming
-from shoal.training.kinds.examples import read_examples
-from shoal.training.kinds.kind_task import KindTask
-from shoal.training.kinds.kinds import KINDS
-from shoal.training.kinds.modules import module_of
-from shoal.training.model_config import KIND, is_by_programs, is_masked_lm
-from shoal.training.packing import Packed
+from shoal.training.data.conversations import Conversation
+from shoal.training.data.documents import FileDocuments
+from shoal.training.lm.corpus import batches, documents_of
+from shoal.training.lm.encoding import DocumentEncoder
+from shoal.training.lm.packing import Packed
+from shoal.training.models.config import KIND, is_by_programs, is_masked_lm
 from shoal.training.scores import Score
 from shoal.training.scoring import every_token, score_examples, score_task, score_tokens
-from shoal.training.task_name import TaskName
-from shoal.training.task_training import moved, open_task
+from shoal.training.tasks.dataset import read_examples
+from shoal.training.tasks.model import KindTask
+from shoal.training.tasks.modules import module_of
+from shoal.training.tasks.registry import KINDS
+from shoal.training.user.installed_tasks import task_errors
+from shoal.training.user.task_name import TaskName
+from shoal.training.user.task_workload import moved, open_task
 
 # The context of a language model that belongs to no node on this machine.
 SEQUENCE = 512
@@ -150,7 +150,7 @@ def _evaluate_user_task(
 ) -> Result:
     model = open_task(checkpoint, config, named or (train and train.task) or None)
     task = model.task
-    with blaming(type(task).__name__):
+    with task_errors(type(task).__name__):
         examples: Any = torch.utils.data.ConcatDataset(task.read(data))
     if not (count := len(examples)):
         raise UserError(f"{data} holds no examples for the task {type(task).__name__}")

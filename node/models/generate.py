@@ -13,9 +13,9 @@ from shoal.node.models.open_model import open_model
 from shoal.serving.errors import RequestError
 from shoal.serving.sampling import Sampling
 from shoal.serving.text_model import TextModel
-from shoal.training.chat_template import open_template
-from shoal.training.flat_model import FlatModel
-from shoal.training.tokenizer import Tokenizer
+from shoal.training.lm.chat_template import open_template
+from shoal.training.lm.tokenizer import Tokenizer
+from shoal.training.models.flat_model import FlatModel
 
 NEW_TOKENS = 200
 # Temperature if neither the caller nor the model sets one.

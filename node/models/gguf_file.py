@@ -37,10 +37,10 @@ from shoal.node.models.open_model import open_model
 from shoal.node.models.proofs import prove
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from shoal.node.verify.verify import Proof
-from shoal.training.adapters import merged_parameters
-from shoal.training.chat_template import open_template
-from shoal.training.flat_model import FlatModel
-from shoal.training.tokenizer import Tokenizer
+from shoal.training.lm.chat_template import open_template
+from shoal.training.lm.tokenizer import Tokenizer
+from shoal.training.models.adapters import merged_parameters
+from shoal.training.models.flat_model import FlatModel
 
 SAMPLES = (
     "Hello, world! It's 10:45, and we'll pay 1234567.89 €.",

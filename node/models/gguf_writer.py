@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from shoal.node.common.errors import UserError
 from shoal.node.models.model_files import TURNED
 from shoal.node.verify.verify import Proof
-from shoal.training.chat_template import PLAIN_TEMPLATE, TOKENIZER_CONFIG
-from shoal.training.tokenizer import TOKENIZER_FILE, Tokenizer
+from shoal.training.lm.chat_template import PLAIN_TEMPLATE, TOKENIZER_CONFIG
+from shoal.training.lm.tokenizer import TOKENIZER_FILE, Tokenizer
 
 if TYPE_CHECKING:
     from gguf import GGUFWriter

@@ -13,7 +13,7 @@ from shoal.serving.errors import RequestError
 from shoal.serving.generation_settings import GenerationSettings
 from shoal.serving.sampling import Sampling
 from shoal.serving.scheduler import ChatFormat
-from shoal.training.tokenizer import ByteTokenizer, Tokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer, Tokenizer
 
 # Ollama's names for the sampling settings that default to the model's own.
 PARAMETERS = {

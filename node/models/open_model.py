@@ -15,20 +15,20 @@ from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS, reading
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODEL_WEIGHTS
 from shoal.node.storage.genesis import parse_document
 from shoal.serving.generation_settings import GENERATION_CONFIG
-from shoal.training.adapters import adapted_model
 from shoal.training.compress import low_rank
-from shoal.training.flat_model import FlatModel
-from shoal.training.kinds.kind import Kind
-from shoal.training.kinds.kind_task import KindModel, KindTask
-from shoal.training.kinds.kinds import kind_of
-from shoal.training.kinds.modules import module_of
-from shoal.training.lora import Lora, require_base
-from shoal.training.model import build_model, load_model
-from shoal.training.model_config import KIND, is_by_programs
-from shoal.training.task_name import TaskName
-from shoal.training.task_training import open_task
-from shoal.training.tokenizer import Tokenizer, load_tokenizer
-from shoal.training.weights_file import read_weights
+from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
+from shoal.training.models.adapters import adapted_model
+from shoal.training.models.build import build_model, load_model
+from shoal.training.models.config import KIND, is_by_programs
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.lora import Lora, require_base
+from shoal.training.models.weights_file import read_weights
+from shoal.training.tasks.base import Kind
+from shoal.training.tasks.model import KindModel, KindTask
+from shoal.training.tasks.modules import module_of
+from shoal.training.tasks.registry import task_of
+from shoal.training.user.task_name import TaskName
+from shoal.training.user.task_workload import open_task
 
 
 def open_model(directory: Path, base: Path | None = None) -> tuple[FlatModel, Tokenizer]:
@@ -72,7 +72,7 @@ def open_kind(directory: Path, base: Path | None) -> tuple[Kind, Any]:
 
     base: as in `open_model`. Raises DamagedError or TrainingError.
     """
-    kind, lora = kind_of(read_configuration(directory), directory), _adapters_of(directory)
+    kind, lora = task_of(read_configuration(directory), directory), _adapters_of(directory)
     if lora is None:
         return kind, module_of(kind, directory, None).eval()
     model = KindModel(

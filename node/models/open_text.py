@@ -16,9 +16,9 @@ from shoal.node.models.llama_engine import EngineSettings, start_engine
 from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
 from shoal.node.verify.verify import Proof
-from shoal.training.chat_template import open_template
-from shoal.training.flat_model import FlatModel
-from shoal.training.tokenizer import Tokenizer
+from shoal.training.lm.chat_template import open_template
+from shoal.training.lm.tokenizer import Tokenizer
+from shoal.training.models.flat_model import FlatModel
 
 log = structlog.get_logger()
 

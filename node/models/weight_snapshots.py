@@ -2,7 +2,7 @@
 
 Between checkpoints these are not on disk otherwise: the node's own weights, the live anchor with
 all deltas received so far, and the mean of its weights (local_average.py) if it keeps one.
-training/weights_file.py reads them.
+training/models/weights_file.py reads them.
 """
 
 from collections.abc import Collection, Mapping

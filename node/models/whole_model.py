@@ -14,8 +14,8 @@ from shoal.node.models.open_model import open_kind, open_model
 from shoal.node.models.proofs import prove
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS
 from shoal.node.verify.verify import Proof
-from shoal.training.adapters import merged_parameters
-from shoal.training.model_config import KIND
+from shoal.training.models.adapters import merged_parameters
+from shoal.training.models.config import KIND
 
 
 def write_whole(

@@ -20,9 +20,9 @@ import structlog
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.settings.hub_splits import as_patterns, training_files
-from shoal.training.documents import FILES, OPTION_NAMES, FileDocuments
+from shoal.training.data.documents import FILES, OPTION_NAMES, FileDocuments
 from shoal.training.errors import TrainingError
-from shoal.training.lora import INDEX, SHARDS, WHOLE
+from shoal.training.models.lora import INDEX, SHARDS, WHOLE
 
 PREFIX = "hub:"
 # Weights, configuration and tokenizer, but no pickles or code. Some repositories also have copies

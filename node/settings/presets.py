@@ -24,7 +24,7 @@ from shoal.node.settings.node_settings import (
     setting_names,
 )
 from shoal.node.settings.toml_file import read_toml
-from shoal.training.privacy.privacy import CLEAR, MASKED
+from shoal.training.privacy.settings import CLEAR, MASKED
 
 SECURE_AGGREGATION = "secure_aggregation"
 OWN = Path(shoal.__file__).parent / "configs"

@@ -14,8 +14,8 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 EPOCHS = 2.5
 TEXT_TOKENS = 500_000
 EPOCHS_MAX = 24.0
-# In shuffled epochs (training/shuffled_epochs.py), a run has this many epochs, or as many more as
-# it takes to reach RUN_TOKENS, up to the maximum.
+# In shuffled epochs (training/lm/shuffled_epochs.py), a run has this many epochs, or as many more
+# as it takes to reach RUN_TOKENS, up to the maximum.
 SHUFFLED_EPOCHS, SHUFFLED_EPOCHS_MAX = 3.0, 16.0
 RUN_TOKENS = 120_000
 WARMUP_SHARE = 0.05
@@ -84,7 +84,8 @@ def seconds_to_checkpoint(length: int, token_s: float, *, learned: int, waited_s
 
 
 def schedule(mesh: MeshParameters, length: int) -> dict[str, float]:
-    """Return the schedule (training/local_steps.py) of a run of this length; 0 means no end."""
+    """Return the schedule (training/optim/local_steps.py) of a run of this length; 0 means no
+    end."""
     if not length:
         return {
             "learning_rate": mesh.learning_rate,

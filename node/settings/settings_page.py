@@ -16,8 +16,8 @@ from shoal.gossip.rule.mesh_parameters import FIXED, RANGES, MeshParameters
 from shoal.node.settings.node_settings import SECTIONS, Settings
 from shoal.node.settings.presets import SECURE_AGGREGATION
 from shoal.node.settings.toml_file import toml_value
-from shoal.training.privacy.privacy import CHOICES, Privacy
-from shoal.training.privacy.privacy import RANGES as PRIVACY_RANGES
+from shoal.training.privacy.settings import CHOICES, Privacy
+from shoal.training.privacy.settings import RANGES as PRIVACY_RANGES
 
 # Settings with an option of their own; --set section.key=value works for all.
 FLAGS: Mapping[str, tuple[str, str]] = {

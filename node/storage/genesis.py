@@ -30,10 +30,10 @@ from shoal.node.common.errors import DamagedError, PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
-from shoal.training.lora import Lora
-from shoal.training.model_config import KIND, is_by_epochs, is_by_programs, is_masked_lm
-from shoal.training.privacy.privacy import Privacy
-from shoal.training.task_name import TaskName
+from shoal.training.models.config import KIND, is_by_epochs, is_by_programs, is_masked_lm
+from shoal.training.models.lora import Lora
+from shoal.training.privacy.settings import Privacy
+from shoal.training.user.task_name import TaskName
 
 GENESIS_DOMAIN = b"SHOAL-GENESIS\x01"
 FORMAT = 2
@@ -101,7 +101,7 @@ class Genesis:
 
     @property
     def kind(self) -> str:
-        """The built-in task that the mesh trains (training/kinds), or "" if there is none."""
+        """The built-in task that the mesh trains (training/tasks), or "" if there is none."""
         return str(self.model_config.get(KIND, ""))
 
     @property

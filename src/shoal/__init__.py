@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     from shoal.node.membership.own_model import create_mesh, found_mesh
     from shoal.node.models.open_model import load
     from shoal.node.telemetry.run_summary import loss_table as losses
-    from shoal.training.lightning_callback import LightningCallback
-    from shoal.training.own_program import join_training
+    from shoal.training.client.arrays import join_training
+    from shoal.training.client.lightning_callback import LightningCallback
+    from shoal.training.client.trainer_callback import MeshCallback
     from shoal.training.task import Cursor, Task
-    from shoal.training.trainer_callback import MeshCallback
 
 __version__ = "0.1.0"
 __all__ = [
@@ -42,15 +42,15 @@ def __getattr__(name: str) -> Any:
 
         return create_mesh
     if name == "join_training":
-        from shoal.training.own_program import join_training
+        from shoal.training.client.arrays import join_training
 
         return join_training
     if name == "MeshCallback":
-        from shoal.training.trainer_callback import MeshCallback
+        from shoal.training.client.trainer_callback import MeshCallback
 
         return MeshCallback
     if name == "LightningCallback":
-        from shoal.training.lightning_callback import LightningCallback
+        from shoal.training.client.lightning_callback import LightningCallback
 
         return LightningCallback
     if name == "load":

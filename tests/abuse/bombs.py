@@ -43,8 +43,8 @@ from shoal.node.storage.genesis import parse_document
 from shoal.node.telemetry.status_client import STATUSES
 from shoal.node.verify.formats import parse_genesis
 from shoal.training.errors import TrainingError
-from shoal.training.flat_model import FlatModel
-from shoal.training.weights_file import read_weights
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.weights_file import read_weights
 from tests.gossip.builders import MESH, SCHEMA, epoch, hashed_delta, member
 
 MIB = 1 << 20

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.common_work import HELD_OUT_FILE, WORKERS, Recipe, prepare, read_marks, shard_name
-from shoal.training.builtin_text import named_documents
-from shoal.training.tokenizer import SEPARATOR
+from shoal.training.data.builtin_text import named_documents
+from shoal.training.lm.tokenizer import SEPARATOR
 
 
 @pytest.fixture(scope="module")

@@ -35,7 +35,7 @@ from benchmarks.federated.rows import Row, Workload
 from benchmarks.federated.table import table
 from benchmarks.federated.trainer import batches
 from testing.processes import SHOAL
-from tests.kinds.tiny import PHRASES, THINGS, pretrained
+from tests.training.tasks.tiny import PHRASES, THINGS, pretrained
 
 EXAMPLES = [Example(" ".join(words), words[2], words[2]) for words in PHRASES]
 

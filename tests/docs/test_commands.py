@@ -57,8 +57,8 @@ UNTYPED = {
     "docs/notebook.md": "its model needs a chat template; tests/node/models/test_notebook.py "
     "runs this page",
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "
-    "and tests/training/test_own_program.py have some",
-    "docs/tasks.md": "needs a pretrained encoder; tests/kinds types these commands",
+    "and tests/training/client/test_join_training.py have some",
+    "docs/tasks.md": "needs a pretrained encoder; tests/training/tasks types these commands",
     "docs/follow.md": "tests/integration/test_privacy.py types these commands",
 }
 PROGRAMS = re.compile(r"^\s*(\$ |shoal |make |docker |pip |python )", re.MULTILINE)

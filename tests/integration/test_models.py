@@ -20,10 +20,10 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.data import load
-from shoal.training.evaluate import held_out_loss
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import load_model
+from shoal.training.lm.corpus import load
+from shoal.training.lm.evaluation import held_out_loss
+from shoal.training.models.build import load_model
+from shoal.training.models.flat_model import FlatModel
 from testing.mesh import found_mesh
 from testing.processes import (
     Process,
@@ -33,8 +33,8 @@ from testing.processes import (
     run_node,
     wait_until,
 )
-from tests.kinds.tiny import COLOURS, examples, init
 from tests.training.base_models import adapters_of, write_base
+from tests.training.tasks.tiny import COLOURS, examples, init
 from tests.training.worker_process import TINY_MODEL
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("processes")]

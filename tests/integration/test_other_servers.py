@@ -10,8 +10,8 @@ import torch
 
 from benchmarks.other_servers import compare
 from shoal.node.membership.create_mesh import first_anchor
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
 from tests.node.certified import CertifiedMesh
 from tests.node.chat_model import MODEL, chat_files
 

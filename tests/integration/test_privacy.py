@@ -13,7 +13,7 @@ import pytest
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.telemetry.status_client import fetch_status
 from shoal.training.privacy.budget import Steps, epsilon_of, noise_for
-from shoal.training.privacy.privacy import Privacy, coarse
+from shoal.training.privacy.settings import Privacy, coarse
 from testing.forks.python import PYTHON
 from testing.mesh import QUICK, RunningNode, found_mesh, until
 from testing.processes import SLOW, run_node, status, wait_until

@@ -9,7 +9,7 @@ from typing import Any
 import openai
 import pytest
 
-from shoal.training.model_config import default_config
+from shoal.training.models.config import default_config
 from testing.mesh import found_mesh
 from testing.processes import command, run_node, wait_until
 

@@ -9,10 +9,10 @@ import pytest
 from shoal.node.commands.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
-from shoal.training.kinds.classifiers import TextClassifier
-from shoal.training.kinds.examples import read_examples
+from shoal.training.tasks.classification import TextClassifier
+from shoal.training.tasks.dataset import read_examples
 from testing.processes import command
-from tests.kinds.tiny import examples, init
+from tests.training.tasks.tiny import examples, init
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("processes")]
 

@@ -18,9 +18,9 @@ from shoal.node.models.llama_engine import EngineSettings
 from shoal.node.models.open_model import own_base
 from shoal.node.models.open_text import TextOpener
 from shoal.node.models.serve import Serving, bind, serve
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
 from tests.node.certified import CertifiedMesh
 from tests.serving.models import SMALL
 

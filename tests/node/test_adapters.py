@@ -21,9 +21,9 @@ from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.checkpoints import write_model
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.lora import Lora
-from shoal.training.model_config import default_config
-from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.models.config import default_config
+from shoal.training.models.lora import Lora
+from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
 from tests.node.certified import CertifiedMesh, refusal
 from tests.training.base_models import ADAPTERS, adapters_of, write_base
 from tests.training.worker_process import TINY_BERT, tiny_settings

@@ -19,7 +19,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.membership.create_mesh import create_mesh
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import anchor_to_bytes, load_genesis
-from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
 from tests.node.architectures import CAUSAL, MASKED, TINY
 
 TEXT = "hello world, a shoal of fish "

@@ -15,7 +15,7 @@ from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
 from testing.mesh import running, until
-from tests.kinds.tiny import examples, pretrained
+from tests.training.tasks.tiny import examples, pretrained
 
 SECURE = ("--set", "privacy.mode=none", "--set", "privacy.secure_aggregation=true")
 

@@ -20,7 +20,7 @@ from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.proto.mesh_pb2_grpc import MeshStub
-from shoal.training.tokenizer import TOKENIZER_FILE
+from shoal.training.lm.tokenizer import TOKENIZER_FILE
 from testing.mesh import TINY_MODEL, RunningNode, found_mesh, running, until
 from tests.node.membership.test_join import is_killed, join, joined
 from tests.training.base_models import write_base

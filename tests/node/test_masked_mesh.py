@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.privacy.privacy import Privacy
+from shoal.training.privacy.settings import Privacy
 from testing.mesh import RunningNode, found_mesh, running, until
 from tests.node.settings.test_mesh_parameters_story import joined
 

@@ -14,9 +14,9 @@ from shoal.node.models.average import average
 from shoal.node.models.export_local_average import own_model
 from shoal.node.models.generate import continue_text
 from shoal.node.models.local_average import OwnMean
-from shoal.training.adapters import adapted_model
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
+from shoal.training.models.adapters import adapted_model
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
 from tests.node.certified import CertifiedMesh
 from tests.node.chat_model import CHAT, MODEL, TEMPLATE, by_transformers, chat_files
 from tests.node.serving_fixtures import certify, loopback

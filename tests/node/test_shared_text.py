@@ -10,10 +10,10 @@ import pytest
 
 from shoal.node.daemon.shared_text import sharers
 from shoal.node.membership import membership
-from shoal.training.data import Corpus, load
-from shoal.training.encoding import FIRST
-from shoal.training.shared_text import part_of
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.corpus import Corpus, load
+from shoal.training.lm.encoding import FIRST
+from shoal.training.lm.shared_corpus import part_of
+from shoal.training.lm.tokenizer import ByteTokenizer
 from testing.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.settings.test_mesh_parameters_story import joined
 from tests.node.test_growth import leave

@@ -24,8 +24,8 @@ from shoal.node.models.generate import continue_text
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import Genesis, load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.installed_tasks import installed_task
-from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.user.installed_tasks import installed_task
+from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
 from testing.mesh import MadeUpTraining, RunningNode, running, until_rebuilt
 from tests.training.example_tasks import DIGITS, DIGITS_TASK, offer
 

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.serving.text import Detokenizer, StopStrings
-from shoal.training.tokenizer import ByteTokenizer, FileTokenizer, Tokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer, FileTokenizer, Tokenizer
 
 TEXT = "Ein Schwarm — 魚の群れ — needs no leader 🐟🐟, naïve as it looks. "
 

@@ -10,9 +10,9 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from shoal.serving.errors import RequestError
 from shoal.serving.prefix_cache import PrefixCache
 from shoal.serving.text_model import PREFILL_TOKENS, TextModel
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
 from tests.serving.models import SMALL, make_model, start, text_model, text_of
 
 LONG = "one fish two fish red fish blue fish " * 12

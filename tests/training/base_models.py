@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from shoal.training.flat_model import FlatModel
-from shoal.training.lora import Lora, base_files
-from shoal.training.model import build_model
-from shoal.training.tokenizer import ByteTokenizer
-from shoal.training.weights_file import write_weights
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.lora import Lora, base_files
+from shoal.training.models.weights_file import write_weights
 from tests.training.worker_process import TINY_MODEL
 
 ADAPTERS = {"rank": 2, "alpha": 4, "target_modules": ["q_proj", "v_proj"]}

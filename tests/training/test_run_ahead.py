@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model, outline
-from shoal.training.packing import Packed
+from shoal.training.lm.packing import Packed
+from shoal.training.models.build import build_model, outline
+from shoal.training.models.flat_model import FlatModel
 from tests.training.worker_process import TINY_MODEL
 
 META = torch.device("meta")
@@ -34,7 +34,7 @@ class NoWaiting(TorchDispatchMode):
 @pytest.mark.parametrize("packed", [False, True])
 @pytest.mark.parametrize("in_parts", [False, True])
 def test_a_step_waits_for_nothing(packed, in_parts, monkeypatch):
-    monkeypatch.setattr("shoal.training.output_loss.AT_ONCE", 1)
+    monkeypatch.setattr("shoal.training.lm.output_loss.AT_ONCE", 1)
     model = FlatModel(outline(TINY_MODEL), META)
     # Found out once, from values.
     model.separates = model.ends_with_output = True

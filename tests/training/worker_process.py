@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
 from testing.forks.python import PYTHON
 
 SLOTS = 4

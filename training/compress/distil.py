@@ -15,10 +15,10 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from shoal.training.data import Corpus
-from shoal.training.flat_model import FlatModel
-from shoal.training.local_steps import LocalTrainer, Schedule
-from shoal.training.packing import Packed
+from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.packing import Packed
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
 
 # The learning rate at this hidden size; twice the width gets a quarter of the rate.
 LEARNING_RATE, WIDTH = 1e-3, 128

@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
-from shoal.training.flat_model import FlatModel
-from shoal.training.optimiser import hidden_matrices
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.optimiser import hidden_matrices
 
 
 def hidden_layers(module: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Linear]]:

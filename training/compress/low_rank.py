@@ -20,8 +20,8 @@ import torch
 
 from shoal.training.compress.layers import hidden_layers, input_moments
 from shoal.training.errors import TrainingError
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
 
 # The model_type of such a configuration, and the key that holds the original type and the ranks.
 TYPE, KEY = "shoal_low_rank", "low_rank"

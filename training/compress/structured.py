@@ -18,7 +18,7 @@ import torch
 
 from shoal.training.compress.layers import input_moments
 from shoal.training.errors import TrainingError
-from shoal.training.flat_model import FlatModel
+from shoal.training.models.flat_model import FlatModel
 
 # The Transformers model types with Llama's architecture.
 TYPES = ("llama", "mistral", "qwen2", "qwen3")

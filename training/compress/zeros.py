@@ -12,7 +12,7 @@ import torch
 from torch.nn.utils import prune
 
 from shoal.training.compress.layers import hidden_layers, input_moments
-from shoal.training.flat_model import FlatModel
+from shoal.training.models.flat_model import FlatModel
 
 # Its functions have no type annotations.
 torch_prune: Any = prune

@@ -10,7 +10,7 @@ from functools import cache
 from typing import Any, NamedTuple, Self
 
 from shoal.training.errors import TrainingError
-from shoal.training.privacy.privacy import Privacy, coarse
+from shoal.training.privacy.settings import Privacy, coarse
 
 # Discretisation intervals of the privacy loss distribution. Wider ones are faster; these overstate
 # epsilon by less than 1%.

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.budget import noise_for, require_records
-from shoal.training.privacy.privacy import Privacy, coarse
+from shoal.training.privacy.settings import Privacy, coarse
 
 # The number of steps for a member with up to RECORDS records. Above that it grows with the square
 # root of the record count.

@@ -8,13 +8,13 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import torch
 
-from shoal.training.data import Source
-from shoal.training.flat_model import FlatModel
-from shoal.training.local_steps import LocalTrainer, Schedule
+from shoal.training.lm.corpus import Source
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
 from shoal.training.privacy.budget import Budget, Spent, Steps
-from shoal.training.privacy.privacy import Privacy
 from shoal.training.privacy.record_gradients import record_gradients
-from shoal.training.privacy.secret_numbers import SecretNumbers
+from shoal.training.privacy.secure_random import SecureRandom
+from shoal.training.privacy.settings import Privacy
 
 # The final fraction of the steps, over which the learning rate decays to zero.
 DECAY_SHARE = 0.5
@@ -57,7 +57,7 @@ class PrivateTrainer(LocalTrainer):
         )
         self.optimiser.shorten_momentum(max(2, MOMENTUM_SHARE * privacy.steps))
         self._privacy = privacy
-        self._numbers = SecretNumbers()
+        self._numbers = SecureRandom()
         self._gradients = record_gradients(
             model, corpus, privacy.clip, sequence=sequence, at_once=at_once
         )

@@ -17,16 +17,16 @@ import torch
 from torch.func import functional_call, grad_and_value, vmap
 from torch.nn import functional
 
-from shoal.training.data import Corpus, Source
+from shoal.training.data.examples import Example
 from shoal.training.errors import TrainingError
-from shoal.training.flat_model import FlatModel
-from shoal.training.kinds.kind import Tensors
-from shoal.training.kinds.kind_task import KindModel
-from shoal.training.kinds.tables import Pair
-from shoal.training.masking import NOT_ASKED
+from shoal.training.lm.corpus import Corpus, Source
+from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.models.flat_model import FlatModel
 from shoal.training.privacy.records import Numbers, Records, Rows, by_record
-from shoal.training.privacy.secret_numbers import SecretNumbers
-from shoal.training.task_training import moved
+from shoal.training.privacy.secure_random import SecureRandom
+from shoal.training.tasks.base import Tensors
+from shoal.training.tasks.model import KindModel
+from shoal.training.user.task_workload import moved
 
 # Limits on the records that are computed together: gradient memory and tokens.
 GRADIENT_BYTES = 96 << 20
@@ -46,7 +46,7 @@ class RecordGradients(ABC):
         fitting = GRADIENT_BYTES // (4 * len(model.gradient))
         self.at_once = at_once or max(1, min(usual, fitting))
         self._model, self._clip = model, clip
-        self._numbers = SecretNumbers()
+        self._numbers = SecureRandom()
         trained = {id(each) for each in model.trained()}
         self._parameters = {
             name: each for name, each in model.module.named_parameters() if id(each) in trained
@@ -117,7 +117,7 @@ class TextGradients(RecordGradients):
 
     def group(self, rows: Rows) -> Tensors:
         """Build a group from rows. The output layer runs only at positions that have a label."""
-        is_idle = rows.asked == NOT_ASKED
+        is_idle = rows.asked == IGNORE_INDEX
         where = is_idle.argsort(dim=1, stable=True)[:, : max(1, int((~is_idle).sum(1).max()))]
         group = {"shown": rows.shown, "where": where, "asked": rows.asked.gather(1, where)}
         if self._remembered is not None:
@@ -134,16 +134,16 @@ class TextGradients(RecordGradients):
         if not model.picks_logits:
             logits = logits[record["where"]]
         total = functional.cross_entropy(
-            logits.float(), asked, ignore_index=NOT_ASKED, reduction="sum"
+            logits.float(), asked, ignore_index=IGNORE_INDEX, reduction="sum"
         )
-        return total / (asked != NOT_ASKED).sum().clamp(min=1)
+        return total / (asked != IGNORE_INDEX).sum().clamp(min=1)
 
 
 class ExampleGradients(RecordGradients):
     """For a classifier: the loss of a record is that of one of its examples, chosen at random."""
 
     def __init__(
-        self, model: KindModel, examples: Sequence[Pair], clip: float, at_once: int
+        self, model: KindModel, examples: Sequence[Example], clip: float, at_once: int
     ) -> None:
         super().__init__(model, clip, at_once, model.task.kind.batch)
         self._task, self._records = model.task, by_record(examples)
@@ -152,7 +152,7 @@ class ExampleGradients(RecordGradients):
     def groups(self, records: Numbers) -> Iterator[Tensors]:
         # Texts of equal length need no attention mask, which Transformers inspects in ways that
         # vmap does not support.
-        by_length = defaultdict[int, list[Pair]](list)
+        by_length = defaultdict[int, list[Example]](list)
         for record, chance in zip(records, self._numbers.uniform(len(records)), strict=True):
             example = self._records[record][int(chance * len(self._records[record]))]
             by_length[self._length(example)].append(example)
@@ -164,10 +164,10 @@ class ExampleGradients(RecordGradients):
                 states = self._lower.states(given, moved(group, self._model.device))
                 yield group if states is None else group | {STATES: states}
 
-    def _length(self, example: Pair) -> int:
-        if not isinstance(example.given, str):
+    def _length(self, example: Example) -> int:
+        if not isinstance(example.inputs, str):
             return 0
-        return int(self._task.kind.tokenized([example.given])["input_ids"].numel())
+        return int(self._task.kind.tokenized([example.inputs])["input_ids"].numel())
 
     def _loss(self, values: Tensors, record: Tensors) -> torch.Tensor:
         tensors = {name: each[None] for name, each in record.items()}
@@ -186,4 +186,4 @@ def record_gradients(
     if isinstance(source, Corpus):
         return TextGradients(model, source, clip, sequence, at_once)
     assert isinstance(model, KindModel), "other tasks have no records"
-    return ExampleGradients(model, cast(Sequence[Pair], source.train), clip, at_once)
+    return ExampleGradients(model, cast(Sequence[Example], source.train), clip, at_once)

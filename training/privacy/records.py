@@ -13,12 +13,12 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from shoal.training.data import Corpus
-from shoal.training.encoding import FIRST, LEARNED
+from shoal.training.data.examples import Example
 from shoal.training.errors import TrainingError
-from shoal.training.kinds.tables import Pair
-from shoal.training.masking import NOT_ASKED
-from shoal.training.privacy.secret_numbers import SecretNumbers
+from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.encoding import FIRST, LEARNED
+from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.privacy.secure_random import SecureRandom
 
 Numbers = npt.NDArray[np.int64]
 
@@ -27,7 +27,7 @@ class Rows(NamedTuple):
     """One sequence per record. All tensors are int64 [n, length]."""
 
     shown: torch.Tensor
-    # The next token, or NOT_ASKED where it is excluded from the loss.
+    # The next token, or IGNORE_INDEX where it is excluded from the loss.
     asked: torch.Tensor
     # The positions of the input tokens in the corpus.
     places: torch.Tensor
@@ -36,7 +36,7 @@ class Rows(NamedTuple):
 class Records:
     """The records of a corpus that was read with record boundaries."""
 
-    def __init__(self, corpus: Corpus, numbers: SecretNumbers) -> None:
+    def __init__(self, corpus: Corpus, numbers: SecureRandom) -> None:
         """Raises TrainingError if the corpus has no record boundaries."""
         if corpus.marks is None or corpus.owners is None:
             raise TrainingError(
@@ -103,13 +103,13 @@ class Records:
         places[is_own] = np.concatenate(parts)
         tokens = self._tokens[places].astype(np.int64)
         # The first token of a document is not predicted from the previous document.
-        asked = np.where(is_own & (self._marks[places] == LEARNED), tokens, NOT_ASKED)
+        asked = np.where(is_own & (self._marks[places] == LEARNED), tokens, IGNORE_INDEX)
         return Rows(*map(torch.from_numpy, (tokens[:, :-1], asked[:, 1:], places[:, :-1])))
 
 
-def by_record(examples: Iterable[Pair]) -> list[list[Pair]]:
+def by_record(examples: Iterable[Example]) -> list[list[Example]]:
     """Group examples by record. An example without a record ID is a record by itself."""
-    found = defaultdict[str | int, list[Pair]](list)
+    found = defaultdict[str | int, list[Example]](list)
     for number, each in enumerate(examples):
         found[each.record or number].append(each)
     return [*found.values()]

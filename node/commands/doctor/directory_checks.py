@@ -23,8 +23,8 @@ from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.key_backup import KEY_NAME, backup_warnings
 from shoal.node.settings.hub import local_data
-from shoal.training.conversations import size_of
-from shoal.training.documents import FileDocuments
+from shoal.training.data.conversations import size_of
+from shoal.training.data.documents import FileDocuments
 from shoal.training.errors import TrainingError
 
 # Read at most this much text, for at most TEXT_S_MAX seconds.

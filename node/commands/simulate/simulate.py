@@ -1,10 +1,10 @@
 """Many peers in one process, in virtual time: the simulation behind `shoal simulate`.
 
 Strategies, codec, anchor, mixing weights and aggregation parameters are the real ones, with one
-state per peer. Only training is batched over all peers (training/stacked.py), and only the network
-is simulated (delivery.py). A round lasts as long as a peer of normal speed needs for its local
-steps. In delta-log no peer waits, and a straggler runs shorter rounds, as a real node would
-(gossip/weighting/pace.py); in all other strategies every peer waits for it.
+state per peer. Only training is batched over all peers (node/commands/simulate/stacked_models.py),
+and only the network is simulated (delivery.py). A round lasts as long as a peer of normal speed
+needs for its local steps. In delta-log no peer waits, and a straggler runs shorter rounds, as a
+real node would (gossip/weighting/pace.py); in all other strategies every peer waits for it.
 
 In delta-log all peers that hold the same deltas share one anchor. Peers that only mix with
 neighbours continue from one agreed model after each epoch. Every cut checks that all roots are
@@ -34,14 +34,7 @@ from shoal.node.commands.simulate.plan import (
     SimulationPlan,
     make_strategy,
 )
-from shoal.node.commands.simulate.strategies.attacks import ATTACKS, Sight, dissensus
-from shoal.node.commands.simulate.strategies.delta_log import DeltaLog
-from shoal.node.commands.simulate.strategies.mixing import Row, mixing_rows, pair_row
-from shoal.node.commands.simulate.strategies.strategy import AnyStrategy, Reach, Work
-from shoal.training.builtin_text import SHARDS_MAX
-from shoal.training.data import load
-from shoal.training.local_steps import Schedule
-from shoal.training.stacked import (
+from shoal.node.commands.simulate.stacked_models import (
     CONTEXT,
     StackedAdamW,
     StackedModel,
@@ -51,7 +44,14 @@ from shoal.training.stacked import (
     evaluate,
     train,
 )
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.node.commands.simulate.strategies.attacks import ATTACKS, Sight, dissensus
+from shoal.node.commands.simulate.strategies.delta_log import DeltaLog
+from shoal.node.commands.simulate.strategies.mixing import Row, mixing_rows, pair_row
+from shoal.node.commands.simulate.strategies.strategy import AnyStrategy, Reach, Work
+from shoal.training.data.builtin_text import SHARDS_MAX
+from shoal.training.lm.corpus import load
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.optim.local_steps import Schedule
 
 EVALUATED_WINDOWS = 256
 # The number of peers whose own models are evaluated, in addition to the mean of all models.

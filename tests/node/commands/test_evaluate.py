@@ -7,8 +7,8 @@ import torch
 import transformers
 
 from shoal.node.commands.main import main
-from tests.kinds.test_kinds import METRICS, SORT, USUAL, Member
-from tests.kinds.tiny import PHRASES, WORDS, examples, pretrained
+from tests.training.tasks.test_builtin_tasks import METRICS, SORT, USUAL, Member
+from tests.training.tasks.tiny import PHRASES, WORDS, examples, pretrained
 
 
 def evaluated(capsys, checkpoint, data, *options):

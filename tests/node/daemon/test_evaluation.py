@@ -15,8 +15,8 @@ from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round import RoundFacts
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS, write_model
+from shoal.training.models.weights_file import read_checkpoint
 from shoal.training.scores import Score
-from shoal.training.weights_file import read_checkpoint
 
 SIZE = 5
 SCHEMA = ModelSchema((TensorSchema("weight", (SIZE,), 10),))

@@ -12,7 +12,7 @@ from shoal.node.daemon.member_scores import MemberScores, ScoreKey
 from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
 from shoal.node.daemon.model_card import CARD
 from shoal.node.telemetry.status_client import STATUSES, StatusReply
-from shoal.training.privacy.privacy import Privacy
+from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import LabelCounts, Score
 from testing.mesh import found_mesh, running, until
 

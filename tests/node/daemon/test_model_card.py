@@ -8,8 +8,8 @@ from markdown_it import MarkdownIt
 
 from shoal.node.daemon.model_card import model_card
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.model_config import KIND
-from shoal.training.privacy.privacy import Privacy
+from shoal.training.models.config import KIND
+from shoal.training.privacy.settings import Privacy
 from testing.mesh import found_mesh
 from tests.node.fake_node import example_reply, example_validation
 

@@ -23,9 +23,9 @@ from shoal.node.membership.whom_to_ask import invited_to
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.lora import Lora
-from shoal.training.model_config import default_config
-from shoal.training.privacy.privacy import Privacy
+from shoal.training.models.config import default_config
+from shoal.training.models.lora import Lora
+from shoal.training.privacy.settings import Privacy
 from tests.node.inviting import invitation_of_nobody
 
 

@@ -10,7 +10,7 @@ import shoal
 from shoal.node.membership.create_mesh import Start
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.own_module import shared_tensors
+from shoal.training.client.modules import shared_tensors
 from tests.training.base_models import write_base
 from tests.training.worker_process import TINY_MODEL
 

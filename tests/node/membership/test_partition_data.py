@@ -9,11 +9,11 @@ from shoal.node.common.errors import UserError
 from shoal.node.membership.create_mesh import node_sources
 from shoal.node.membership.partition_data import partitioned
 from shoal.node.settings.node_settings import load_settings
-from shoal.training.documents import FileDocuments
-from shoal.training.kinds.classifiers import ImageClassifier, TextClassifier
-from shoal.training.kinds.tables import Pairs
-from shoal.training.kinds.tagger import Tagger
-from tests.kinds.tiny import COLOURS, PHRASES, examples, init
+from shoal.training.data.documents import FileDocuments
+from shoal.training.data.examples import ExampleReader
+from shoal.training.tasks.classification import ImageClassifier, TextClassifier
+from shoal.training.tasks.token_classification import TokenClassifier
+from tests.training.tasks.tiny import COLOURS, PHRASES, examples, init
 
 
 def split(place, data, scheme, nodes=3):
@@ -22,7 +22,7 @@ def split(place, data, scheme, nodes=3):
 
 
 def pairs(source, kind):
-    return [(each.given, each.wanted) for each in Pairs(str(source), kind.columns)]
+    return [(each.given, each.wanted) for each in ExampleReader(str(source), kind.columns)]
 
 
 def test_init_gives_each_node_its_labels_and_says_so(tmp_path, capsys):
@@ -52,7 +52,9 @@ def test_the_rows_of_a_record_stay_together(tmp_path):
     rows = [f"note {n},{n % 2},{n % 7}" for n in range(70)]
     (table := tmp_path / "rows.csv").write_text("\n".join(["text,label,patient", *rows]))
     sources = split(tmp_path, f"{table}?record=patient", "iid")
-    records = [{pair.record for pair in Pairs(each, TextClassifier.columns)} for each in sources]
+    records = [
+        {pair.record for pair in ExampleReader(each, TextClassifier.columns)} for each in sources
+    ]
     assert sorted(map(len, records)) == [2, 2, 3]
 
 
@@ -72,7 +74,7 @@ def test_conll_sentences_are_split_by_their_first_entity(tmp_path):
     sentences = [f"take O\n{thing} B-{colour}\n" for _, colour, thing in PHRASES]
     (data := tmp_path / "train.conll").write_text("\n".join(sentences))
     for source in split(tmp_path, data, "label"):
-        assert len({tuple(tags) for _, tags in pairs(source, Tagger)}) == 1
+        assert len({tuple(tags) for _, tags in pairs(source, TokenClassifier)}) == 1
 
 
 def test_conversations_stay_whole(tmp_path):

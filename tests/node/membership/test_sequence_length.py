@@ -6,7 +6,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.membership import training_memory
 from shoal.node.membership.sequence_length import LONGEST, USUAL, fitting_sequence
 from shoal.node.membership.training_memory import fit_sequence
-from shoal.training.summary import Summary
+from shoal.training.lm.summary import Summary
 
 
 def chats(*lengths: int) -> Summary:

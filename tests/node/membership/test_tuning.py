@@ -11,10 +11,10 @@ from shoal.node.membership.create_node import usual_tuning
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.run_length import run_tokens
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.model_config import is_by_epochs
+from shoal.training.models.config import is_by_epochs
 from tests.node.membership.test_create_node import make
 from tests.training.base_models import write_base
-from tests.training.test_step_memory import EIGHT_BILLION
+from tests.training.lm.test_step_memory import EIGHT_BILLION
 from tests.training.worker_process import TINY_BERT, TINY_MODEL
 
 

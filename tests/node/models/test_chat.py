@@ -15,8 +15,8 @@ from shoal.serving.generation_settings import GenerationSettings
 from shoal.serving.sampling import Sampling
 from shoal.serving.scheduler import ChatFormat, Scheduler, Served, ServerContext
 from shoal.serving.text_format import Piece, TextFormat
-from shoal.training.chat_template import plain_chat
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.chat_template import plain_chat
+from shoal.training.lm.tokenizer import ByteTokenizer
 from tests.node.chat_model import MODEL, chat_files
 from tests.node.serving_fixtures import certify
 

@@ -17,11 +17,11 @@ from shoal.node.membership.create_mesh import first_anchor
 from shoal.node.models.compress import own_text
 from shoal.node.models.compress_parent import open_parent
 from shoal.node.models.open_model import open_model
-from shoal.training.adapters import adapted_model
-from shoal.training.flat_model import FlatModel
-from shoal.training.model_config import default_config
-from shoal.training.tokenizer import ByteTokenizer
-from shoal.training.weights_file import write_weights
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.adapters import adapted_model
+from shoal.training.models.config import default_config
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.weights_file import write_weights
 from tests.node.certified import CertifiedMesh
 from tests.node.serving_fixtures import certify
 from tests.training.base_models import adapters_of, write_base

@@ -17,11 +17,11 @@ from shoal.node.models import gguf_file
 from shoal.node.models.gguf_writer import PRECISIONS
 from shoal.node.models.open_model import open_model
 from shoal.node.models.proofs import prove
-from shoal.training.adapters import adapted_model
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
-from shoal.training.model_config import default_config
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.adapters import adapted_model
+from shoal.training.models.build import build_model
+from shoal.training.models.config import default_config
+from shoal.training.models.flat_model import FlatModel
 from tests.node.certified import CertifiedMesh
 from tests.node.serving_fixtures import certify
 from tests.serving.models import SMALL

@@ -9,9 +9,9 @@ import pytest
 from shoal.node.models.checkpoint_watcher import chat_format
 from shoal.node.models.modelfile import NO_TEMPLATE, write_modelfile
 from shoal.serving.generation_settings import GenerationSettings, Rules
-from shoal.training.chat_template import PLAIN_TEMPLATE, plain_chat
-from shoal.training.sandboxed_template import sandboxed_template
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.chat_template import PLAIN_TEMPLATE, plain_chat
+from shoal.training.lm.sandboxed_template import sandboxed_template
+from shoal.training.lm.tokenizer import ByteTokenizer
 
 BEGIN = "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 CHATML = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"

@@ -9,7 +9,7 @@ import openai
 import pytest
 
 from shoal.node.models.llama_engine import EngineSettings
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer
 from tests.node.serving_fixtures import certify, loopback
 from tests.serving.models import SMALL
 

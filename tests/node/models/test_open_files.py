@@ -17,9 +17,9 @@ from shoal.node.models.open_files import FileOpener
 from shoal.node.models.proofs import prove
 from shoal.serving.errors import RequestError
 from shoal.serving.sampling import Sampling
-from shoal.training.adapters import adapted_model
-from shoal.training.flat_model import FlatModel
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.adapters import adapted_model
+from shoal.training.models.flat_model import FlatModel
 from tests.node.certified import CertifiedMesh
 from tests.node.chat_model import CHAT, MODEL, chat_files
 from tests.node.serving_fixtures import certify

@@ -19,7 +19,7 @@ from shoal.node.models.generate import continue_text
 from shoal.node.models.open_model import open_model
 from shoal.node.models.serve import bind
 from shoal.serving import scheduler
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer
 from testing.forks.python import PYTHON
 from tests.node.serving_fixtures import certify, loopback
 

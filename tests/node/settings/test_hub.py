@@ -18,7 +18,7 @@ from shoal.node.membership.create_node import make_mesh
 from shoal.node.settings.hub import local_data, local_model
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.documents import FileDocuments
+from shoal.training.data.documents import FileDocuments
 from tests.training.base_models import write_base
 
 REVISION = "0123456789abcdef0123456789abcdef01234567"

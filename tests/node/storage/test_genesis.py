@@ -14,8 +14,8 @@ from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.genesis import load_genesis, make_document, parse_document
 from shoal.node.verify.formats import OURS, Refused, parse_genesis
 from shoal.training.errors import TrainingError
-from shoal.training.lora import Lora
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.lora import Lora
 from testing.mesh import found_mesh
 
 

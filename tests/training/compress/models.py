@@ -5,8 +5,8 @@ from typing import Any
 
 import torch
 
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
 
 CONFIG: Mapping[str, Any] = {
     "model_type": "llama",

@@ -9,9 +9,9 @@ import torch
 from shoal.training.compress import zeros
 from shoal.training.compress.distil import Distilled, Told, distil, divergence
 from shoal.training.compress.layers import hidden_layers
-from shoal.training.data import Corpus
-from shoal.training.flat_model import FlatModel
-from shoal.training.packing import Packed
+from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.packing import Packed
+from shoal.training.models.flat_model import FlatModel
 from tests.training.compress.models import make, texts
 
 TOKENS = np.random.default_rng(4).integers(0, 256, 4000).astype(np.uint8)

@@ -7,7 +7,7 @@ from transformers import AutoConfig
 from shoal.training.compress import low_rank
 from shoal.training.compress.layers import hidden_layers
 from shoal.training.errors import TrainingError
-from shoal.training.flat_model import FlatModel
+from shoal.training.models.flat_model import FlatModel
 from tests.training.compress.models import CONFIG, logits, make, texts
 
 

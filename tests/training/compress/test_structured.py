@@ -5,8 +5,8 @@ import torch
 
 from shoal.training.compress.structured import Sizes, fitting, prune
 from shoal.training.errors import TrainingError
-from shoal.training.flat_model import FlatModel
-from shoal.training.model import build_model
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
 from tests.training.compress.models import CONFIG, logits, make, texts
 
 

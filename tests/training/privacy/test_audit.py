@@ -11,18 +11,18 @@ from shoal.node.commands.main import main
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.data import load
-from shoal.training.flat_model import FlatModel
-from shoal.training.local_steps import LocalTrainer, Schedule
-from shoal.training.lower_layers import LowerLayers
-from shoal.training.model import build_model
+from shoal.training.lm.corpus import load
+from shoal.training.lm.corpus_activations import remembering
+from shoal.training.lm.lower_layers import LowerLayers
+from shoal.training.lm.tokenizer import load_tokenizer
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
 from shoal.training.privacy.budget import noise_for
-from shoal.training.privacy.privacy import Privacy, coarse
 from shoal.training.privacy.private_steps import PrivateTrainer
-from shoal.training.privacy.secret_numbers import SecretNumbers
-from shoal.training.remembered_text import remembering
-from shoal.training.session import SessionConfig, fresh_model, read_material
-from shoal.training.tokenizer import load_tokenizer
+from shoal.training.privacy.secure_random import SecureRandom
+from shoal.training.privacy.settings import Privacy, coarse
+from shoal.training.worker.session import SessionConfig, fresh_model, read_material
 from testing.canaries import GENTLE, SEQUENCE, learned, plant, write_base, write_model
 from testing.one_run_audit import DOUBT, audit, chance, least_epsilon
 
@@ -81,8 +81,8 @@ def test_the_budget_holds_where_nothing_hides_a_record_but_its_noise() -> None:
     assert min(exposures(noise / 5)) > privacy.epsilon
 
 
-class Seeded(SecretNumbers):
-    """Numbers as SecretNumbers has them, that repeat."""
+class Seeded(SecureRandom):
+    """Numbers as SecureRandom has them, that repeat."""
 
     def __init__(self, seed: int) -> None:
         self._numbers = np.random.default_rng(seed)

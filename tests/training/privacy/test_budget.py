@@ -4,7 +4,7 @@ import pytest
 
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.budget import Budget, Steps, epsilon_of, noise_for
-from shoal.training.privacy.privacy import Privacy, coarse
+from shoal.training.privacy.settings import Privacy, coarse
 
 # Rate, noise, steps, and the epsilon at delta 1e-6 that a finer computation gives.
 REFERENCE = [

@@ -4,7 +4,7 @@ import pytest
 
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.plan import plan_spending
-from shoal.training.privacy.privacy import Privacy
+from shoal.training.privacy.settings import Privacy
 
 
 def plan(*counts, record_s=1.0, **said):

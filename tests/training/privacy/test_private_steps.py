@@ -6,15 +6,15 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.training.data import load
-from shoal.training.flat_model import FlatModel
-from shoal.training.local_steps import Schedule
-from shoal.training.masking import NOT_ASKED
-from shoal.training.model import build_model
-from shoal.training.privacy.privacy import Privacy
+from shoal.training.lm.corpus import load
+from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.tokenizer import ByteTokenizer
+from shoal.training.models.build import build_model
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.local_steps import Schedule
 from shoal.training.privacy.private_steps import PrivateTrainer
-from shoal.training.privacy.secret_numbers import SecretNumbers
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.privacy.secure_random import SecureRandom
+from shoal.training.privacy.settings import Privacy
 from testing.mesh import TINY_MODEL
 
 CLIP = 0.25
@@ -49,7 +49,9 @@ def one_by_one(trainer):
     records = trainer._gradients.records
     for rows in records.rows(np.arange(len(records)), 40, at_once=1):
         logits = trainer._model.module(input_ids=rows.shown).logits[0]
-        torch.nn.functional.cross_entropy(logits, rows.asked[0], ignore_index=NOT_ASKED).backward()
+        torch.nn.functional.cross_entropy(
+            logits, rows.asked[0], ignore_index=IGNORE_INDEX
+        ).backward()
         own = trainer._model.gradient
         total += own * min(1.0, CLIP / float(own.norm()))
         own.zero_()
@@ -119,7 +121,7 @@ def test_a_record_whose_gradient_is_not_finite_does_not_count(trainer) -> None:
 
 def test_the_output_layer_works_for_answers_alone(trainer) -> None:
     rows = trainer._gradients.records.rows(np.arange(6), 40, at_once=6)[0]
-    rows.asked[:, :-5] = NOT_ASKED
+    rows.asked[:, :-5] = IGNORE_INDEX
     gradients, lengths = [], []
     head = trainer._model.module.get_output_embeddings()
     head.register_forward_hook(lambda _, given, logits: lengths.append(logits.shape[1]))
@@ -134,14 +136,14 @@ def test_the_output_layer_works_for_answers_alone(trainer) -> None:
 
 
 def test_numbers_are_normal_and_never_the_same() -> None:
-    numbers = SecretNumbers()
+    numbers = SecureRandom()
     found = numbers.normal(400_001).astype(np.float64)
     moments = [float((found**power).mean()) for power in (1, 2, 3, 4)]
     assert moments == pytest.approx([0, 1, 0, 3], abs=0.05)
     assert abs(np.corrcoef(found[:-1], found[1:])[0, 1]) < 0.01
     half = len(found) // 2
     assert abs(np.corrcoef(found[:half], found[half : 2 * half])[0, 1]) < 0.01
-    assert not np.array_equal(found[:9], SecretNumbers().normal(9))
+    assert not np.array_equal(found[:9], SecureRandom().normal(9))
     uniform = numbers.uniform(100_000)
     assert uniform.min() >= 0 and uniform.max() < 1
     assert uniform.mean() == pytest.approx(0.5, abs=0.01)

@@ -9,14 +9,14 @@ from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.models.open_model import open_kind
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.lower_layers import LowerLayers
+from shoal.training.lm.corpus_activations import remembering
+from shoal.training.lm.lower_layers import LowerLayers
 from shoal.training.privacy.record_gradients import STATES, record_gradients
 from shoal.training.privacy.records import by_record
-from shoal.training.remembered_text import remembering
-from shoal.training.session import SessionConfig, fresh_model, read_material
-from tests.kinds.test_kinds import SEE, SORT, TAG, Member
-from tests.kinds.tiny import COLOURS, examples, init
+from shoal.training.worker.session import SessionConfig, fresh_model, read_material
 from tests.training.base_models import TINY_MODEL, write_base
+from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, Member
+from tests.training.tasks.tiny import COLOURS, examples, init
 
 CLIP = 0.01
 PRIVATE = ("--set", "privacy.lot=8", "--set", "privacy.steps=6")

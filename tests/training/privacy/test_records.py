@@ -5,12 +5,12 @@ import json
 import numpy as np
 import pytest
 
-from shoal.training.data import load
 from shoal.training.errors import TrainingError
-from shoal.training.masking import NOT_ASKED
+from shoal.training.lm.corpus import load
+from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.privacy.records import Records
-from shoal.training.privacy.secret_numbers import SecretNumbers
-from shoal.training.tokenizer import ByteTokenizer
+from shoal.training.privacy.secure_random import SecureRandom
 
 PATIENTS, VISITS = 300, 3
 
@@ -29,7 +29,7 @@ def source(place, option="?record=patient"):
 
 def read(source, **more):
     corpus = load(source, ByteTokenizer(), by_record=True, **more)
-    return corpus, Records(corpus, SecretNumbers())
+    return corpus, Records(corpus, SecureRandom())
 
 
 def texts(rows):
@@ -78,7 +78,7 @@ def test_each_record_is_drawn_with_the_same_probability(tmp_path) -> None:
 
     taken = np.zeros((draws, len(records)), bool)
     for row in taken:
-        row[SecretNumbers().draw(len(records), rate)] = True
+        row[SecureRandom().draw(len(records), rate)] = True
 
     deviation = (rate * (1 - rate) / draws) ** 0.5
     assert np.abs(taken.mean(0) - rate).max() < 5 * deviation
@@ -100,7 +100,7 @@ def test_long_records_give_a_random_part_and_what_is_not_learned_is_not_asked(tm
 
     assert group.shown.shape == group.asked.shape == (40, 100)
     assert len({bytes(row.tolist()) for row in group.shown}) > 10
-    asked = group.asked[group.asked != NOT_ASKED]
+    asked = group.asked[group.asked != IGNORE_INDEX]
     assert set(bytes(asked.tolist())) <= {*b"0123456789 \x00"}
 
 

@@ -1,0 +1,191 @@
+"""What columns hold, told by their names and their content, the same in all kinds of files."""
+
+import csv
+import json
+from pathlib import Path
+
+import pytest
+
+from shoal.training.data.conversations import Conversation
+from shoal.training.data.documents import FileDocuments
+from shoal.training.errors import TrainingError
+
+ROWS = [(f"Is room {n} free?", f"Yes, room {n}, upstairs.") for n in range(8)]
+
+
+def learned(documents: FileDocuments) -> list[tuple[str, str]]:
+    """Each question with its answer."""
+    found = []
+    for each in documents:
+        assert isinstance(each, Conversation), each
+        question, answer = (message["content"] for message in each.messages)
+        found.append((question, answer))
+    return found
+
+
+def as_csv(path: Path, names, rows) -> None:
+    with path.open("w", newline="") as file:
+        csv.writer(file).writerows([names, *rows])
+
+
+def as_excel_text(path: Path, names, rows) -> None:
+    with path.open("w", encoding="utf-16", newline="") as file:
+        csv.writer(file, dialect="excel-tab").writerows([names, *rows])
+
+
+def as_json(path: Path, names, rows) -> None:
+    path.write_text(json.dumps([dict(zip(names, row, strict=True)) for row in rows]))
+
+
+def as_jsonl(path: Path, names, rows) -> None:
+    rows = [dict(zip(names, row, strict=True)) for row in rows]
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def as_workbook(path: Path, names, rows) -> None:
+    openpyxl = pytest.importorskip("openpyxl")
+    book = openpyxl.Workbook()
+    for row in [names, *rows]:
+        book.active.append(row)
+    book.save(path)
+
+
+def as_parquet(path: Path, names, rows) -> None:
+    pyarrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+    columns = dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))
+    parquet.write_table(pyarrow.table(columns), path)
+
+
+FORMATS = {
+    "rows.csv": as_csv,
+    "rows.txt": as_excel_text,
+    "rows.json": as_json,
+    "rows.jsonl": as_jsonl,
+    "rows.xlsx": as_workbook,
+    # A workbook whose name was changed instead of its format.
+    "renamed.csv": as_workbook,
+    "rows.parquet": as_parquet,
+}
+
+
+@pytest.fixture(params=FORMATS)
+def write(request: pytest.FixtureRequest, tmp_path: Path):
+    """Write a table in one of the formats; returns its documents."""
+
+    def written(names, rows, options: str = "") -> FileDocuments:
+        path = tmp_path / request.param
+        FORMATS[request.param](path, names, rows)
+        return FileDocuments.of(f"{path}{options}")
+
+    return written
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("input", "output"), ("question", "response"), ("prompt", "answer"), ("user", "assistant"),
+        ("Q", "A"), ("query", "response"), ("Questions", "Answers"), ("customer_question", "reply"),
+        ("Frage", "Antwort"), ("Pregunta", "Respuesta"), ("Question", "Réponse"),
+        ("вопрос", "ответ"), ("问题", "答案"), ("質問", "回答"), ("السؤال", "الجواب"),
+        ("userInput", "botResponse"),
+    ],
+)  # fmt: skip
+def test_usual_names_of_a_question_and_its_answer(tmp_path: Path, names) -> None:
+    as_csv(tmp_path / "rows.csv", names, ROWS)
+    assert learned(FileDocuments(tmp_path / "rows.csv")) == ROWS
+
+
+def test_a_table_is_the_same_in_all_formats(write) -> None:
+    documents = write(("id", "Question ", "Answer"), [(n, *row) for n, row in enumerate(ROWS)])
+    assert learned(documents) == ROWS
+    assert not documents.report.notes and not documents.report.left_out
+
+
+def test_other_names_are_told_by_content_and_the_guess_is_said(write) -> None:
+    rows = [(n, *row, "x") for n, row in enumerate(ROWS)]
+    documents = write(("nr", "Gast", "Empfang", "zz"), rows)
+    if documents.path.suffix == ".txt":
+        # Tabs alone do not make a table of a text.
+        assert len([*documents]) == 1
+        return
+    assert learned(documents) == ROWS
+    (note,) = documents.report.notes.values()
+    assert '"Gast" as prompt and "Empfang" as completion' in note and "?prompt=NAME" in note
+    swapped = write(("nr", "Gast", "Empfang", "zz"), rows, "?prompt=Empfang&completion=Gast")
+    assert learned(swapped) == [(answer, question) for question, answer in ROWS]
+
+
+def test_people_and_numbers_are_no_text(write) -> None:
+    documents = write(("uid", "name", "mail"), [(1, "Ann Lee", "a@b.org"), (2, "Bo", "b@b.org")])
+    if documents.path.suffix == ".txt":
+        return
+    with pytest.raises(TrainingError, match=r"among uid, name, mail; to .* append [?]text="):
+        list(documents)
+
+
+def test_a_text_that_repeats_a_pair_is_left_out_and_another_belongs_to_the_question(write) -> None:
+    names = ("instruction", "input", "output", "text")
+    rows = [(q, "", a, f"Below is a task.\n### {q}\n### {a}") for q, a in ROWS]
+    assert learned(write(names, rows)) == ROWS
+    passages = write(("text", "question", "answer"), [("Rooms are upstairs.", *ROWS[0])] * 2)
+    assert learned(passages)[0] == (f"{ROWS[0][0]}\n\nRooms are upstairs.", ROWS[0][1])
+    assert '"text" is appended to the question' in next(iter(passages.report.notes.values()))
+
+
+def test_an_empty_column_of_text_does_not_hide_the_others(write) -> None:
+    assert learned(write(("text", "question", "answer"), [("", *row) for row in ROWS])) == ROWS
+    texts = write(("text", "content"), [("", answer) for _, answer in ROWS])
+    assert list(texts) == [answer for _, answer in ROWS]
+
+
+def test_numbers_are_answers(write) -> None:
+    documents = write(("question", "answer"), [("2 + 2?", 4), ("7 * 6?", 42), ("1 / 2?", 0.5)])
+    assert [answer for _, answer in learned(documents)] == ["4", "42", "0.5"]
+
+
+def test_the_preferred_answer_is_learned_and_the_other_named(write) -> None:
+    rows = [(question, answer, "Go away.") for question, answer in ROWS]
+    documents = write(("prompt", "chosen", "rejected"), rows)
+    assert learned(documents) == ROWS
+    assert list(documents.report.notes.values()) == ['training on "chosen" and ignoring "rejected"']
+
+
+def test_preferences_may_be_messages_or_transcripts(tmp_path: Path) -> None:
+    question, answer = ROWS[0]
+    both = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+    rows = [
+        {"chosen": both, "rejected": both},
+        {"prompt": question, "chosen": both, "rejected": both},
+        {"prompt": both[:1], "chosen": both[1:], "rejected": both[1:]},
+        {"chosen": f"\n\nHuman: {question}\n\nAssistant: {answer}", "rejected": ""},
+        {"input": {"messages": both[:1]}, "preferred_output": both[1:], "non_preferred_output": []},
+    ]
+    path = tmp_path / "rows.jsonl"
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    assert learned(FileDocuments(path)) == [ROWS[0]] * 5
+
+
+def test_a_label_beside_a_text_is_named(write) -> None:
+    documents = write(("text", "label"), [(answer, "rooms") for _, answer in ROWS])
+    assert list(documents) == [answer for _, answer in ROWS]
+    assert "?prompt=text&completion=label" in next(iter(documents.report.notes.values()))
+
+
+def test_a_table_without_text_says_so(write) -> None:
+    documents = write(("question", "answer"), [("", "")])
+    assert list(documents) == [] and documents.report.left_out
+
+
+@pytest.mark.parametrize("write_table", [as_csv, as_excel_text, as_json, as_workbook])
+def test_a_table_without_rows_says_so(tmp_path: Path, write_table) -> None:
+    path = tmp_path / next(name for name, each in FORMATS.items() if each is write_table)
+    write_table(path, ("question", "answer"), [])
+    documents = FileDocuments(path)
+    assert list(documents) == []
+    assert documents.report.left_out == {str(path): "it contains no text"}
+
+
+def test_a_table_may_have_no_header(tmp_path: Path) -> None:
+    as_csv(tmp_path / "rows.csv", *[(ROWS[0]), ROWS[1:]])
+    assert learned(FileDocuments(tmp_path / "rows.csv")) == ROWS

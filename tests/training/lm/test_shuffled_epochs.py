@@ -1,0 +1,151 @@
+"""Shuffled epochs predict every answer token once per epoch, with its question in view."""
+
+import json
+from collections import Counter
+
+import numpy as np
+import pytest
+import torch
+
+from shoal.training.errors import TrainingError
+from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.encoding import FIRST, LEARNED
+from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.shuffled_epochs import ShuffledEpochs, default_step_tokens
+from shoal.training.models import flat_model
+from shoal.training.models.build import build_model
+from shoal.training.models.config import BY_EPOCHS
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
+from tests.node.chat_model import chat_files
+from tests.training.base_models import adapters_of, write_base
+from tests.training.worker_process import TINY_MODEL, tiny_settings
+
+SEQUENCE = 32
+
+
+def corpus_of(lengths):
+    """Conversations of these (prompt, answer) lengths. Each token equals its index."""
+    marks = np.concatenate([[FIRST, *[0] * (p - 1), *[LEARNED] * a] for p, a in lengths])
+    tokens, marks = np.arange(len(marks), dtype=np.uint32), marks.astype(np.uint8)
+    return Corpus("test", tokens, tokens, marks=(marks, marks))
+
+
+def batches(epochs, count, seed=0, round=1):
+    where = {"seed": seed, "round": round, "batch": epochs.sequences, "sequence": SEQUENCE}
+    return [epochs.batch(step=step, **where) for step in range(count)]
+
+
+def labels_of(batch):
+    return batch.asked[batch.asked != IGNORE_INDEX].tolist()
+
+
+@pytest.mark.parametrize("tokens", [1, 40, 4 * SEQUENCE])
+@pytest.mark.parametrize("longest", [12, 70])
+def test_no_answer_token_is_repeated_before_all_have_been_seen(tokens, longest):
+    corpus = corpus_of(np.random.default_rng(0).integers(1, longest, (40, 2)))
+    answers = np.flatnonzero(corpus.marks[0] == LEARNED)
+    seen = Counter(dict.fromkeys(answers.tolist(), 0))
+    for batch in batches(ShuffledEpochs(corpus, tokens=tokens, sequence=SEQUENCE), 400):
+        is_label = batch.asked != IGNORE_INDEX
+        assert is_label.any(1).all(), "no sequence is empty"
+        assert torch.equal(batch.asked[is_label], batch.shown[is_label] + 1)
+        seen.update(labels_of(batch))
+        assert max(seen.values()) - min(seen.values()) <= 1
+    assert len(seen) == len(answers) and min(seen.values()) >= 2
+
+
+def test_an_answer_after_a_long_prompt_has_a_full_context():
+    corpus = corpus_of([(2 * SEQUENCE + 1, 3)])
+    (batch,) = batches(ShuffledEpochs(corpus, tokens=1, sequence=SEQUENCE), 1)
+    assert batch.shown[0].tolist() == corpus.train[-SEQUENCE:].tolist()
+    assert labels_of(batch) == corpus.train[-3:].tolist()
+
+
+def test_the_order_changes_with_the_epoch_the_seed_and_a_restart():
+    corpus = corpus_of([(3, 1)] * 20)
+
+    def order(**where):
+        epochs = ShuffledEpochs(corpus, tokens=1, sequence=SEQUENCE)
+        return [labels_of(batch) for batch in batches(epochs, 40, **where)]
+
+    assert order() == order()
+    assert order()[:20] != order()[20:]
+    assert order(seed=1) != order() != order(round=9)
+
+
+def test_a_step_counts_its_tokens_without_padding():
+    epochs = ShuffledEpochs(corpus_of([(9, 3)] * 50), tokens=2 * SEQUENCE, sequence=SEQUENCE)
+    assert epochs.step_tokens == 4 * 12
+
+
+def test_steps_grow_with_the_data_up_to_the_batch():
+    sizes = [default_step_tokens(n, batch=8, sequence=512) for n in (100, 10**4, 10**6, 10**9)]
+    assert sizes == [128, 300, 3000, 4096]
+
+
+def test_data_without_any_answer_is_refused():
+    with pytest.raises(TrainingError, match="no token to predict"):
+        ShuffledEpochs(corpus_of([(5, 0)] * 3), tokens=8, sequence=SEQUENCE)
+
+
+def test_packed_conversations_have_the_loss_of_each_alone():
+    corpus = corpus_of([(4, 3), (9, 2), (2, 6), (11, 9), (3, 3)])
+    model = FlatModel(build_model(TINY_MODEL, 0))
+    alone = batches(ShuffledEpochs(corpus, tokens=1, sequence=SEQUENCE), 5)
+    epochs = ShuffledEpochs(corpus, tokens=len(corpus.train), sequence=SEQUENCE)
+    (together,) = batches(epochs, 1)
+    assert together.learned == sum(each.learned for each in alone)
+    total = sum(model.loss(each).item() * each.learned for each in alone)
+    assert model.loss(together).item() == pytest.approx(total / together.learned, abs=1e-5)
+
+
+def session_in(directory, model, lora=None, **settings):
+    write_base(directory, model)
+    chat_files(directory)
+    rows = [{"prompt": f"What is {n}?", "completion": f"{n * 7 % 61}"} for n in range(60)]
+    (directory / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    values = tiny_settings(
+        model=model,
+        lora=adapters_of(directory, **lora or {}).to_json(),
+        base=str(directory),
+        tokenizer=str(directory),
+        data=str(directory / "chats.jsonl"),
+        batch=4,
+        sequence=48,
+    )
+    return TrainingSession(SessionConfig.from_json(values | settings))
+
+
+def train(session):
+    delta = torch.empty(session.parameters)
+    order = RoundOrder(round=1, steps=4, tokens_done=0, tokens_per_step=session.step_tokens)
+    return session.run_round(order, delta, lambda: None), delta
+
+
+@pytest.mark.parametrize("by_epochs", [True, False])
+def test_only_a_marked_mesh_trains_in_epochs(tmp_path, by_epochs):
+    model = {**TINY_MODEL, "vocab_size": 280, **({BY_EPOCHS: True} if by_epochs else {})}
+    session = session_in(tmp_path, model)
+    report, delta = train(session)
+    assert report.tokens == 4 * session.step_tokens and delta.any()
+    assert (session.step_tokens < 4 * 48) == by_epochs
+
+
+@pytest.mark.parametrize(
+    ("lora", "settings"),
+    [({}, {}), ({"layers": [1]}, {}), ({}, {"activation_checkpointing": True, "micro_batch": 3})],
+)
+def test_bfloat16_products_train_like_float32(tmp_path, monkeypatch, lora, settings):
+    monkeypatch.setattr(flat_model, "BFLOAT16_WIDTH", 1)
+    model = {**TINY_MODEL, "vocab_size": 280, "num_hidden_layers": 2, BY_EPOCHS: True}
+    results = []
+    for is_fast in (False, True):
+        monkeypatch.setattr(flat_model, "multiplies_bfloat16", lambda _, fast=is_fast: fast)
+        session = session_in(tmp_path, model, lora, **settings)
+        assert session.model.in_bfloat16 == is_fast
+        results.append(train(session))
+        assert len(session.answers(None)) == len(session.questions) > 0
+    (exact, exact_delta), (rounded, rounded_delta) = results
+    assert rounded.loss == pytest.approx(exact.loss, abs=0.01) and rounded.loss != exact.loss
+    assert torch.cosine_similarity(exact_delta, rounded_delta, dim=0) > 0.95

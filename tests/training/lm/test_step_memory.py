@@ -1,0 +1,79 @@
+"""What a step needs is known before anything is loaded."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from shoal.training.lm.step_memory import MOMENTS_BYTES, Tensors, step_bytes
+from shoal.training.models.adapters import adapted_model
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.lora import Lora
+from tests.training.base_models import adapters_of, write_base
+from tests.training.worker_process import TINY_MODEL
+
+pytest.importorskip("peft", reason="the extra `lora` is not installed")
+GIB = 1 << 30
+# Of the shape of Llama 3 with 8 billion parameters.
+EIGHT_BILLION = {
+    "model_type": "llama",
+    "architectures": ["LlamaForCausalLM"],
+    "vocab_size": 128_256,
+    "hidden_size": 4096,
+    "intermediate_size": 14_336,
+    "num_hidden_layers": 32,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 8,
+    "max_position_embeddings": 8192,
+    "tie_word_embeddings": False,
+    "bos_token_id": 0,
+    "eos_token_id": 0,
+}
+ALL_LAYERS = Lora(
+    rank=16,
+    alpha=32,
+    target_modules=["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"],
+    base="eight-billion",
+    base_files={"model.safetensors": "0" * 64},
+)
+
+
+def test_a_counted_step_is_a_real_one(tmp_path: Path) -> None:
+    write_base(tmp_path)
+    lora = adapters_of(tmp_path)
+    with Tensors() as tensors:
+        model = FlatModel(adapted_model(TINY_MODEL, lora, tmp_path, seed=1, to_train=True))
+        tensors.peak = tensors.held
+        model.loss(torch.zeros((4, 33), dtype=torch.long)).backward()
+    counted = step_bytes(TINY_MODEL, lora, sequences=4, tokens=32) - MOMENTS_BYTES * model.size
+    assert counted == pytest.approx(tensors.peak, rel=0.05)
+
+
+def test_logits_are_counted_for_some_tokens_at_a_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_base(tmp_path)
+    wordy = {**TINY_MODEL, "vocab_size": 50_000}
+    needed = []
+    for at_once in (1 << 30, 1 << 20):
+        monkeypatch.setattr("shoal.training.lm.output_loss.AT_ONCE", at_once)
+        needed.append(step_bytes(wordy, adapters_of(tmp_path), sequences=8, tokens=32))
+    assert needed[1] < needed[0] / 2
+
+
+@pytest.mark.parametrize(("bits", "gpu_gib", "weights_gib"), [(4, 24, 5.3), (16, 48, 15.0)])
+def test_adapters_of_eight_billion_parameters_fit_a_gpu(
+    bits: int, gpu_gib: int, weights_gib: float
+) -> None:
+    if bits < 16:
+        pytest.importorskip("bitsandbytes", reason="the extra `bitsandbytes` is not installed")
+    needed = step_bytes(
+        EIGHT_BILLION, ALL_LAYERS, sequences=1, tokens=1024, bits=bits, checkpointing=True
+    )
+    assert weights_gib * GIB < needed < 0.9 * gpu_gib * GIB
+
+
+def test_two_gpus_hold_what_neither_could_alone() -> None:
+    size = {"sequences": 1, "tokens": 1024, "checkpointing": True}
+    alone, together = (step_bytes(EIGHT_BILLION, ALL_LAYERS, **size, holders=n) for n in (1, 2))
+    assert together < 14 * GIB < 16 * GIB < alone

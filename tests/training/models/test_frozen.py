@@ -1,0 +1,71 @@
+"""A frozen base in half the memory computes what the whole one does, on any processor."""
+
+import copy
+import sys
+
+import pytest
+import torch
+
+from shoal.training.errors import TrainingError
+from shoal.training.models.build import build_model
+from shoal.training.models.config import default_config
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.frozen import FrozenEmbedding, FrozenLinear, freeze, is_compact
+
+
+def test_gradients_go_through_to_what_is_trained() -> None:
+    layer = torch.nn.Linear(64, 32)
+    rounded = layer.weight.detach().bfloat16().float()
+    held = copy.deepcopy(layer)
+    freeze(held)
+    assert isinstance(held, FrozenLinear) and held.weight.dtype == torch.bfloat16
+    inputs = torch.randn(5, 64, requires_grad=True)
+    product = held(inputs)
+    assert product.dtype == torch.float32
+    expected = inputs.detach() @ rounded.T + layer.bias.detach().bfloat16().float()
+    assert torch.allclose(product, expected, atol=1e-5)
+    product.sum().backward()
+    assert inputs.grad is not None and held.weight.grad is None
+    assert torch.allclose(inputs.grad, rounded.sum(0).expand(5, -1), atol=1e-5)
+
+
+def test_a_frozen_model_takes_half_the_memory_and_says_the_same() -> None:
+    whole = build_model(default_config(), seed=3)
+    held = copy.deepcopy(whole)
+    freeze(held)
+    assert is_compact(held) and not is_compact(whole)
+    assert isinstance(held.get_input_embeddings(), FrozenEmbedding)  # type: ignore[operator]
+
+    def size(module: torch.nn.Module) -> int:
+        return sum(each.numel() * each.element_size() for each in module.parameters())
+
+    assert size(held) == pytest.approx(size(whole) / 2, rel=0.01)
+    # Nothing is left to train, so one parameter stands for the adapters.
+    held.register_parameter("adapter", torch.nn.Parameter(torch.zeros(1)))
+    tokens = torch.randint(0, 256, (2, 33), generator=torch.Generator().manual_seed(0))
+    losses = [FlatModel(each).loss(tokens).item() for each in (whole, held)]
+    assert losses[0] == pytest.approx(losses[1], abs=5e-3)
+
+
+@pytest.mark.parametrize(("bits", "error"), [(8, 0.02), (4, 0.15)])
+def test_a_base_in_fewer_bits_says_nearly_the_same_and_passes_gradients(
+    bits: int, error: float
+) -> None:
+    pytest.importorskip("bitsandbytes", reason="the extra `bitsandbytes` is not installed")
+    layer = torch.nn.Linear(256, 128)
+    held = torch.nn.Sequential(copy.deepcopy(layer))
+    freeze(held, bits=bits)
+    (packed,) = held
+    assert packed.weight.nbytes == 256 * 128 * bits // 8
+    inputs = torch.randn(5, 256, generator=torch.Generator().manual_seed(0), requires_grad=True)
+    expected, product = layer(inputs), held(inputs)
+    assert (product - expected).norm() < error * expected.norm()
+    (wanted,) = torch.autograd.grad(expected.sum(), inputs)
+    (found,) = torch.autograd.grad(product.sum(), inputs)
+    assert (found - wanted).norm() < error * wanted.norm()
+
+
+def test_without_bitsandbytes_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "bitsandbytes", None)
+    with pytest.raises(TrainingError, match=r"base_bits = 4 .* '.\[lora,bitsandbytes\]'"):
+        freeze(torch.nn.Sequential(torch.nn.Linear(64, 64)), bits=4)

@@ -1,0 +1,118 @@
+"""The defaults that make built-in tasks robust to non-IID data."""
+
+import json
+from collections import Counter
+from itertools import islice
+
+import numpy as np
+import pytest
+import torch
+import transformers
+
+from shoal.node.membership.plan_kind import BATCH, kind_settings
+from shoal.node.membership.task_recipe import task_recipe
+from shoal.node.models.open_model import open_kind
+from shoal.node.settings.node_settings import load_settings
+from shoal.node.storage.genesis import load_genesis, parse_document
+from shoal.training.data.examples import Example
+from shoal.training.models.config import KIND
+from shoal.training.tasks.classification import TextClassifier
+from shoal.training.tasks.fixed_head import ROW_NORM, initialise
+from shoal.training.tasks.shuffled_examples import shuffled_batches
+from tests.training.tasks import tiny
+from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, Member
+
+
+@pytest.mark.parametrize(
+    ("name", "task", "options"),
+    [("bert", SORT, ()), ("bert", SORT, ("--lora",)), ("distilbert", TAG, ()), ("vit", SEE, ())],
+)
+def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, task, options):
+    member = Member(tmp_path, name, task, *options)
+    member.train(5)
+    weight = member.model.module.classifier.weight
+    torch.testing.assert_close(weight @ weight.T, ROW_NORM**2 * torch.eye(3), atol=1e-4, rtol=0)
+    member.says_like(open_kind(member.written(), tmp_path / "base")[1])
+    schema = member.genesis.schema
+    assert not any("classifier" in each.name for each in schema.trainable.tensors)
+    assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total
+    assert json.loads(member.genesis.document)["format"] == 7
+    assert not member.genesis.parameters.trust, "it would mute members with other labels"
+
+
+def test_more_labels_than_features_get_distinct_directions_of_equal_length():
+    torch.manual_seed(0)
+    initialise(layer := torch.nn.Linear(32, 100))
+    cosines = layer.weight @ layer.weight.T / ROW_NORM**2
+    torch.testing.assert_close(cosines.diag(), torch.ones(100))
+    assert (cosines - torch.eye(100)).abs().max() < 0.7
+
+
+def test_a_pretrained_head_for_the_same_labels_is_kept_in_its_order(tmp_path, monkeypatch):
+    labels = dict(enumerate(tiny.COLOURS))
+    assert [*labels.values()] != sorted(labels.values())
+    config = transformers.BertConfig(**tiny.SIZE, **tiny.TOKENS, id2label=labels)
+    monkeypatch.setitem(
+        tiny.MODELS, "bert", lambda: transformers.BertForSequenceClassification(config)
+    )
+    member = Member(tmp_path, "bert", SORT)
+    assert member.model.task.kind.labels == [*tiny.COLOURS]
+    member.says_like(transformers.BertForSequenceClassification.from_pretrained(tmp_path / "base"))
+
+
+def test_later_starting_points_do_not_touch_frozen_weights(tmp_path):
+    member = Member(tmp_path, "bert", SORT)
+    size = member.model.delta_size
+    member.session.rebase(torch.zeros_like(member.first))
+    assert not member.model.flat[:size].any()
+    assert torch.equal(member.model.flat[size:], member.first[size:])
+
+
+def test_a_mesh_of_format_6_keeps_every_tensor_in_its_deltas(tmp_path):
+    tiny.examples(tmp_path / "data", SORT)
+    assert tiny.init(tmp_path, "bert") == 0
+    content = json.loads(load_genesis(tmp_path / "mesh/node0/genesis")[0].document)
+    del content["frozen_tensors"], content["model"]["shoal_by_epochs"]
+    old = parse_document(json.dumps(content | {"format": 6}).encode())
+    assert len(old.first_terms().clip) == len(old.schema.tensors) and not old.rule.sampled
+    assert load_settings(tmp_path / "mesh/node0").train.batch == content["model"][BATCH] == 4
+
+
+def test_bfloat16_gives_the_same_gradient_from_the_first_step_on(tmp_path):
+    member = Member(tmp_path, "bert", SORT)
+    model = member.model
+    model.task.in_bfloat16 = True
+    model.loss(member.batch).backward()
+    coarse = model.gradient.clone()
+    model.gradient.zero_()
+    model.task.in_bfloat16 = False
+    model.loss(member.batch).backward()
+    assert torch.cosine_similarity(coarse, model.gradient, dim=0) > 0.99
+
+
+@pytest.mark.parametrize(("examples", "size"), [(640, 4), (96, 32), (3, 4)])
+def test_every_example_occurs_once_per_epoch(examples, size):
+    batches = shuffled_batches(examples, size, lambda index: index % 7, np.random.default_rng(0))
+    seen = Counter(index for batch in islice(batches, 2 * examples) for index in batch)
+    assert seen == dict.fromkeys(range(examples), 2 * size)
+
+
+def test_batches_have_examples_of_similar_length():
+    lengths = np.random.default_rng(0).integers(5, 100, 2048)
+    batches = islice(shuffled_batches(2048, 16, lengths.__getitem__, np.random.default_rng(1)), 128)
+    assert sum(16 * lengths[batch].max() for batch in batches) < 1.05 * lengths.sum()
+
+
+@pytest.mark.parametrize(
+    ("examples", "characters", "batch"),
+    [(100, 50, 4), (1000, 50, 15), (9000, 50, 32), (9000, 4000, 16)],
+)
+def test_the_batch_size_follows_the_amount_and_length_of_the_data(examples, characters, batch):
+    pair = Example(*["x" * characters] * len(Example._fields))
+    kind = TextClassifier({}, None)
+    assert task_recipe(kind, [[pair] * examples] * 4, width=384, trains="top").batch == batch
+
+
+@pytest.mark.parametrize("claimed", [10**9, 0, "many", None])
+def test_a_batch_size_from_another_member_is_bounded(claimed):
+    assert kind_settings({KIND: SORT, BATCH: claimed}, {})["train.batch"] == TextClassifier.batch

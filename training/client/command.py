@@ -1,0 +1,75 @@
+"""Train with an external command that reads one weights file and writes another.
+
+`shoal run DIRECTORY -- COMMAND...` starts `python -m shoal.training.client.command DIRECTORY
+COMMAND...`, which runs the command once per round. In the command, {weights} and {result} stand for
+the two safetensors files, and {steps} for the number of steps that the mesh expects.
+"""
+
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import torch
+from safetensors.torch import load_file, save_file
+
+from shoal.training.client.arrays import ArrayTraining
+from shoal.training.errors import TrainingError
+
+
+def main() -> int:
+    """Run the command until the mesh's run ends; returns the exit code."""
+    directory, *command = sys.argv[1:]
+    try:
+        with ArrayTraining(directory) as mesh, tempfile.TemporaryDirectory() as place:
+            train(mesh, command, Path(place))
+    except KeyboardInterrupt:
+        return 130
+    except (TrainingError, OSError, ValueError) as error:
+        print(f"error: {' '.join(str(error).split())}", file=sys.stderr)
+        return 1
+    return 0
+
+
+def train(mesh: ArrayTraining, command: Sequence[str], place: Path) -> None:
+    """Run the command once per round; raises TrainingError if it fails."""
+    weights, result = place / "weights.safetensors", place / "result.safetensors"
+    start = mesh.receive()
+    while not mesh.done:
+        save_file({name: torch.from_numpy(each) for name, each in start.items()}, weights)
+        said = {"{weights}": str(weights), "{result}": str(result), "{steps}": str(mesh.steps)}
+        words = [said.get(word, word) for word in command]
+        code = subprocess.run(words).returncode
+        if code or not result.is_file():
+            raise TrainingError(
+                f"the training command {words[0]} exited with code {code}"
+                if code
+                else f"the training command {words[0]} did not write the file {{result}}"
+            )
+        found = load_file(result)
+        result.unlink()
+        if missing := sorted(start.keys() - found.keys()):
+            raise TrainingError(
+                f"the file {{result}} lacks the tensor {missing[0]}; save every tensor of "
+                f"{{weights}}"
+            )
+        mesh.send({name: found[name].float().numpy() for name in start}, steps=mesh.steps)
+        start = mesh.receive()
+
+
+@contextmanager
+def beside(directory: Path, command: Sequence[str]) -> Iterator[None]:
+    """Run the command alongside a node until the `with` block ends."""
+    words = [sys.executable, "-m", "shoal.training.client.command", str(directory), *command]
+    program = subprocess.Popen(words)
+    try:
+        yield
+    finally:
+        program.terminate()
+        program.wait()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,71 @@
+"""A callback that connects a Lightning Trainer to a mesh."""
+
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from shoal.training.client.modules import Measure, ModuleTraining
+
+# Lightning has two package names, and a Trainer accepts only callbacks from its own package.
+if TYPE_CHECKING or "lightning" in sys.modules or "pytorch_lightning" not in sys.modules:
+    from lightning.pytorch import Callback
+    from lightning.pytorch.utilities.data import extract_batch_size
+else:
+    from pytorch_lightning import Callback
+    from pytorch_lightning.utilities.data import extract_batch_size
+
+
+class LightningCallback(Callback):
+    """Synchronises a Lightning Trainer with a mesh, and stops it when the mesh's run ends."""
+
+    def __init__(
+        self,
+        directory: str | Path,
+        module: torch.nn.Module | None = None,
+        measure: Measure | None = None,
+    ) -> None:
+        """`directory` and `measure` are as in `shoal.join_training`.
+
+        `module` is the submodule that the mesh was created from. The default is the whole
+        LightningModule.
+        """
+        self._directory, self._module, self._measure = directory, module, measure
+        self._mesh: ModuleTraining | None = None
+        self._steps = self._examples = 0
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        """Load the mesh's weights."""
+        module = pl_module if self._module is None else self._module
+        self._mesh = ModuleTraining(self._directory, module, self._measure)
+        self._steps, self._examples = trainer.global_step, 0
+
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        """Count a step, unless gradients are still being accumulated."""
+        assert self._mesh is not None, "training has begun"
+        self._examples += extract_batch_size(batch)
+        if trainer.global_step == self._steps:
+            return
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if loss is not None:
+            # Lightning has divided the loss by this factor.
+            loss = loss * trainer.accumulate_grad_batches
+        self._mesh.log(trainer.callback_metrics)
+        self._mesh.step(self._examples, loss)
+        self._steps, self._examples = trainer.global_step, 0
+        if self._mesh.done:
+            trainer.should_stop = True
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        """Exchange the remaining steps and disconnect."""
+        if self._mesh is not None:
+            self._mesh.close()
+
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Disconnect, also on Ctrl-C."""
+        if self._mesh is not None:
+            self._mesh.close(finish=False)

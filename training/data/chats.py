@@ -1,0 +1,225 @@
+"""Read exports of messenger chats and of ChatGPT as conversations.
+
+Each day is one conversation. The first person to write is the user and all others are the
+assistant, unless the data source names one person as the assistant (documents.py).
+"""
+
+import html
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, groupby
+from pathlib import Path
+from typing import NamedTuple
+
+from shoal.training.data.column_names import MESSAGES
+from shoal.training.data.conversations import (
+    ASSISTANT,
+    Conversation,
+    Message,
+    NoDocument,
+    conversation_of,
+)
+from shoal.training.data.rows import HEAD_ROWS, Row
+
+NOTE = (
+    "each day's first writer is treated as the user and everyone else as the assistant; to train "
+    "on one person's messages, append ?answers=NAME to the data path"
+)
+PEOPLE_FILE = "users.json"
+# WhatsApp writes "[21.12.25, 14:03:22] Anna: Hi" or "12/21/25, 2:03 PM - Anna: Hi".
+_LINE = re.compile(
+    r"[\u200e\u200f]?\[?(\d{1,4}[./-]\d{1,2}[./-]\d{1,4}),?\s+\d{1,2}[.:]\d{2}(?:[.:]\d{2})?"
+    r"(?:\s?[AaPp]\.?\s?[Mm]\.?)?(?:\]|\s-)\s+(.*)"
+)
+_SAID = re.compile(r"([^:]{1,80}): (.*)")
+# Placeholders for media or deleted messages. WhatsApp prefixes most of them with U+200E.
+_NO_TEXT = re.compile(r"\u200e.*|<[^<>]+>", re.DOTALL)
+_EDITED = re.compile(r"\s*\u200e<[^<>]*>\s*$")
+_SECONDS_OF_DAY = 86_400
+
+
+class Said(NamedTuple):
+    """One chat message."""
+
+    day: str
+    person: str
+    text: str
+
+
+def is_whatsapp(head: str) -> bool:
+    """Return whether a text begins like a WhatsApp export."""
+    return _LINE.match(head) is not None
+
+
+def whatsapp_messages(lines: Iterable[str]) -> Iterator[Said]:
+    """Yield the messages of a WhatsApp export. A message may span several lines."""
+    last: Said | None = None
+    for line in lines:
+        found = _LINE.match(line)
+        if found is None:
+            if last is not None:
+                last = last._replace(text=f"{last.text}\n{line.rstrip()}")
+            continue
+        if last is not None:
+            yield last
+        said = _SAID.match(_EDITED.sub("", found[2]))
+        # Lines without an author are system messages.
+        last = said and Said(found[1], said[1].strip("\u200e~ \u202f"), said[2])
+    if last is not None:
+        yield last
+
+
+class Program(NamedTuple):
+    """A messenger's export format: the keys that identify it, and a parser for one message."""
+
+    keys: frozenset[str]
+    said: Callable[[Row, Mapping[str, str]], Said | None]
+
+
+def _slack(row: Row, people: Mapping[str, str]) -> Said | None:
+    person = str(row.get("user") or row.get("username") or row.get("bot_id") or "")
+    # Events such as joining a channel are messages with a subtype.
+    if not person or row.get("subtype", "bot_message") not in ("bot_message", "thread_broadcast"):
+        return None
+
+    def spelled(found: re.Match[str]) -> str:
+        target, shown = found[1], found[2]
+        if target[0] in "@#!":
+            return target[0] + (shown or people.get(target[1:], target[1:]))
+        return shown or target
+
+    text = re.sub(r"<([^<>|]+)\|?([^<>]*)>", spelled, str(row["text"]))
+    day = int(float(row["ts"])) // _SECONDS_OF_DAY
+    return Said(str(day), people.get(person, person), html.unescape(text))
+
+
+def _discord(row: Row, people: Mapping[str, str]) -> Said | None:
+    del people
+    author = row["author"]
+    if row.get("type", "Default") not in ("Default", "Reply") or not isinstance(author, Mapping):
+        return None
+    person = str(author.get("nickname") or author.get("name"))
+    return Said(str(row["timestamp"])[:10], person, str(row["content"]))
+
+
+def _discord_table(row: Row, people: Mapping[str, str]) -> Said | None:
+    del people
+    day = re.split("[T ]", str(row["Date"]))[0]
+    return Said(day, str(row["Author"]), str(row["Content"] or ""))
+
+
+def _telegram(row: Row, people: Mapping[str, str]) -> Said | None:
+    del people
+    if row["type"] != "message" or not row.get("from"):
+        return None
+    parts = row["text"] if isinstance(row["text"], list) else [row["text"]]
+    text = "".join(part["text"] if isinstance(part, Mapping) else str(part) for part in parts)
+    return Said(str(row["date"])[:10], str(row["from"]), text)
+
+
+PROGRAMS = (
+    Program(frozenset(("type", "ts", "text")), _slack),
+    Program(frozenset(("author", "timestamp", "content")), _discord),
+    Program(frozenset(("AuthorID", "Author", "Date", "Content")), _discord_table),
+    Program(frozenset(("from_id", "date", "type", "text")), _telegram),
+)
+
+
+def said_in(first: Sequence[Row], rows: Iterable[Row], path: Path) -> Iterator[Said] | None:
+    """Return the messages of a chat export, or None if its first rows do not look like one.
+
+    Either each row is a message, or a single row holds the messages of one or all chats.
+    """
+    messages = _inner(first[0]) if len(first) == 1 else first
+    for program in PROGRAMS:
+        if any(program.keys <= each.keys() for each in messages[:HEAD_ROWS]):
+            people = _people_beside(path)
+            # System messages may have other keys.
+            return (
+                said
+                for row in chain(messages, rows)
+                if program.keys <= row.keys() and (said := program.said(row, people))
+            )
+    return None
+
+
+def _inner(row: Row) -> list[Row]:
+    """Return the messages nested in a file's only object, or that object if it has none."""
+    chats = row.get("chats")
+    found = [
+        message
+        for chat in (chats.get("list", []) if isinstance(chats, Mapping) else [row])
+        if isinstance(chat, Mapping) and isinstance(chat.get("messages"), list)
+        for message in chat["messages"]
+        if isinstance(message, dict)
+    ]
+    return found or [row]
+
+
+def _people_beside(path: Path) -> dict[str, str]:
+    """Return user names by ID, from the file that Slack exports above the channel folders."""
+    for folder in path.parents[:2]:
+        try:
+            listed = json.loads((folder / PEOPLE_FILE).read_bytes())
+            return {
+                each["id"]: each.get("real_name") or each.get("name") or each["id"]
+                for each in listed
+            }
+        except (OSError, ValueError, TypeError, KeyError, AttributeError):
+            continue
+    return {}
+
+
+def conversations(
+    messages: Iterable[Said], answers: str = "", *, learns_all: bool = False
+) -> Iterator[Conversation]:
+    """Yield one conversation for each day that contains a reply.
+
+    `answers` is the person whose messages are the training targets. If it is empty, the targets are
+    the messages of everyone but the day's first writer.
+    """
+    wanted = answers.casefold()
+    for _, of_day in groupby(messages, lambda said: said.day):
+        said = [each for each in of_day if each.text.strip() and not _NO_TEXT.fullmatch(each.text)]
+        if not said:
+            continue
+        first = said[0].person
+        turns: list[Message] = []
+        for person, text in ((each.person, each.text.strip()) for each in said):
+            is_answer = person.casefold() == wanted if wanted else person != first
+            role = ASSISTANT if is_answer else "user"
+            if turns and turns[-1]["role"] == role:
+                turns[-1]["content"] += f"\n{text}"
+            else:
+                turns.append({"role": role, "content": text})
+        # Skip days that lack a question or an answer.
+        try:
+            yield conversation_of(turns, learns_all=learns_all)
+        except NoDocument:
+            continue
+
+
+def untangled(row: Row) -> Row:
+    """Flatten a ChatGPT conversation tree to its visible messages; return other rows unchanged.
+
+    The visible messages are those of the branch that was open last, without tool calls.
+    """
+    if not isinstance(row.get("mapping"), dict) or "current_node" not in row:
+        return row
+    found: list[Message] = []
+    left = dict(row["mapping"])
+    node = left.pop(row["current_node"], None)
+    while node is not None:
+        message = node.get("message") or {}
+        content = message.get("content") or {}
+        role = (message.get("author") or {}).get("role")
+        text = "\n".join(part for part in content.get("parts") or () if isinstance(part, str))
+        if (
+            role in ("user", ASSISTANT)
+            and message.get("recipient", "all") == "all"
+            and text.strip()
+        ):
+            found.append({"role": role, "content": text})
+        node = left.pop(node.get("parent"), None)
+    return {MESSAGES: found[::-1]}

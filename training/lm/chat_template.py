@@ -1,0 +1,127 @@
+"""Render conversations as training text, and locate the answers in it.
+
+The model's own chat template renders the text, as in `shoal serve`. Models without one get a line
+"role: content" per message. An answer includes its stop token, so the model learns to stop.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from shoal.training.data.conversations import ASSISTANT, Conversation, Message
+from shoal.training.errors import TrainingError
+from shoal.training.process import transformers_lock
+
+TEMPLATE = "chat_template.jinja"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+# Ends a turn in a chat without a template.
+PLAIN_CHAT_STOP = "\nuser:"
+# A template that is equivalent to `plain_chat`, for programs that require one.
+PLAIN_TEMPLATE = (
+    "{% for message in messages %}{{ message['role'] + ': ' + message['content'] }}"
+    "{% if not loop.last or add_generation_prompt %}{{ '\n' }}{% endif %}{% endfor %}"
+    "{% if add_generation_prompt %}{{ 'assistant:' }}{% endif %}"
+)
+# Templates may change the white space within an answer, so only its end is compared.
+COMPARED_CHARACTERS = 4
+# The character range of an answer.
+Span = tuple[int, int]
+# Renders messages and tools as text. The flag appends the generation prompt.
+Render = Callable[[list[Message], list[Any] | None, bool], str]
+
+
+class TemplateRefusal(Exception):
+    """The template does not accept a conversation; the message is one line."""
+
+
+def open_template(directory: Path) -> Render | None:
+    """Return the chat template of the model in `directory`, or None if it has none.
+
+    A template is untrusted code, so transformers runs it in Jinja's sandbox. Raises TrainingError
+    if it cannot be read. The returned function raises TemplateRefusal.
+    """
+    config = directory / TOKENIZER_CONFIG
+    if not (directory / TEMPLATE).is_file() and not (
+        config.is_file() and b'"chat_template"' in config.read_bytes()
+    ):
+        return None
+    with transformers_lock:
+        from transformers import AutoTokenizer
+
+        try:
+            tokenizer = AutoTokenizer.from_pretrained(
+                directory, local_files_only=True, trust_remote_code=False
+            )
+        except Exception as error:  # transformers does not document what it raises.
+            raise TrainingError(f"{directory}: its chat template cannot be used: {error}") from None
+    if not tokenizer.chat_template:
+        return None
+
+    def render(messages: list[Message], tools: list[Any] | None, answer: bool) -> str:
+        try:
+            return str(
+                tokenizer.apply_chat_template(
+                    messages, tools=tools, tokenize=False, add_generation_prompt=answer
+                )
+            )
+        except Exception as error:
+            raise TemplateRefusal(" ".join(str(error).split())[:200]) from None
+
+    return render
+
+
+def plain_chat(messages: list[Message], tools: list[Any] | None = None, answer: bool = True) -> str:
+    """Render a conversation for a model whose tokenizer has no chat template."""
+    del tools
+    lines = [f"{message['role']}: {message['content']}" for message in messages]
+    return "\n".join([*lines, "assistant:"] if answer else lines)
+
+
+def written(conversation: Conversation, render: Render) -> tuple[str, list[Span]]:
+    """Return a conversation's text and the ranges of the answers to train on.
+
+    An answer begins where its generation prompt ends. Some templates omit the reasoning of earlier
+    answers, which are then excluded from the loss. Raises TemplateRefusal.
+    """
+    messages, learned, tools = conversation[:3]
+    text = render(messages, tools, False)
+    spans = []
+    for number, (message, wanted) in enumerate(zip(messages, learned, strict=True)):
+        if not wanted:
+            continue
+        before = render(messages[:number], tools, True)
+        until = len(text)
+        if number + 1 < len(messages):
+            until = _shared(text, render(messages[: number + 1], tools, False))
+        start = min(_shared(text, before), until)
+        # The line end after the last token of a turn is never generated.
+        end = start + len(text[start:until].rstrip())
+        if render is plain_chat and text.startswith(PLAIN_CHAT_STOP, end):
+            end += len(PLAIN_CHAT_STOP)
+        _require_calls(message, text[start:end])
+        if message["content"].strip()[-COMPARED_CHARACTERS:] in text[start:end]:
+            spans.append((start, end))
+    if not spans:
+        raise TemplateRefusal(f"the chat template omits or alters the {ASSISTANT} messages")
+    return text, spans
+
+
+def _require_calls(message: Message, text: str) -> None:
+    """Raise TemplateRefusal if the template drops a tool call, leaving an empty answer."""
+    for call in message.get("tool_calls", ()):
+        if str(call["function"].get("name")) not in text:
+            raise TemplateRefusal("the chat template does not support tool calls")
+
+
+def _shared(one: str, other: str) -> int:
+    """Return the length of the common prefix."""
+    if one.startswith(other):
+        return len(other)
+    low, high = 0, min(len(one), len(other)) + 1
+    while high - low > 1:
+        middle = (low + high) // 2
+        if one.startswith(other[:middle]):
+            low = middle
+        else:
+            high = middle
+    return low

@@ -1,0 +1,341 @@
+"""A node's tokenised data, split into training and validation (held-out) data.
+
+A document is held out if its SHA-256 is in the lowest 5 % of the range. Because that depends only
+on its content, every node and every run holds out the same documents, duplicates fall on the same
+side, and adding files moves no document. With fewer than 160 conversations that would leave too few
+for validation, so those with the lowest hashes are held out, up to one in twelve.
+
+`Corpus.batch` samples with replacement, as a function of (seed, round, step), so runs are
+reproducible and a restarted node does not repeat its batches. shuffled_epochs.py samples without
+replacement.
+"""
+
+import hashlib
+import re
+from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+import numpy as np
+import torch
+
+from shoal.training.data.builtin_text import builtin_documents
+from shoal.training.data.conversations import Conversation, Document, record_of, size_of
+from shoal.training.data.documents import FileDocuments, ReadProgress
+from shoal.training.errors import TrainingError
+from shoal.training.lm.encoding import LEARNED, DocumentEncoder, Marks
+from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.packing import Packed, SoftLabels, draw, packed
+from shoal.training.lm.summary import Summary
+from shoal.training.lm.token_files import MEMORY_BYTES, BuiltMeanwhile, Entry, Owners, Split, Spool
+from shoal.training.lm.tokenizer import Tokenizer, Tokens
+
+if TYPE_CHECKING:
+    from shoal.training.lm.corpus_activations import CorpusActivations
+
+HELD_OUT_SHARE = 0.05
+# Documents with a lower hash are held out.
+THRESHOLD = int(HELD_OUT_SHARE * 2**64).to_bytes(8, "big")
+# At least LEAST_HELD_OUT conversations are held out, but no more than one in LEAST_OF.
+LEAST_HELD_OUT, LEAST_OF = 8, 12
+BATCH_BYTES = 1 << 20
+BATCH_DOCUMENTS = 1024
+NOTHING: Tokens = np.zeros(0, dtype=np.uint8)
+
+
+class Source(Protocol):
+    """Training data: a Corpus of text, or the Examples of a task (task_training.py)."""
+
+    @property
+    def train(self) -> Sized:
+        """The training split."""
+
+    def batch(self, *, seed: int, round: int, step: int, batch: int, sequence: int) -> Any:
+        """Return the data of one step, in the form that the model's loss takes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Corpus:
+    """The training and validation tokens of one source."""
+
+    source: str
+    train: Tokens
+    held_out: Tokens
+    # The largest token, if known: scanning large files would take too long.
+    largest: int | None = None
+    # The marks of both splits (encoding.py); None for a continuous stream of text.
+    marks: tuple[Marks, Marks] | None = None
+    summary: Summary = field(default_factory=Summary)
+    # An id for each training document, which identifies its record or, in a shared dataset, its
+    # content. None for other data.
+    owners: Owners | None = None
+    # Whether members share it (shared_text.py).
+    is_shared: bool = False
+    # The activation caches of both splits (remembered_text.py).
+    remembered: "tuple[CorpusActivations, CorpusActivations] | None" = None
+    rehearsed: "ReplaySpan | None" = None
+
+    @property
+    def held_out_marks(self) -> Marks | None:
+        """The marks of the held-out tokens."""
+        return None if self.marks is None else self.marks[1]
+
+    def require(self, *, sequence: int, vocabulary_size: int) -> None:
+        """Raise TrainingError unless the tokens fill a sequence and can be embedded."""
+        for name, tokens in (("to train on", self.train), ("to hold out", self.held_out)):
+            # A sequence of separate documents may be incomplete.
+            if self.marks is None and len(tokens) <= sequence:
+                raise TrainingError(
+                    f"{self.source}: the data is too short: it has {len(tokens)} tokens {name}, "
+                    f"but {sequence + 1} are needed; add data or reduce train.sequence"
+                )
+        largest = self.largest
+        if largest is None:
+            largest = max(int(self.train.max()), int(self.held_out.max()))
+        if largest >= vocabulary_size:
+            raise TrainingError(
+                f"{self.source}: the tokenizer gives token {largest}, but the model's vocabulary "
+                f"has only {vocabulary_size}; use the tokenizer that belongs to this model"
+            )
+
+    def batch(
+        self, *, seed: int, round: int, step: int, batch: int, sequence: int
+    ) -> torch.Tensor | Packed:
+        """Sample a batch with replacement. A stream gives int64 [batch, sequence + 1]."""
+        draws = np.random.default_rng((seed, round, step))
+        if self.marks is not None:
+            text = None if self.remembered is None else self.remembered[0]
+            wanted = self._draw(self.marks[0], draws, batch)
+            found = packed(self.train, self.marks[0], wanted, sequence, text)
+            return found if self.rehearsed is None else self.rehearsed.asked_in(found)
+        starts = draws.integers(0, len(self.train) - sequence, size=batch)
+        return windows(self.train, starts, sequence)
+
+    def _draw(self, marks: Marks, draws: np.random.Generator, count: int) -> np.ndarray:
+        """Return the indices of random target tokens, some of them in the replay data."""
+        if self.rehearsed is None:
+            return draw(marks, draws, count)
+        end = self.rehearsed.begin
+        again = int(draws.binomial(count, self.rehearsed.share))
+        return np.append(
+            draw(marks[:end], draws, count - again), end + draw(marks[end:], draws, again)
+        )
+
+
+class ReplaySpan(NamedTuple):
+    """The replay data (rehearsal.py), which is appended to the training split."""
+
+    # Its first index in `Corpus.train`.
+    begin: int
+    # The share of sequences that begin in it.
+    share: float
+    # The soft labels of its tokens.
+    likely: SoftLabels
+
+    def asked_in(self, batch: Packed) -> Packed:
+        """Replace the batch's labels in the replay data by references to soft labels."""
+        places = batch.places + 1 - self.begin
+        is_said = (batch.asked != IGNORE_INDEX) & (places >= 0)
+        asked = torch.where(is_said, IGNORE_INDEX - 1 - places, batch.asked)
+        return batch._replace(asked=asked, likely=self.likely)
+
+
+def windows(tokens: Tokens, starts: np.ndarray, sequence: int) -> torch.Tensor:
+    """Return the `sequence` + 1 tokens from each start: int64 [len(starts), sequence + 1]."""
+    positions = starts[:, np.newaxis] + np.arange(sequence + 1)
+    return torch.from_numpy(tokens[positions].astype(np.int64))
+
+
+def load(
+    source: str,
+    tokenizer: Tokenizer,
+    *,
+    cache: Path | None = None,
+    bound: int = MEMORY_BYTES,
+    tell: ReadProgress | None = None,
+    one_stream: bool = False,
+    by_record: bool = False,
+) -> Corpus:
+    """Load and tokenise "builtin:I/N", a file or a directory.
+
+    cache: the directory for tokens that exceed `bound` bytes, reused until the files change; None
+    keeps them in memory. tell: see FileDocuments. one_stream, by_record: see DocumentEncoder.
+    Raises TrainingError if the data cannot be used.
+    """
+    documents = documents_of(source, tell)
+    encoder = DocumentEncoder(tokenizer, one_stream=one_stream, by_record=by_record)
+    try:
+        if isinstance(documents, FileDocuments):
+            found = _split_files(documents, encoder, cache, bound)
+        else:
+            found = split_held_out(documents, encoder)
+    except _TooFew as error:
+        raise TrainingError(f"{source}: {error}") from None
+    if not len(found.train) or not len(found.held_out):
+        why = next(iter(found.summary.left_out.items()), None)
+        raise TrainingError(
+            f"{source}: contains no usable text{f'; {why[0]}: {why[1]}' if why else ''}"
+        )
+    return Corpus(
+        source,
+        found.train,
+        found.held_out,
+        found.largest,
+        found.marks,
+        found.summary,
+        found.owners,
+        is_shared=_is_shared(documents),
+    )
+
+
+def documents_of(source: str, tell: ReadProgress | None = None) -> Iterable[Document]:
+    """Return the documents of a source; raises TrainingError as `load`."""
+    if not source.startswith("builtin"):
+        return FileDocuments.of(source, tell)
+    shard = re.fullmatch(r"builtin:(\d{1,4})/(\d{1,4})", source)
+    if shard is None:
+        raise TrainingError(
+            f'"{source}" is not a valid shard; use builtin:I/N, such as builtin:0/4'
+        )
+    return builtin_documents(index=int(shard[1]), shards=int(shard[2]))
+
+
+def describe(documents: Iterable[Document], encoder: DocumentEncoder) -> Summary:
+    """Summarise documents without keeping their tokens. Raises TrainingError."""
+    return _collect(documents, encoder)[0]
+
+
+def _is_shared(documents: Iterable[Document]) -> bool:
+    return isinstance(documents, FileDocuments) and documents.is_shared
+
+
+class _TooFew(TrainingError):
+    """There is nothing to hold out."""
+
+
+def _split_files(
+    documents: FileDocuments, encoder: DocumentEncoder, cache: Path | None, bound: int
+) -> Split:
+    if cache is None:
+        return split_held_out(documents, encoder)
+    entry = Entry.of(documents, encoder, cache)
+    while (found := entry.open()) is None:
+        with suppress(BuiltMeanwhile):
+            return split_held_out(documents, encoder, Spool(entry, bound))
+    return found
+
+
+def split_held_out(
+    documents: Iterable[Document], encoder: DocumentEncoder, spool: Spool | None = None
+) -> Split:
+    """Tokenise documents and split them into training and validation data.
+
+    If the hash threshold would hold out too few documents or all of them, `documents` is read again
+    and those with the smallest hashes are held out. A single text has its last 5 % held out.
+    `spool` collects the tokens. Raises the errors of `Spool.add` and `Spool.finish`.
+    """
+    with closing(spool or Spool()) as spool:
+        separates = encoder.by_record or encoder.tokenizer.separates
+        marked = _is_shared(documents) or (separates and not encoder.one_stream)
+        spool.restart(marked=marked)
+        try:
+            summary, lowest = _collect(documents, encoder, spool, lambda it: it < THRESHOLD)
+        except _MarksNeeded:
+            spool.restart(marked=True)
+            summary, lowest = _collect(documents, encoder, spool, lambda it: it < THRESHOLD)
+        if summary.documents == 1:
+            return _cut(documents, encoder, spool, summary)
+        least = 1 if encoder.by_record else max(1, summary.conversations // LEAST_OF)
+        last = lowest[:least][-1:]
+        if not all(spool.counts) or last > [THRESHOLD]:
+            spool.restart(marked=spool.marked)
+            summary, _ = _collect(documents, encoder, spool, lambda it: [it] <= last)
+        if not all(spool.counts):
+            if encoder.by_record and any(spool.counts):
+                raise _TooFew(
+                    "all of the data counts as one record (one file, conversation or ?record= "
+                    "value), but differential privacy needs many records"
+                )
+            return Split(NOTHING, NOTHING, 0, None, summary)
+        return spool.finish(summary)
+
+
+def _cut(
+    documents: Iterable[Document], encoder: DocumentEncoder, spool: Spool, summary: Summary
+) -> Split:
+    """Hold out the end of the only document; raises _TooFew for a conversation."""
+    if summary.conversations:
+        raise _TooFew("there is only one conversation, which leaves none for validation; add more")
+    encoded = (each for batch in batches(documents) for each in encoder.encode(batch))
+    ((tokens, marks),) = encoded
+    cut = len(tokens) - max(1, round(HELD_OUT_SHARE * len(tokens)))
+    of_both = (marks[:cut], marks[cut:]) if spool.marked else None
+    return Split(tokens[:cut], tokens[cut:], int(tokens.max(initial=0)), of_both, summary)
+
+
+class _MarksNeeded(Exception):
+    """The source turned out to contain conversations, but no marks were stored."""
+
+
+def _collect(
+    documents: Iterable[Document],
+    encoder: DocumentEncoder,
+    spool: Spool | None = None,
+    is_held_out: Callable[[bytes], bool] = lambda digest: False,
+) -> tuple[Summary, list[bytes]]:
+    """Add the documents' tokens to the spool, if any. Return a summary and the lowest hashes."""
+    summary, lowest = Summary(), list[bytes]()
+    is_numbered = encoder.by_record or _is_shared(documents)
+    encoder.refused.clear()
+    for batch in batches(documents):
+        if (
+            spool is not None
+            and not (spool.marked or encoder.one_stream)
+            and any(isinstance(each, Conversation) for each in batch)
+        ):
+            raise _MarksNeeded
+        for document, (tokens, marks) in zip(batch, encoder.encode(batch), strict=True):
+            if not len(tokens):
+                continue
+            if spool is not None:
+                digest = _digest(document, by_record=encoder.by_record)
+                if len(lowest) < LEAST_HELD_OUT or digest < lowest[-1]:
+                    lowest = sorted({*lowest, digest})[:LEAST_HELD_OUT]
+                owner = int.from_bytes(digest[-8:]) if is_numbered else None
+                spool.add(tokens, marks, held_out=is_held_out(digest), owner=owner)
+                if is_held_out(digest) and isinstance(document, Conversation):
+                    summary.ask(document)
+            learned = int(np.count_nonzero(marks & LEARNED))
+            is_conversation = isinstance(document, Conversation)
+            summary.add(len(tokens), learned, is_conversation=is_conversation)
+    summary.left_out = {f"{n} conversations": why for why, n in encoder.refused.items()}
+    if isinstance(documents, FileDocuments):
+        summary.note(documents.report)
+    return summary, lowest
+
+
+def _digest(document: Document, *, by_record: bool) -> bytes:
+    if by_record and (record := record_of(document)):
+        return hashlib.sha256(b"record " + record.encode(errors="surrogatepass")).digest()
+    if isinstance(document, str):
+        return hashlib.sha256(document.encode(errors="surrogatepass")).digest()
+    return hashlib.sha256(document.to_bytes()).digest()
+
+
+def batches(documents: Iterable[Document]) -> Iterator[list[Document]]:
+    """Group documents into batches that are worth tokenising in parallel and fit into memory,
+    without empty texts."""
+    batch: list[Document] = []
+    size = 0
+    for document in documents:
+        if isinstance(document, str) and not document.strip():
+            continue
+        size += size_of(document)
+        batch.append(document)
+        if size >= BATCH_BYTES or len(batch) == BATCH_DOCUMENTS:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch

@@ -1,0 +1,154 @@
+"""Replay with self-distillation, which limits what a chat model forgets (`train.rehearsal`).
+
+A small model that is fine-tuned on a hundred facts starts to answer every question in their style.
+With replay, part of the training data consists of the original model's answers to questions that it
+wrote itself: prompted with the start of a user turn, a chat model continues with a question. Most
+of these begin like questions in the training data, because those are the ones that it would
+confuse. The targets are the original model's probabilities, which preserve more than its sampled
+tokens do.
+
+If most answers in the training data begin alike, such as with "Ahoy!", that style is taken to be
+intended for all questions, and replay is skipped.
+
+Sources: the questions are generated as in Magpie (Xu et al., 2024), and replayed as in
+self-synthesized rehearsal (Huang et al., 2024).
+"""
+
+from collections import Counter
+from dataclasses import replace
+from typing import NamedTuple, Self
+
+import numpy as np
+import torch
+
+from shoal.training.lm.corpus import Corpus, ReplaySpan
+from shoal.training.lm.encoding import FIRST, LEARNED, Marks
+from shoal.training.lm.generation import before_question, continued, prompt
+from shoal.training.lm.packing import SoftLabels
+from shoal.training.lm.tokenizer import Tokenizer, Tokens
+from shoal.training.models.flat_model import FlatModel
+
+QUESTIONS = 256
+# The most tokens that a generated question copies from the start of a training question.
+BEGUN_MAX = 2
+QUESTION_TOKENS = 24
+# The start of an answer matters most, so only that is generated.
+ANSWER_TOKENS = 24
+# Tokens per soft label. The others have a negligible probability.
+LIKELY_TOKENS = 16
+# If this share of the answers begins with the same two tokens, the data teaches a style.
+MANNER_SHARE = 0.5
+# A token that occurs in more than this share of the questions is treated as a stop word.
+USUAL_SHARE = 0.125
+# Answers count as duplicates if this many initial tokens are equal.
+BEGUN_TOKENS = 3
+# With fewer replay examples than this, the model would only memorise them.
+LEAST = 8
+
+
+class Replay(NamedTuple):
+    """Questions and answers that a model generated, in the format of a corpus."""
+
+    tokens: Tokens
+    marks: Marks
+    # The model's distribution for each token.
+    likely: SoftLabels
+
+    @classmethod
+    def of(
+        cls, model: FlatModel, tokenizer: Tokenizer, corpus: Corpus, *, seed: int
+    ) -> Self | None:
+        """Generate replay data for a corpus with the model's current weights.
+
+        Returns None if too little of it is usable, or if the corpus teaches a style.
+        """
+        before = before_question(tokenizer)
+        if not before or corpus.marks is None or _has_manner(corpus.train, corpus.marks[0]):
+            return None
+        torch.manual_seed(seed)
+        ends = {*tokenizer.special, *tokenizer.document_end}
+        beginnings = _beginnings(corpus.train, corpus.marks[0], before, seed)
+        goes_on = continued(
+            model, tokenizer, [before + each for each in beginnings], QUESTION_TOKENS, sampled=True
+        )
+        # Skip questions that were truncated.
+        texts = {
+            tokenizer.decode(begun + rest).strip()
+            for begun, rest in zip(beginnings, goes_on, strict=True)
+            if ends.intersection(rest)
+        }
+        prompts = [prompt(tokenizer, [{"role": "user", "content": each}]) for each in sorted(texts)]
+        prompts = [each for each in prompts if each]
+        answers = continued(model, tokenizer, prompts, ANSWER_TOKENS)
+        said = _to_the_point([*zip(prompts, answers, strict=True)])
+        if len(said) < LEAST:
+            return None
+        tokens, marks, likely = list[int](), list[int](), list[SoftLabels]()
+        for question, answer in said:
+            tokens += question + answer
+            marks += [FIRST, *[0] * (len(question) - 1), *[LEARNED] * len(answer)]
+            likely.append(_likely(model, question + answer))
+        return cls(
+            np.array(tokens, np.uint32),
+            np.array(marks, np.uint8),
+            SoftLabels(*map(torch.cat, zip(*likely, strict=True))),
+        )
+
+    def after(self, corpus: Corpus, share: float) -> Corpus:
+        """Append the replay data to a corpus. `share` of the sequences will begin in it."""
+        assert corpus.marks is not None, "it was made for conversations"
+        learned, held_out = corpus.marks
+        return replace(
+            corpus,
+            train=np.concatenate([corpus.train, self.tokens.astype(corpus.train.dtype)]),
+            marks=(np.concatenate([learned, self.marks]), held_out),
+            rehearsed=ReplaySpan(len(corpus.train), share, self.likely),
+        )
+
+
+def _likely(model: FlatModel, tokens: list[int]) -> SoftLabels:
+    """Return the soft label of each token of a document. That of the first is meaningless."""
+    chances = model.logits(torch.tensor([tokens], device=model.device))[0].float().softmax(-1).cpu()
+    shares, found = chances.topk(min(LIKELY_TOKENS, chances.shape[-1]))
+    return SoftLabels(found.roll(1, 0), (shares / shares.sum(1, keepdim=True)).roll(1, 0))
+
+
+def _to_the_point(said: list[tuple[list[int], list[int]]]) -> list[tuple[list[int], list[int]]]:
+    """Keep the answers that share a content word with their question and have a unique start.
+
+    The others are mostly refusals, and replaying them would teach the model to refuse the questions
+    that it is trained on.
+    """
+    usual = Counter(token for question, _ in said for token in set(question))
+    begun = Counter(tuple(answer[:BEGUN_TOKENS]) for _, answer in said)
+    return [
+        (question, answer)
+        for question, answer in said
+        if begun[tuple(answer[:BEGUN_TOKENS])] == 1
+        and any(usual[token] <= USUAL_SHARE * len(said) for token in {*question} & {*answer})
+    ]
+
+
+def _has_manner(tokens: Tokens, marks: Marks) -> bool:
+    """Whether most answers begin alike."""
+    learned = marks == LEARNED
+    begins = np.flatnonzero(learned[1:-1] & learned[2:] & ~learned[:-2]) + 1
+    pairs = np.stack([tokens[begins], tokens[begins + 1]])
+    _, counts = np.unique(pairs, axis=1, return_counts=True)
+    return bool(counts.max(initial=0) >= MANNER_SHARE * len(begins))
+
+
+def _beginnings(tokens: Tokens, marks: Marks, before: list[int], seed: int) -> list[list[int]]:
+    """Return the first tokens of random training questions.
+
+    An entry is empty if its conversation does not start with `before`, for example because it has
+    its own system message.
+    """
+    draws = np.random.default_rng(seed)
+    starts = draws.choice(np.flatnonzero(marks & FIRST), QUESTIONS)
+    lengths = draws.integers(0, BEGUN_MAX, QUESTIONS, endpoint=True)
+    found = []
+    for start, length in zip(starts, lengths, strict=True):
+        begun = tokens[start : start + len(before) + length].tolist()
+        found.append(begun[len(before) :] if begun[: len(before)] == before else [])
+    return found

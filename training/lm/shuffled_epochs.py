@@ -1,0 +1,115 @@
+"""Batches of whole documents, sampled without replacement.
+
+Each epoch visits every document once, in a new random order. A step packs the next documents into
+its sequences without cutting them, so no answer is separated from its question. Only a document
+that is longer than a sequence is split, into windows of that length.
+
+The order depends on the seed and on the round of the first batch. A restarted node therefore begins
+a new epoch instead of repeating the start of the previous one.
+"""
+
+import math
+from collections.abc import Iterator
+from itertools import count, islice
+from statistics import fmean
+
+import numpy as np
+
+from shoal.training.errors import TrainingError
+from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.encoding import LEARNED
+from shoal.training.lm.packing import Packed, Window, packed_windows, split_into_windows
+from shoal.training.lm.tokenizer import Tokens
+
+# The index of a larger corpus takes too much memory, so it is sampled with replacement.
+CORPUS_TOKENS_MAX = 1 << 28
+# By default a step has this many tokens times the square root of the corpus size, so that both the
+# batch size and the number of steps grow with the data.
+STEP_FACTOR = 3
+# With fewer tokens, the fixed cost of a step dominates its time.
+STEP_TOKENS_MIN = 128
+# Steps from which the mean number of tokens per step is estimated.
+SAMPLED_STEPS = 256
+
+Step = list[list[Window]]
+
+
+def default_step_tokens(corpus_tokens: int, *, batch: int, sequence: int) -> int:
+    """Return the tokens per step for a corpus of this size, at most `batch` full sequences."""
+    suitable = max(STEP_TOKENS_MIN, STEP_FACTOR * math.isqrt(corpus_tokens))
+    return min(suitable, batch * sequence)
+
+
+class ShuffledEpochs:
+    """The training split of a corpus with document boundaries, as an endless series of batches."""
+
+    def __init__(self, corpus: Corpus, *, tokens: int, sequence: int) -> None:
+        """A step takes documents until it has `tokens` tokens or its sequences are full.
+
+        Raises TrainingError if the corpus has no token to predict.
+        """
+        assert corpus.marks is not None, "a stream of text has no documents"
+        self._corpus, self._marks = corpus, corpus.marks[0]
+        self._tokens, self._sequence = tokens, sequence
+        self._begins, self._ends = split_into_windows(self._marks, sequence)
+        self._steps: Iterator[Step] | None = None
+        self.sequences = math.ceil(tokens / sequence)
+        sample = islice(self._steps_from((0, 0)), SAMPLED_STEPS)
+        # The mean, without padding. The length of a run is counted in these tokens.
+        self.step_tokens = round(
+            fmean(sum(each.length for row in step for each in row) for step in sample)
+        )
+
+    @property
+    def train(self) -> Tokens:
+        """The training tokens."""
+        return self._corpus.train
+
+    def batch(self, *, seed: int, round: int, step: int, batch: int, sequence: int) -> Packed:
+        """Return the next batch. Only the first call uses `seed` and `round`."""
+        assert (batch, sequence) == (self.sequences, self._sequence), "the shape is fixed"
+        if self._steps is None:
+            self._steps = self._steps_from((seed, round))
+        cache = self._corpus.remembered and self._corpus.remembered[0]
+        return packed_windows(self.train, self._marks, next(self._steps), sequence, cache)
+
+    def _steps_from(self, seed: tuple[int, int]) -> Iterator[Step]:
+        """Yield the windows of each step by sequence, packed first-fit."""
+        windows = self._shuffled(seed)
+        window = next(windows)
+        while True:
+            rows: Step = [[] for _ in range(self.sequences)]
+            used = [0] * self.sequences
+            while sum(used) < self._tokens:
+                free = (n for n, size in enumerate(used) if size + window.length <= self._sequence)
+                if (row := next(free, None)) is None:
+                    break
+                rows[row].append(window)
+                used[row] += window.length
+                window = next(windows)
+            yield rows
+
+    def _shuffled(self, seed: tuple[int, int]) -> Iterator[Window]:
+        """Yield the windows that have a token to predict, epoch after epoch."""
+        for epoch in count():
+            order = np.random.default_rng((*seed, epoch)).permutation(len(self._begins))
+            windows = filter(self._has_labels, map(self._window, order))
+            if (first := next(windows, None)) is None:
+                raise TrainingError(
+                    f"{self._corpus.source}: the training data has no token to predict; "
+                    "check it with `shoal data`"
+                )
+            yield first
+            yield from windows
+
+    def _window(self, index: int) -> Window:
+        window = Window(int(self._begins[index]), int(self._ends[index]))
+        # The activation cache has the states of these exact windows.
+        if self._marks[window.begin] or self._corpus.remembered is not None:
+            return window
+        # The prompt of a long conversation continues here, so give its answer a full context.
+        longer = Window(window.end - self._sequence, window.end)
+        return window if self._has_labels(Window(longer.begin, window.begin)) else longer
+
+    def _has_labels(self, window: Window) -> bool:
+        return bool((self._marks[window.begin + 1 : window.end + 1] == LEARNED).any())

@@ -1,0 +1,105 @@
+"""Estimate the memory of a training step without allocating it.
+
+The step runs on torch's meta device, whose tensors have shapes but no data. Each tensor is counted
+from its creation until its last reference is gone.
+"""
+
+import weakref
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from shoal.training.models.adapters import add_adapters
+from shoal.training.models.build import outline
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.frozen import STORAGE_DTYPE, freeze
+from shoal.training.models.lora import Lora
+from shoal.training.models.sharded_base import layers_of
+
+META = torch.device("meta")
+# The optimiser's two moments, float32.
+MOMENTS_BYTES = 8
+
+
+class Tensors(TorchDispatchMode):
+    """Tracks the total bytes of all live tensors, and their maximum in `peak`."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.held = self.peak = 0
+        self._known: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+
+    def __torch_dispatch__(
+        self, func: Any, types: Any, args: Any = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        """Run an operation and count what it returns."""
+        if func is torch.ops.aten._local_scalar_dense.default:
+            # transformers checks whether the batch has no padding, which meta tensors cannot
+            # answer.
+            return True
+        result = func(*args, **(kwargs or {}))
+        for each in tree_leaves(result):
+            if isinstance(each, torch.Tensor) and each.untyped_storage() not in self._known:
+                storage = each.untyped_storage()
+                self._known.add(storage)
+                self.held += storage.nbytes()
+                weakref.finalize(storage, self._drop, storage.nbytes())
+        self.peak = max(self.peak, self.held)
+        return result
+
+    def _drop(self, size: int) -> None:
+        self.held -= size
+
+
+def step_bytes(
+    config: Mapping[str, Any],
+    lora: Lora | None,
+    *,
+    sequences: int,
+    tokens: int,
+    bits: int = 16,
+    checkpointing: bool = False,
+    holders: int = 1,
+) -> int:
+    """Return the peak bytes of a step, including weights, optimiser state and activations.
+
+    lora: the adapters to train; None for full fine-tuning. sequences, tokens: the shape of one
+    forward pass. bits: the precision of the base model's linear layers. holders: the number of
+    processes that shard the base model (sharded_base.py). Activations are counted as float32,
+    although most take half of that in bfloat16. Raises TrainingError like `build_model`, and
+    RuntimeError if the model's code reads tensor values.
+    """
+    with Tensors() as tensors:
+        module = outline(config)
+        if lora is not None:
+            module = module.to(STORAGE_DTYPE)
+            freeze(module, bits=bits, device=META)
+            with META:
+                add_adapters(module, lora)
+        model = FlatModel(module, META)
+        if checkpointing:
+            model.checkpoint_activations()
+        model.in_parts = holders == 1
+        # Real loading needs less than this, since each layer is quantised as soon as it is read.
+        tensors.peak = tensors.held
+        masks = None if model.mask_token is None else np.random.default_rng(0)
+        loss = model.loss(torch.zeros((sequences, tokens + 1), dtype=torch.long), masks)
+        loss.backward()  # type: ignore[no-untyped-call]
+    needed: int = tensors.peak + MOMENTS_BYTES * model.size
+    return needed - _held_by_others(module, holders)
+
+
+def _held_by_others(module: torch.nn.Module, holders: int) -> int:
+    """Return the bytes of the base model that other processes hold.
+
+    Two layers are gathered at any time: the one in use and the next.
+    """
+    layers = sorted(
+        sum(each.nbytes for each in layer.parameters() if not each.requires_grad)
+        for layer in layers_of(module)
+    )
+    return sum(layers[:-2]) * (holders - 1) // holders

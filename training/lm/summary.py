@@ -1,0 +1,110 @@
+"""Statistics of a node's training data, for `shoal data` and for a two-line summary."""
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
+from itertools import islice
+from typing import Any, Self
+
+from shoal.training.data.conversations import Conversation, Question, question_of
+from shoal.training.data.report import Report
+
+# Longer documents are counted as this long.
+LENGTH_MAX = 1 << 15
+# Files listed in a summary; more are only counted.
+LISTED_MAX = 100
+QUESTIONS_MAX = 10
+
+
+@dataclass(slots=True)
+class Summary:
+    """Statistics of one data source."""
+
+    files: int = 0
+    documents: int = 0
+    conversations: int = 0
+    tokens: int = 0
+    # The tokens that have a loss. The others are only context.
+    learned: int = 0
+    # The reason by file why something was skipped, or read in an unexpected way.
+    left_out: dict[str, str] = field(default_factory=dict)
+    notes: dict[str, str] = field(default_factory=dict)
+    # Number of documents by length in tokens.
+    lengths: dict[int, int] = field(default_factory=dict)
+    # Sample questions from the validation data.
+    questions: list[Question] = field(default_factory=list)
+
+    def add(self, length: int, learned: int, *, is_conversation: bool) -> None:
+        """Count one document."""
+        self.documents += 1
+        self.conversations += is_conversation
+        self.tokens += length
+        self.learned += learned
+        length = min(length, LENGTH_MAX)
+        self.lengths[length] = self.lengths.get(length, 0) + 1
+
+    def ask(self, conversation: Conversation) -> None:
+        """Keep the question of a validation conversation, up to QUESTIONS_MAX."""
+        question = question_of(conversation)
+        if question is not None and len(self.questions) < QUESTIONS_MAX:
+            self.questions.append(question)
+
+    def include(self, other: "Summary") -> None:
+        """Add the statistics of another source."""
+        for name in ("files", "documents", "conversations", "tokens", "learned"):
+            setattr(self, name, getattr(self, name) + getattr(other, name))
+        self.left_out |= other.left_out
+        self.notes |= other.notes
+        self.lengths = dict(Counter(self.lengths) + Counter(other.lengths))
+
+    def note(self, report: Report) -> None:
+        """Record the skipped files, up to LISTED_MAX of them."""
+        self.files = report.files
+        self.left_out |= dict(islice(report.left_out.items(), LISTED_MAX))
+        if (more := len(report.left_out) - LISTED_MAX) > 0:
+            self.left_out[f"{more:,} more files"] = "for the same or similar reasons"
+        self.notes = dict(islice(report.notes.items(), LISTED_MAX))
+
+    def longer_than(self, tokens: int) -> int:
+        """The number of documents with more tokens than this."""
+        return sum(count for length, count in self.lengths.items() if length > tokens)
+
+    def length_at(self, share: float) -> int:
+        """The length that this share of the documents does not exceed; 0 if there are none."""
+        left = share * self.documents
+        for length, count in sorted(self.lengths.items()):
+            left -= count
+            if left <= 0:
+                return length
+        return 0
+
+    def lines(self, sequence: int) -> tuple[str, str]:
+        """Return a line on what was read and one on what was skipped, for this sequence length."""
+        if not self.conversations:
+            return f"{self.documents:,} documents, {self.tokens:,} tokens", self._left_out()
+        kind = "conversations" if self.conversations == self.documents else "documents"
+        first = (
+            f"{self.documents:,} {kind}, {self.tokens:,} tokens, {self.learned:,} of them in "
+            f"answers; {self.longer_than(sequence):,} are longer than train.sequence, {sequence:,}"
+        )
+        return first, self._left_out()
+
+    def _left_out(self) -> str:
+        said = [f"{file}: {why}" for file, why in {**self.left_out, **self.notes}.items()]
+        if not said:
+            return "nothing left out"
+        more = f"; and {len(said) - 1:,} more, see `shoal data`" if len(said) > 1 else ""
+        return f"left out: {said[0]}{more}" if self.left_out else f"{said[0]}{more}"
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the JSON that `from_json` reads."""
+        return asdict(self)
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any]) -> Self:
+        """Parse the result of `to_json`; raises KeyError, TypeError and ValueError."""
+        # Earlier versions wrote no questions.
+        known = {"questions": [], **values}
+        found = cls(**{each.name: known[each.name] for each in fields(cls)})
+        found.lengths = {int(length): int(count) for length, count in found.lengths.items()}
+        return found

@@ -1,0 +1,178 @@
+"""Store a frozen base model in less memory than float32.
+
+Embeddings and the output layer are stored in bfloat16, the type in which most models are published.
+Linear layers are stored in bfloat16, 8 bits or 4 bits. CPUs without bfloat16 instructions are many
+times slower in that type, and none computes in 8 or 4 bits. In those cases each layer is converted
+for its forward pass and again for its backward pass, instead of being stored in both types.
+
+Source: 4-bit weights as in QLoRA (Dettmers et al., 2023), implemented by bitsandbytes.
+"""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch.nn import functional
+
+from shoal.training.errors import TrainingError
+from shoal.training.lm.output_loss import output_layer
+
+STORAGE_DTYPE = torch.bfloat16
+BITS = (16, 8, 4)
+# The quantisation block size, by number of bits.
+BLOCK = {8: 256, 4: 64}
+# The most values that `convert_to_float32` converts to float32.
+READY_VALUES = 1 << 26
+# Returns a layer's weights in the given type.
+Weights = Callable[[torch.dtype], torch.Tensor]
+
+
+def _is_autocast(inputs: torch.Tensor) -> bool:
+    """Whether products of these inputs are computed in bfloat16, as they always are on a GPU."""
+    return inputs.is_cuda or torch.is_autocast_enabled("cpu")
+
+
+class _Product(torch.autograd.Function):
+    """x W^T + b, with a gradient for x alone."""
+
+    # For gradients of single records (privacy/record_gradients.py).
+    generate_vmap_rule = True
+
+    @staticmethod
+    def forward(inputs: torch.Tensor, weights: Weights, bias: torch.Tensor | None) -> torch.Tensor:
+        # What autocast computes in on a GPU.
+        kind = STORAGE_DTYPE if _is_autocast(inputs) else inputs.dtype
+        return functional.linear(
+            inputs.to(kind), weights(kind), None if bias is None else bias.to(kind)
+        )
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: tuple[Any, ...], output: torch.Tensor) -> None:
+        ctx.weights = inputs[1]
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None, None]:
+        (gradient,) = gradients
+        return gradient @ ctx.weights(gradient.dtype), None, None
+
+
+class FrozenLinear(torch.nn.Linear):
+    """A linear layer whose weights do not change."""
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the product, in bfloat16 under autocast and otherwise in the inputs' type."""
+        if _is_autocast(inputs):
+            # Autocast computes in bfloat16.
+            return super().forward(inputs)
+        return self.product(inputs)
+
+    def product(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the product, converting the weights only for its duration."""
+        product: torch.Tensor = _Product.apply(  # type: ignore[no-untyped-call]
+            inputs, self.weights, self.bias
+        )
+        return product
+
+    def weights(self, kind: torch.dtype) -> torch.Tensor:
+        """Return the weights in a type."""
+        return self.weight.to(kind)
+
+
+class PackedLinear(FrozenLinear):
+    """A frozen linear layer that is quantised to 8 or 4 bits."""
+
+    _unpack: Callable[[torch.Tensor], torch.Tensor]
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the product with the dequantised weights."""
+        return self.product(inputs)
+
+    def pack(self, bits: int, device: torch.device) -> None:
+        """Quantise the weights and move them to `device`."""
+        from bitsandbytes import functional as packing
+
+        # Quantise on the target device, since a CPU needs minutes for a large model.
+        values = self.weight.data.to(device)
+        if bits == 4:
+            packed, state = packing.quantize_4bit(
+                values, blocksize=BLOCK[bits], compress_statistics=True, quant_type="nf4"
+            )
+            self._unpack = partial(packing.dequantize_4bit, quant_state=state)
+        else:
+            packed, state = packing.quantize_blockwise(values, blocksize=BLOCK[bits])
+            self._unpack = partial(packing.dequantize_blockwise, quant_state=state)
+        self.weight = torch.nn.Parameter(packed, requires_grad=False)
+
+    def weights(self, kind: torch.dtype) -> torch.Tensor:
+        """Return the dequantised weights in the given type."""
+        return self._unpack(self.weight).to(kind)
+
+
+class FrozenEmbedding(torch.nn.Embedding):
+    """An embedding whose rows do not change."""
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        """Return the rows as float32."""
+        return super().forward(tokens).float()
+
+
+KINDS: dict[type[torch.nn.Module], type[torch.nn.Module]] = {
+    torch.nn.Linear: FrozenLinear,
+    torch.nn.Embedding: FrozenEmbedding,
+}
+
+
+def freeze(module: torch.nn.Module, *, bits: int = 16, device: torch.device | None = None) -> None:
+    """Freeze a pretrained model and reduce its memory.
+
+    Linear layers are stored in `bits`, embeddings and the output layer in bfloat16, and the rest in
+    float32. `device` is where it will run. Raises TrainingError if bitsandbytes is needed but
+    missing.
+    """
+    assert bits in BITS, f"{bits} bits"
+    module.requires_grad_(False)
+    held = set()
+    for each in module.modules():
+        # Subclasses may compute in another way.
+        if type(each) in KINDS:
+            each.__class__ = KINDS[type(each)]
+            held |= {id(tensor) for tensor in each.parameters(recurse=False)}
+        elif isinstance(each, torch.nn.Embedding):
+            # Its weights may be those of the output layer.
+            each.register_forward_hook(lambda layer, given, rows: rows.float())
+    for tensor in (*module.parameters(), *module.buffers()):
+        if tensor.is_floating_point():
+            tensor.data = tensor.data.to(STORAGE_DTYPE if id(tensor) in held else torch.float32)
+    if bits < 16:
+        _pack(module, bits, device or torch.device("cpu"))
+
+
+def _pack(module: torch.nn.Module, bits: int, device: torch.device) -> None:
+    try:
+        import bitsandbytes  # noqa: F401
+    except ImportError:
+        raise TrainingError(
+            f"base_bits = {bits} needs bitsandbytes; "
+            "run pip install '.[lora,bitsandbytes]' in a clone of Shoal"
+        ) from None
+    # The output layer is the most sensitive to quantisation, and may be tied to the embeddings.
+    head = output_layer(module)
+    layers = [each for each in module.modules() if type(each) is FrozenLinear and each is not head]
+    for layer in layers:
+        layer.__class__ = PackedLinear
+        cast(PackedLinear, layer).pack(bits, device)
+
+
+def convert_to_float32(modules: Iterable[torch.nn.Module]) -> None:
+    """Convert modules that every step uses to float32, if they are small enough."""
+    held = {id(each): each for module in modules for each in module.parameters()}.values()
+    rounded = [each for each in held if each.dtype == STORAGE_DTYPE]
+    if sum(each.numel() for each in rounded) <= READY_VALUES:
+        for each in rounded:
+            each.data = each.data.float()
+
+
+def is_compact(module: torch.nn.Module) -> bool:
+    """Whether `freeze` has prepared this module."""
+    return any(isinstance(each, FrozenLinear) for each in module.modules())

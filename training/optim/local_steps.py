@@ -1,0 +1,123 @@
+"""Local training steps.
+
+The learning rate depends on the number of tokens that the whole mesh has trained on, not on this
+node's steps, so slow, fast and late nodes are at the same point of the schedule. A node that joins
+a running mesh warms up its new optimiser first, since AdamW's first steps have full length whatever
+the gradient.
+"""
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+
+from shoal.training.lm.corpus import Source
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.optimiser import Optimiser
+
+GRADIENT_NORM_MAX = 1.0
+# The learning rate starts at this fraction of its peak. In an open-ended run it also decays to it.
+FLOOR_SHARE = 0.1
+# Steps over which a new optimiser reaches the learning rate of a running mesh, while its moments
+# adapt to the gradients.
+LATE_WARMUP_STEPS = 50
+# Separates the random numbers for masks from those for windows.
+MASK_STREAM = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schedule:
+    """Linear warm-up, then cosine decay to a fraction of the peak, by the mesh's total tokens."""
+
+    learning_rate: float
+    warmup_tokens: int
+    schedule_tokens: int
+    last_share: float = FLOOR_SHARE
+    late_warmup_steps: int = LATE_WARMUP_STEPS
+
+    def at(self, tokens: int) -> float:
+        """Return the learning rate after `tokens` tokens."""
+        if tokens < self.warmup_tokens:
+            share = FLOOR_SHARE + (1 - FLOOR_SHARE) * tokens / self.warmup_tokens
+        else:
+            length = max(1, self.schedule_tokens - self.warmup_tokens)
+            done = min(1.0, (tokens - self.warmup_tokens) / length)
+            share = self.last_share + (1 - self.last_share) * (1 + math.cos(math.pi * done)) / 2
+        return self.learning_rate * share
+
+
+class LocalTrainer:
+    """Trains a model on this node's data."""
+
+    def __init__(
+        self,
+        model: FlatModel,
+        corpus: Source,
+        schedule: Schedule,
+        *,
+        batch: int,
+        sequence: int,
+        weight_decay: float,
+        seed: int,
+        muon_scale: float = 0.0,
+        micro_batch: int = 0,
+    ) -> None:
+        """For `muon_scale`, see Optimiser. `micro_batch` is sequences per pass, or 0 for all."""
+        self._model = model
+        # Replaced when the members that share this dataset change (shared_text.py).
+        self.corpus = corpus
+        self.schedule = schedule
+        self._batch = batch
+        self._parts = -(-batch // micro_batch) if micro_batch else 1
+        self._sequence = sequence
+        self._seed = seed
+        self.optimiser = Optimiser(model, weight_decay=weight_decay, muon_scale=muon_scale)
+        # All gradients as one parameter, to clip them in one pass.
+        self._parameter = torch.nn.Parameter(model.trained_flat)
+        self._parameter.grad = model.gradient
+        # Replaced when several processes share a batch (group.py).
+        self.loss = model.loss
+        self._steps_done = 0
+        self._late = False
+
+    @property
+    def step_tokens(self) -> int:
+        """Number of tokens per step."""
+        return self._batch * self._sequence
+
+    def step(self, *, round: int, step: int, tokens: int) -> torch.Tensor:
+        """Run step `step` of round `round`, after the whole mesh has trained on `tokens` tokens.
+
+        Returns the batch's loss before the step (nats per token) as a detached scalar, which the
+        GPU may still be computing.
+        """
+        if self._steps_done == 0:
+            self._late = tokens > 0
+        loss = self._add_gradient(round=round, step=step)
+        self.optimiser.step(self._learning_rate(tokens))
+        self._model.gradient.zero_()
+        self._steps_done += 1
+        return loss
+
+    def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
+        """Accumulate one step's gradient in the model and return the batch's loss."""
+        windows = self.corpus.batch(
+            seed=self._seed, round=round, step=step, batch=self._batch, sequence=self._sequence
+        )
+        total = torch.zeros((), device=self._model.device)
+        for part in range(self._parts):
+            masks = None
+            if self._model.mask_token is not None:
+                # Every micro-batch masks the whole batch, so the split does not affect the masks.
+                masks = np.random.default_rng((self._seed, round, step, MASK_STREAM))
+            loss = self.loss(windows, masks, part, self._parts) / self._parts
+            loss.backward()  # type: ignore[no-untyped-call]
+            total += loss.detach()
+        torch.nn.utils.clip_grad_norm_([self._parameter], GRADIENT_NORM_MAX)
+        return total
+
+    def _learning_rate(self, tokens: int) -> float:
+        late_steps = self.schedule.late_warmup_steps
+        share = (self._steps_done + 1) / late_steps if self._late else 1.0
+        return self.schedule.at(tokens) * min(1.0, share)

@@ -1,0 +1,138 @@
+"""A mesh's privacy settings: record-level differential privacy and secure aggregation.
+
+They are fixed when the mesh is created, apply to all members and cannot be changed later.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, fields
+from typing import Any, Self
+
+from shoal.training.errors import TrainingError
+from shoal.training.models.config import KIND, is_masked_lm
+from shoal.training.user.task_name import TaskName
+
+EXAMPLES, NONE = "examples", "none"
+CLEAR, MASKED = "clear", "masked"
+CHOICES = {"mode": (EXAMPLES, NONE), "aggregation": (CLEAR, MASKED)}
+# The built-in tasks that support DP-SGD: they have a per-example loss and few trainable parameters.
+KINDS = ("text-classification", "image-classification")
+# The data size that every member reports, because the real size depends on its records. All members
+# therefore have the same weight.
+SHARD_TOKENS = 1 << 20
+# Inclusive ranges. A setting is an integer if both bounds are.
+RANGES: dict[str, tuple[float, float]] = {
+    "epsilon": (0.01, 100.0),
+    # Below this the accountant returns an infinite epsilon.
+    "delta": (1e-14, 0.01),
+    "clip": (1e-6, 1e6),
+    "lot": (1, 1 << 20),
+    "steps": (1, 10_000_000),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Privacy:
+    """A mesh's privacy guarantees.
+
+    Mode "examples" gives (epsilon, delta)-differential privacy for each record. With secure
+    aggregation, members see only the sum of several updates.
+    """
+
+    mode: str = EXAMPLES
+    """use "examples" to protect each record with DP-SGD, or "none" for no differential privacy"""
+    aggregation: str = CLEAR
+    """older name of secure_aggregation: "masked" means true, and "clear" means false"""
+    epsilon: float = 8.0
+    """privacy budget of each member; a smaller value gives more privacy and lower accuracy"""
+    delta: float = 1e-5
+    """probability that the privacy guarantee fails; must be below 1 / the number of records"""
+    clip: float = 1.0
+    """clipping norm for the gradient of each record"""
+    lot: int = 256
+    """expected batch size of a DP-SGD step, in records"""
+    steps: int = 1000
+    """number of steps that each member can train before its privacy budget is spent"""
+
+    @classmethod
+    def from_json(cls, content: object) -> Self:
+        """Parse untrusted JSON, in which each setting is optional; raises TrainingError."""
+        if not isinstance(content, Mapping):
+            raise TrainingError("privacy must be a table of settings")
+        known = [field.name for field in fields(cls)]
+        if unknown := sorted(map(str, content.keys() - set(known))):
+            raise TrainingError(
+                f"unknown setting privacy.{unknown[0]:.60}; the settings are {', '.join(known)}"
+            )
+        found = cls(**content)
+        for name, words in CHOICES.items():
+            if getattr(found, name) not in words:
+                raise TrainingError(
+                    f'{name} must be "{words[0]}" or "{words[1]}", not {getattr(found, name)!r:.60}'
+                )
+        if (found.mode, found.aggregation) == (NONE, CLEAR):
+            raise TrainingError(
+                'mode "none" without secure aggregation protects nothing; set '
+                "privacy.secure_aggregation = true, or remove [privacy]"
+            )
+        for name, (low, high) in RANGES.items():
+            value = getattr(found, name)
+            kind = int if isinstance(low, int) and isinstance(high, int) else (int, float)
+            if isinstance(value, bool) or not isinstance(value, kind) or not low <= value <= high:
+                whole = "an integer " if kind is int else ""
+                raise TrainingError(
+                    f"{name} must be {whole}from {low:g} to {high:g}, not {value!r:.60}"
+                )
+        return found
+
+    @property
+    def has_budget(self) -> bool:
+        """Whether members train with differential privacy."""
+        return self.mode == EXAMPLES
+
+    @property
+    def promise(self) -> str:
+        """The mesh's privacy guarantees, as a sentence."""
+        sums = "members see only sums of three or more updates" if self.masked_sums else ""
+        if not self.has_budget:
+            return sums
+        budget = (
+            f"each record has differential privacy with epsilon {self.epsilon:g} (delta "
+            f"{self.delta:g}); the budget covers {self.steps:,} steps of {self.lot} records each"
+        )
+        return f"{budget}; {sums}" if sums else budget
+
+    @property
+    def masked_sums(self) -> bool:
+        """Whether the mesh uses secure aggregation."""
+        return self.aggregation == MASKED
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the JSON that `from_json` reads."""
+        return asdict(self)
+
+
+def require_private(model: Mapping[str, Any], settings: Mapping[str, Any]) -> None:
+    """Raise TrainingError if the model or a setting rules out per-record gradients.
+
+    `model` is the model configuration; `settings` holds a node's settings by dotted name.
+    """
+    for is_set, what in (
+        (TaskName.of(model) is not None, "a custom task"),
+        (model.get(KIND) not in (None, *KINDS), model.get(KIND)),
+        (KIND not in model and is_masked_lm(model), "a masked language model"),
+        (settings.get("train.processes", 1) != 1, "train.processes"),
+        (settings.get("train.activation_checkpointing"), "train.activation_checkpointing"),
+        (settings.get("train.compile"), "train.compile"),
+    ):
+        if is_set:
+            raise TrainingError(
+                f"{what} cannot be combined with differential privacy, which needs per-record "
+                "gradients"
+            )
+
+
+def coarse(count: int) -> int:
+    """Round a count up to three significant bits, so that it does not reveal single records."""
+    unit: int = 1 << max(0, math.frexp(count)[1] - 3)
+    return -(-count // unit) * unit

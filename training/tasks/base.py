@@ -1,0 +1,115 @@
+"""Interface for built-in Transformers tasks: data columns, loss and metrics."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any, ClassVar
+
+import torch
+
+from shoal.training.data.conversations import as_seen
+from shoal.training.data.examples import Columns
+from shoal.training.scores import Score
+
+# Longer texts are truncated, because attention memory grows quadratically.
+TOKENS_MAX = 512
+Tensors = dict[str, torch.Tensor]
+
+
+class Kind(ABC):
+    """A built-in task, together with a model's processor and labels."""
+
+    # The task's name on the Hugging Face Hub and in `pipeline`.
+    name: ClassVar[str]
+    # The Transformers auto classes for the model and its processor.
+    auto_model: ClassVar[str]
+    auto_processor: ClassVar[str] = "AutoTokenizer"
+    columns: ClassVar[Columns]
+    # The default fraction of layers to fine-tune, counted from the top.
+    learning_share: ClassVar[float] = 1 / 3
+    # A factor on the default learning rate.
+    rate_share: ClassVar[float] = 1.0
+    # Examples per step.
+    batch: ClassVar[int] = 16
+    # The bounds of the batch size that a new mesh derives from the size of its data.
+    batch_range: ClassVar[tuple[int, int]] = (4, 32)
+    # The number of held-out examples to compute metrics on; None means all evaluated examples.
+    answered: ClassVar[int | None] = None
+
+    def __init__(self, config: Mapping[str, Any], files: Path) -> None:
+        """`files` is the directory that contains the processor's files."""
+        self.config, self.files = config, files
+        named = {int(number): name for number, name in config.get("id2label", {}).items()}
+        self.labels: list[str] = [named[number] for number in sorted(named)]
+        self.label_numbers = {label: number for number, label in named.items()}
+
+    @cached_property
+    def processor(self) -> Any:
+        """The tokenizer or image processor; for audio, a feature extractor and a tokenizer."""
+        import transformers
+
+        return getattr(transformers, self.auto_processor).from_pretrained(
+            self.files, local_files_only=True, trust_remote_code=False
+        )
+
+    def checked(self, given: Any, wanted: Any) -> tuple[Any, Any]:
+        """Validate and normalise an example; raises ValueError if it is unusable."""
+        return text_of(given), text_of(wanted)
+
+    def labels_in(self, wanted: Any) -> Sequence[str]:
+        """Return the labels that occur in an example."""
+        return ()
+
+    def outputs_for(self, labels: Sequence[str]) -> list[str]:
+        """Return the model's output classes for these labels."""
+        return [*labels]
+
+    @abstractmethod
+    def encode(self, given: Sequence[Any], wanted: Sequence[Any]) -> Tensors:
+        """Return the model inputs for a batch of examples, padded on the right."""
+
+    def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
+        """Return the mean loss, given the model's output for the batch."""
+        loss: torch.Tensor = output.loss
+        return loss
+
+    @abstractmethod
+    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
+        """Return the prediction and the reference for each example."""
+
+    @abstractmethod
+    def metrics(self, said: Sequence[Any], right: Sequence[Any]) -> Score:
+        """Compute the task's standard metrics from predictions and references."""
+
+    @abstractmethod
+    def answer(self, module: Any, given: Any) -> Any:
+        """Return what `pipeline` returns for one input; raises ValueError for invalid input."""
+
+    def tokenized(self, texts: Sequence[Any] | None = None, **how: Any) -> Any:
+        """Tokenize texts into a padded batch."""
+        most = min(
+            TOKENS_MAX,
+            self.processor.model_max_length,
+            self.config.get("max_position_embeddings", TOKENS_MAX),
+        )
+        return self.processor(
+            texts and list(texts),
+            padding=True,
+            padding_side="right",
+            truncation=True,
+            max_length=most,
+            return_tensors="pt",
+            **how,
+        )
+
+
+def text_of(value: Any) -> str:
+    """Return a table cell as text; raises ValueError if it is empty or not a single value."""
+    if isinstance(value, list | dict | bytes):
+        raise ValueError("a table cell contains a list, an object or binary data instead of text")
+    text = "" if value is None else as_seen(value).replace("\r\n", "\n").strip()
+    if not text:
+        raise ValueError("the row's text or label is empty")
+    # Tokenizers reject lone surrogates, such as half of an emoji.
+    return text.encode(errors="ignore").decode()

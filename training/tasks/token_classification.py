@@ -1,0 +1,122 @@
+"""Token classification, such as named-entity recognition (NER).
+
+The data has either one tag per word or a text with spans. Both are converted to spans, and the
+spans to B-, I- and O tags on the model's own tokens.
+"""
+
+import ast
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+from typing import Any
+
+import torch
+
+from shoal.training.data.column_names import NAMES, TEXT
+from shoal.training.data.examples import Columns
+from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.scores import Score, count_labels
+from shoal.training.tasks.base import Kind, Tensors, text_of
+
+OUTSIDE = "O"
+# The number of tokens shared by consecutive chunks of a long text.
+OVERLAP = 16
+# Label, start and end.
+Span = tuple[str, int, int]
+
+
+class TokenClassifier(Kind):
+    """Predicts labelled spans of a text."""
+
+    name = "token-classification"
+    auto_model = "AutoModelForTokenClassification"
+    columns = Columns(
+        ("token", "word", *NAMES[TEXT]), ("ner tag", "tag", "span", "entities", "label")
+    )
+
+    def checked(self, given: Any, wanted: Any) -> tuple[str, list[Span]]:
+        marks = _as_list(wanted)
+        if marks and all(isinstance(each, str) for each in marks):
+            words = [*map(text_of, _as_list(given))]
+            if len(words) != len(marks):
+                raise ValueError(f"the row has {len(words)} words but {len(marks)} tags")
+            starts = [0, *accumulate(len(word) + 1 for word in words)]
+            return " ".join(words), [
+                (label, starts[a], starts[b] - 1) for label, a, b in spans_of(marks)
+            ]
+        text_of(given)
+        # Span offsets refer to the original characters, so the text must not be stripped.
+        text = str(given).encode(errors="replace").decode()
+        return text, [_span(each, len(text)) for each in marks]
+
+    def labels_in(self, wanted: list[Span]) -> Sequence[str]:
+        return [label for label, _, _ in wanted]
+
+    def outputs_for(self, labels: Sequence[str]) -> list[str]:
+        return [OUTSIDE, *(f"{part}-{label}" for label in labels for part in "BI")]
+
+    def encode(self, given: Sequence[str], wanted: Sequence[list[Span]]) -> Tensors:
+        tensors = dict(self.tokenized(given, return_offsets_mapping=True))
+        starts, ends = tensors.pop("offset_mapping").unbind(-1)
+        tags = torch.where(starts < ends, self.label_numbers[OUTSIDE], IGNORE_INDEX)
+        for row, spans in enumerate(wanted):
+            for label, start, end in spans:
+                within = (ends[row].clamp(max=end) > starts[row].clamp(min=start)).nonzero()[:, 0]
+                tags[row, within] = self.label_numbers[f"I-{label}"]
+                tags[row, within[:1]] = self.label_numbers[f"B-{label}"]
+        return tensors | {"labels": tags}
+
+    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
+        rows = zip(output.logits.argmax(-1), tensors["labels"], strict=True)
+        return [(said[right >= 0].tolist(), right[right >= 0].tolist()) for said, right in rows]
+
+    def metrics(self, said: Sequence[list[int]], right: Sequence[list[int]]) -> Score:
+        def found(rows: Sequence[list[int]]) -> set[tuple[Any, ...]]:
+            named = ([self.labels[number] for number in row] for row in rows)
+            return {(*span, row) for row, tags in enumerate(named) for span in spans_of(tags)}
+
+        return Score(labels=count_labels(found(said), found(right)))
+
+    def answer(self, module: Any, given: str) -> list[dict[str, Any]]:
+        from transformers import pipeline
+
+        tag: Any = pipeline(
+            "token-classification", module, tokenizer=self.processor, device=module.device
+        )
+        found = tag(given, aggregation_strategy="simple", stride=OVERLAP)
+        return [each | {"score": float(each["score"])} for each in found]
+
+
+def spans_of(tags: Sequence[str]) -> Iterator[Span]:
+    """Yield the spans that tags mark, in any of the schemes IO, IOB, IOBES and BILOU."""
+    label, start, has_ended = OUTSIDE, 0, False
+    for place, tag in enumerate([*tags, OUTSIDE]):
+        part, name = (tag[0], tag[2:]) if tag[1:2] == "-" else ("I", tag)
+        if name != label or part in "BSU" or has_ended:
+            if label != OUTSIDE:
+                yield label, start, place
+            label, start = name, place
+        has_ended = part in "ELSU"
+
+
+def _as_list(cell: Any) -> list[Any]:
+    """Parse a cell as a list: a real list, a JSON or Python literal, or space-separated items."""
+    if isinstance(cell, list):
+        return cell
+    text = text_of(cell)
+    try:
+        return list(ast.literal_eval(text)) if text.startswith("[") else text.split()
+    except (SyntaxError, ValueError, TypeError, RecursionError, MemoryError):
+        return text.split()
+
+
+def _span(mark: Any, length: int) -> Span:
+    match mark:
+        case (
+            [int(start), int(end), label]
+            | {"start": int(start), "end": int(end), "label": label}
+            | {"start": int(start), "end": int(end), "labels": [label]}
+        ) if 0 <= start < end <= length:
+            return text_of(label), start, end
+    raise ValueError(
+        f"{mark!r:.60} is neither a tag name nor a [start, end, label] span within the text"
+    )

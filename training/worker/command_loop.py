@@ -1,0 +1,264 @@
+"""The command loop of the training process. Commands other than rounds also run between steps.
+
+Training never waits for the node: commands are queued, so the next round is available when one
+ends, and new starting weights are applied between two steps, even during a round.
+"""
+
+import json
+import math
+import os
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
+
+from shoal.training.scores import Score
+from shoal.training.worker.shared_vectors import DELTA_OUT, EVALUATE_IN, WEIGHTS_IN, SharedVectors
+
+if TYPE_CHECKING:
+    import torch
+
+    from shoal.training.worker.session import RoundOrder, RoundReport
+
+T = TypeVar("T")
+
+
+class Session(Protocol):
+    """Runs training rounds; implemented in session.py and program_session.py."""
+
+    def allows(self, steps: int) -> bool:
+        """Return whether the privacy budget allows this many more steps."""
+
+    def share_text(self, members: Sequence[str]) -> None:
+        """Train on the first member's shard of a dataset that these members share."""
+
+    def rebase(self, weights: "torch.Tensor", newer: Sequence["torch.Tensor"] = ()) -> None:
+        """Continue from new starting weights."""
+
+    def run_round(
+        self, order: "RoundOrder", delta: "torch.Tensor", before_step: Callable[[], None]
+    ) -> "RoundReport":
+        """Train for one round and write the resulting update to `delta`."""
+
+    def evaluate_file(self, path: Path | None, *, full: bool = False) -> Score:
+        """Evaluate a checkpoint, or the current weights if `path` is None."""
+
+    def answers(self, path: Path | None) -> list[str]:
+        """Generate answers to the sample questions."""
+
+    def batch_losses(self, weights: "torch.Tensor") -> list[float]:
+        """Return the loss of these weights on each held-out batch."""
+
+
+COMMAND_BYTES_MAX = 1 << 20
+# Seconds between progress events during a long round.
+TELL_S = 2.0
+
+
+class Inbox:
+    """A command queue in which rounds have the lowest priority."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._rounds: deque[dict[str, Any]] = deque()
+        self._others: deque[dict[str, Any]] = deque()
+
+    def put(self, command: dict[str, Any]) -> None:
+        """Add a command (called by the reader's thread)."""
+        with self._changed:
+            is_round = command.get("cmd") == "round"
+            (self._rounds if is_round else self._others).append(command)
+            self._changed.notify()
+
+    def next(self) -> dict[str, Any]:
+        """Wait for the next command; rounds come last."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._others or self._rounds)
+            return (self._others or self._rounds).popleft()
+
+    def next_but_rounds(self, only: str | None = None) -> dict[str, Any] | None:
+        """Pop a waiting command other than a round, if any. `only` restricts the command type."""
+        with self._changed:
+            for place, command in enumerate(self._others):
+                if only in (None, command.get("cmd")):
+                    del self._others[place]
+                    return command
+            return None
+
+
+class Outbox:
+    """Sends events to the parent on the original stdout; other output goes to stderr."""
+
+    def __init__(self) -> None:
+        self._descriptor = os.dup(1)
+        os.dup2(2, 1)
+        self._lock = threading.Lock()
+
+    def send(self, event: str, **values: Any) -> None:
+        """Send one event; ends this process if the parent is gone."""
+        line = json.dumps({"event": event, **values}, allow_nan=False).encode() + b"\n"
+        try:
+            with self._lock:
+                while line:
+                    line = line[os.write(self._descriptor, line) :]
+        except OSError:
+            os._exit(0)
+
+
+class CommandLoop:
+    """Executes the commands of a node."""
+
+    # Whether this process holds the error-feedback residual (residual_loop.py).
+    has_residual = False
+
+    def __init__(
+        self, session: Session, vectors: SharedVectors, inbox: Inbox, outbox: Outbox
+    ) -> None:
+        self._session = session
+        self._vectors = vectors
+        self._inbox = inbox
+        self._outbox = outbox
+        # The deltas of finished rounds, by round number, kept while they are needed.
+        self._deltas: dict[int, torch.Tensor] = {}
+        self._steps = self._steps_done = 0
+        self._told_s = 0.0
+        # The time that evaluation has taken out of the current round.
+        self._measuring_s = 0.0
+
+    def run(self) -> NoReturn:
+        """Execute commands until the reader's thread ends the process; raises on failure."""
+        while True:
+            self._execute(self._inbox.next())
+
+    def _execute(self, command: dict[str, Any]) -> None:
+        kind = command.pop("cmd", None)
+        if kind == "rebase":
+            self._rebase(**command)
+        elif kind == "round":
+            self._round(**command)
+        elif kind == "evaluate":
+            self._evaluate(**command)
+        elif kind == "ask":
+            self._ask(**command)
+        elif kind == "share":
+            self._session.share_text(**command)
+        elif kind == "batch-losses":
+            self._batch_losses(**command)
+        else:
+            raise AssertionError(f"the node sent the command {kind!r}")
+
+    def _rebase(self, round: int | None = None, slot: int = WEIGHTS_IN, keep: bool = False) -> None:
+        self._start_from(self._vectors[slot], round)
+        if not keep:
+            self._vectors.forget(slot)
+        self._outbox.send("rebased")
+
+    def _start_from(self, weights: "torch.Tensor", round: int | None) -> None:
+        """Continue from weights that include the deltas up to `round`, or all if it is None."""
+        newer = {n: delta for n, delta in self._deltas.items() if round is not None and n > round}
+        self._session.rebase(weights, list(newer.values()))
+        if round is not None:
+            for number in self._deltas.keys() - newer.keys():
+                self._forget_delta(number)
+            self._deltas = newer
+
+    def _before_step(self) -> None:
+        while (command := self._inbox.next_but_rounds()) is not None:
+            self._execute(command)
+        if time.monotonic() - self._told_s >= TELL_S:
+            self._told_s = time.monotonic()
+            self._outbox.send("step", done=self._steps_done, of=self._steps)
+        self._steps_done += 1
+
+    def _round(self, *, schedule: dict[str, Any] | None = None, **values: int) -> None:
+        from shoal.training.optim.local_steps import Schedule
+        from shoal.training.worker.session import RoundOrder
+
+        # A new schedule keeps the optimiser's moments.
+        order = RoundOrder(schedule=Schedule(**schedule) if schedule else None, **values)
+        if not self._session.allows(order.steps):
+            self._outbox.send("spent")
+            return
+        # The node has already read the delta that occupied this slot.
+        reused = order.round - len(DELTA_OUT)
+        self._deltas = {n: delta for n, delta in self._deltas.items() if n > reused}
+        self._steps, self._steps_done = order.steps, 0
+        self._told_s, self._measuring_s = time.monotonic(), 0.0
+        delta = self._room_for(order.round)
+        report = self._session.run_round(order, delta, self._before_step)
+        self._deltas[order.round] = delta
+        spent = {} if report.spent is None else {"spent": report.spent._asdict()}
+        self._outbox.send(
+            "round",
+            round=report.round,
+            # NaN if a user program reports no loss.
+            loss=report.loss if math.isfinite(report.loss) else None,
+            steps=report.steps,
+            tokens=report.tokens,
+            seconds=round(report.seconds - self._measuring_s, 6),
+            **spent,
+            **({"metrics": report.metrics} if report.metrics else {}),
+        )
+
+    def _room_for(self, number: int) -> "torch.Tensor":
+        """Return the buffer for a round's delta."""
+        return self._vectors.delta_of(number)
+
+    def _forget_delta(self, number: int) -> None:
+        self._vectors.forget(DELTA_OUT[number % 2])
+
+    def _evaluate(self, tag: str, weights: str | None, full: bool = False) -> None:
+        evaluate = partial(self._session.evaluate_file, full=full)
+        score, took_s = self._of_file(evaluate, weights, Score())
+        self._outbox.send("evaluated", tag=tag, score=score.to_json(), seconds=took_s)
+
+    def _ask(self, tag: str, weights: str | None) -> None:
+        nothing: list[str] = []
+        answers, took_s = self._of_file(self._session.answers, weights, nothing)
+        self._outbox.send("answered", tag=tag, answers=answers, seconds=took_s)
+
+    def _of_file(
+        self, measure: Callable[[Path | None], T], path: str | None, gone: T
+    ) -> tuple[T, float]:
+        try:
+            return self._pause(lambda: measure(None if path is None else Path(path)))
+        except FileNotFoundError:
+            # The checkpoint was deleted because newer ones exist.
+            return gone, 0.0
+
+    def _batch_losses(self, tag: str) -> None:
+        weights = self._vectors[EVALUATE_IN]
+        losses, took_s = self._pause(lambda: self._session.batch_losses(weights))
+        self._vectors.forget(EVALUATE_IN)
+        # JSON has no NaN and no infinity.
+        finite = [loss if math.isfinite(loss) else None for loss in losses]
+        self._outbox.send("batch-losses", tag=tag, losses=finite, seconds=took_s)
+
+    def _pause(self, measure: Callable[[], T]) -> tuple[T, float]:
+        """Run an evaluation and return its result and duration in seconds."""
+        began = time.perf_counter()
+        measured = measure()
+        took_s = time.perf_counter() - began
+        self._measuring_s += took_s
+        return measured, round(took_s, 6)
+
+
+def read_commands(inbox: Inbox) -> None:
+    """Queue the commands from stdin; the end of input ends this process at any time."""
+    with suppress(OSError), os.fdopen(os.dup(0), "rb") as lines:
+        while line := lines.readline(COMMAND_BYTES_MAX):
+            try:
+                command = json.loads(line)
+            except ValueError:
+                # An incomplete line from a parent that was killed; the end of input follows.
+                print("the training process received a line that is not JSON", file=sys.stderr)
+                break
+            if command.get("cmd") == "stop":
+                break
+            inbox.put(command)
+    os._exit(0)
