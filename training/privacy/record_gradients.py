@@ -159,7 +159,7 @@ class ExampleGradients(RecordGradients):
         self._lower = self._task.prepared(self._model.module)
         for alike in by_length.values():
             for first in range(0, len(alike), self.at_once):
-                given, group = self._task.collate(alike[first : first + self.at_once])
+                given, group, _ = self._task.collate(alike[first : first + self.at_once])
                 group.pop("attention_mask", None)
                 states = self._lower.states(given, moved(group, self._model.device))
                 yield group if states is None else group | {STATES: states}

@@ -76,7 +76,10 @@ class Kind(ABC):
 
     @abstractmethod
     def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
-        """Return the prediction and the reference for each example."""
+        """Return the prediction and the reference for each example.
+
+        A reference of None stands for the example's target as it is in the data.
+        """
 
     @abstractmethod
     def metrics(self, said: Sequence[Any], right: Sequence[Any]) -> Score:
@@ -84,7 +87,10 @@ class Kind(ABC):
 
     @abstractmethod
     def answer(self, module: Any, given: Any) -> Any:
-        """Return what `pipeline` returns for one input; raises ValueError for invalid input."""
+        """Return what `pipeline` returns for one input; raises ValueError for invalid input.
+
+        The server offers any keyword-only arguments of an implementation as options.
+        """
 
     def tokenized(self, texts: Sequence[Any] | None = None, **how: Any) -> Any:
         """Tokenize texts into a padded batch."""

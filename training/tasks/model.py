@@ -25,10 +25,11 @@ EAGER_TOKENS_MAX = 128
 
 
 class Batch(NamedTuple):
-    """The raw inputs of a batch and their encoded tensors."""
+    """The raw inputs of a batch, its encoded tensors and its raw targets."""
 
     inputs: Sequence[Any]
     tensors: Tensors
+    targets: Sequence[Any]
 
 
 class KindTask(Task):
@@ -60,8 +61,8 @@ class KindTask(Task):
         return self.sources[source].divided()
 
     def collate(self, examples: Sequence[Example]) -> Batch:
-        given = [each.inputs for each in examples]
-        return Batch(given, self.kind.encode(given, [each.target for each in examples]))
+        inputs, targets = [each.inputs for each in examples], [each.target for each in examples]
+        return Batch(inputs, self.kind.encode(inputs, targets), targets)
 
     def loss(self, module: Any, batch: Batch) -> torch.Tensor:
         with self.computed(module, batch) as output:
@@ -79,10 +80,16 @@ class KindTask(Task):
                 total += len(batch.inputs) * float(kind.loss(output, batch.tensors))
                 count += len(batch.inputs)
                 if limit is None or len(pairs) < limit:
-                    pairs += kind.judged(module, output, batch.tensors)
+                    pairs += self._judged(module, output, batch)
         score = kind.metrics(*zip(*pairs, strict=True))
         means = {"loss": total / count, **score.means}
         return Score(means, count, score.labels, len(pairs) if len(pairs) < count else 0)
+
+    def _judged(self, module: Any, output: Any, batch: Batch) -> Iterator[tuple[Any, Any]]:
+        for row, (prediction, reference) in enumerate(
+            self.kind.judged(module, output, batch.tensors)
+        ):
+            yield prediction, batch.targets[row] if reference is None else reference
 
     @contextmanager
     def computed(self, module: Any, batch: Batch) -> Iterator[Any]:
@@ -92,7 +99,7 @@ class KindTask(Task):
             self._choose_attention(module, batch.tensors["input_ids"].shape[1])
         # Cached casts would lack gradients, since the activation cache is checked without them.
         autocast = torch.autocast("cpu", torch.bfloat16, self.in_bfloat16, cache_enabled=False)
-        with autocast, lower.passing(lower.states(*batch)):
+        with autocast, lower.passing(lower.states(batch.inputs, batch.tensors)):
             yield module(**batch.tensors)
 
     def _choose_attention(self, module: Any, tokens: int) -> None:

@@ -15,6 +15,10 @@ from shoal.training.user.task_workload import moved
 # The longest audio that is transcribed. Training examples must fit the model's window.
 SECONDS_MAX = 3600
 LANGUAGE = "shoal_language"
+# Whisper's tokens before a transcript: start, language, task and "no timestamps".
+PREFIX_TOKENS = 4
+# Below this temperature, sampling would overflow, so decoding is greedy.
+TEMPERATURE_MIN = 1e-5
 
 
 class Writer(Kind):
@@ -24,12 +28,12 @@ class Writer(Kind):
     batch, answered = 8, 16
     batch_range = (4, 8)
 
-    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[str, str]]:
+    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[str, None]]:
         inputs = dict(tensors)
         labels = inputs.pop("labels")
         written = module.generate(**inputs, max_new_tokens=labels.shape[1], num_beams=1)
-        right = [row[row != IGNORE_INDEX] for row in labels]
-        return [*zip(self.texts(written), self.texts(right), strict=True)]
+        # Decoded labels would be poor references: they lack whatever the tokenizer does not know.
+        return [(text, None) for text in self.texts(written)]
 
     def texts(self, rows: Any) -> list[str]:
         """Decode rows of token IDs to text."""
@@ -97,14 +101,44 @@ class SpeechToText(Writer):
     def metrics(self, said: Sequence[str], right: Sequence[str]) -> Score:
         return Score(error_rates(said, right, self.config.get(LANGUAGE)))
 
-    def answer(self, module: Any, given: bytes) -> dict[str, str]:
+    def answer(
+        self,
+        module: Any,
+        given: bytes,
+        *,
+        language: str = "",
+        prompt: str = "",
+        temperature: float = 0,
+    ) -> dict[str, str]:
+        """Transcribe audio. `prompt` is context for the model, such as the spelling of names."""
         hear, texts = self.processor.feature_extractor, []
+        options = self._generation_options(module, language, prompt, temperature)
         # Whisper's own long-form decoding needs timestamps, which fine-tuning does not train.
         for part in cut_at_pauses(sound(given, hear.sampling_rate, SECONDS_MAX), hear.n_samples):
             heard = hear(part, sampling_rate=hear.sampling_rate, return_tensors="pt")
-            most = self.config["max_target_positions"] // 2
-            texts += self.texts(module.generate(**moved(heard, module.device), max_new_tokens=most))
+            texts += self.texts(module.generate(**moved(heard, module.device), **options))
         return {"text": " ".join(texts)}
+
+    def _generation_options(
+        self, module: Any, language: str, prompt: str, temperature: float
+    ) -> dict[str, Any]:
+        """Return the arguments of `generate`; raises ValueError if the model cannot follow them."""
+        positions = self.config["max_target_positions"]
+        options: dict[str, Any] = {"max_new_tokens": positions // 2}
+        if temperature >= TEMPERATURE_MIN:
+            options["temperature"] = temperature
+        if getattr(module.generation_config, "is_multilingual", False) and language:
+            options["language"] = language
+        elif language not in ("", "en", "english"):
+            raise ValueError("language must be en, because the model transcribes only English")
+        if prompt.strip():
+            tokens = self.processor.get_prompt_ids(prompt, return_tensors="pt")
+            longest = positions // 2 - PREFIX_TOKENS
+            if len(tokens) > longest:
+                # As in Whisper, a long prompt keeps its marker token and its end.
+                tokens = tokens[[0, *range(1 - longest, 0)]]
+            options["prompt_ids"] = tokens.to(module.device)
+        return options
 
     def _sound(self, medium: Any) -> Any:
         hear = self.processor.feature_extractor
