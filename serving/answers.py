@@ -1,12 +1,12 @@
 """Responses in the format of OpenAI's API, each with the checkpoint that produced it."""
 
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from typing import Any
 
 from shoal.serving.text_format import Piece
-from shoal.serving.tools import Call, split_calls
+from shoal.serving.tools import Call, certain_text, split_calls
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +54,7 @@ class Answer:
     """One response, complete or streamed.
 
     model: its name; chat: for a chat, not a completion; tools: names of those that the model may
-    call.
+    call; parallel_calls: whether to return more calls than the first.
     """
 
     model: str
@@ -64,10 +64,24 @@ class Answer:
     prompt_tokens: int
     origin: Origin
     tools: frozenset[str] = frozenset()
+    parallel_calls: bool = True
 
     def split(self, piece: Piece) -> tuple[str, list[Call]]:
         """Split a text into its content and its tool calls."""
-        return split_calls(piece.text, self.tools)
+        text, calls = split_calls(piece.text, self.tools)
+        return text, calls if self.parallel_calls else calls[:1]
+
+    async def with_whole_calls(self, pieces: AsyncIterator[Piece]) -> AsyncGenerator[Piece, None]:
+        """Yield the same text in pieces that `split` can take one at a time.
+
+        Text that may belong to a tool call is held back, so all calls are in the last piece.
+        """
+        held = ""
+        async for piece in pieces:
+            held += piece.text
+            text = held if piece.finish else certain_text(held, self.tools)
+            held = held[len(text) :]
+            yield replace(piece, text=text)
 
     def call_id(self, number: int) -> str:
         """Return the id with which a client sends back the result of a tool call."""

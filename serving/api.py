@@ -28,7 +28,7 @@ from shoal.serving.requests import (
     Request,
     parse_request,
 )
-from shoal.serving.responses import ResponsesAnswer, parse_responses
+from shoal.serving.responses import ResponsesAnswer, echoed_fields, parse_responses
 from shoal.serving.scheduler import Key, Scheduler, Served
 from shoal.serving.text_format import Piece
 
@@ -166,11 +166,14 @@ class _Endpoint:
                 body = await _read(http)
             with self._scheduler.place():
                 parsed = parse_request(self._kind, body) if self._kind else parse_responses(body)
-                await self._answer(parsed, http, send_in_time)
+                echoed = {} if self._kind else echoed_fields(body)
+                await self._answer(parsed, echoed, http, send_in_time)
         except (ClientDisconnect, TimeoutError):
             return
 
-    async def _answer(self, parsed: Request, http: HttpRequest, send: Send) -> None:
+    async def _answer(
+        self, parsed: Request, echoed: dict[str, Any], http: HttpRequest, send: Send
+    ) -> None:
         context = self._scheduler.context
         number = context.chance()
         begun = await self._scheduler.begin(parsed, number)
@@ -182,17 +185,15 @@ class _Endpoint:
             prompt_tokens=begun.prompt_tokens,
             origin=begun.served.origin,
             tools=frozenset(each["function"]["name"] for each in parsed.tools_offered),
+            parallel_calls=isinstance(parsed, ChatRequest) and parsed.parallel_tool_calls,
         )
-        form = answer if self._kind else ResponsesAnswer(answer)
+        form = answer if self._kind else ResponsesAnswer(answer, echoed)
         headers = answer.origin.headers
         async with AsyncExitStack() as open_choices:
             choices = [
                 await open_choices.enter_async_context(aclosing(choice)) for choice in begun.choices
             ]
             if parsed.stream:
-                if answer.tools:
-                    # Tool calls can be recognised only once the text is complete.
-                    choices = [_at_once(each) for each in choices]
                 if isinstance(form, Answer):
                     events = _events(form, choices, usage=parsed.stream_options.include_usage)
                 else:
@@ -234,13 +235,18 @@ async def _events(
 ) -> AsyncGenerator[str, None]:
     """Server-sent events: each new piece of text, the finish reasons, then the end marker."""
     last: dict[int, Piece] = {}
-    async with aclosing(_as_written(choices)) as pieces:
+    if answer.chat and len(choices) > 1:
+        # OpenAI's client fails unless the choices first appear in the order of their indices.
+        for index in range(len(choices)):
+            last[index] = Piece("", 0, 0)
+            yield server_event(answer.part(index, last[index], first=True))
+    async with aclosing(_as_written([*map(answer.with_whole_calls, choices)])) as pieces:
         async for index, piece in pieces:
             if piece.text or piece.finish or piece.likelihoods:
-                yield _event(answer.part(index, piece, first=index not in last))
+                yield server_event(answer.part(index, piece, first=index not in last))
                 last[index] = piece
     if usage:
-        yield _event(answer.usage_part([*last.values()]))
+        yield server_event(answer.usage_part([*last.values()]))
     yield "data: [DONE]\n\n"
 
 
@@ -249,12 +255,7 @@ async def _named_events(
 ) -> AsyncGenerator[str, None]:
     """Server-sent events of /v1/responses, which have names."""
     async for content in form.events(choice):
-        yield f"event: {content['type']}\n{_event(content)}"
-
-
-async def _at_once(choice: AsyncGenerator[Piece, None]) -> AsyncGenerator[Piece, None]:
-    """A text in one piece."""
-    yield joined([piece async for piece in choice])
+        yield f"event: {content['type']}\n{server_event(content)}"
 
 
 async def _as_written(
@@ -281,7 +282,8 @@ async def _as_written(
         await asyncio.gather(*waiting, return_exceptions=True)
 
 
-def _event(content: dict[str, Any]) -> str:
+def server_event(content: dict[str, Any]) -> str:
+    """Return a server-sent event with this content."""
     # In ASCII: some clients end a line at U+2028 and others too.
     return f"data: {json.dumps(content)}\n\n"
 

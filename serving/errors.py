@@ -18,3 +18,11 @@ class RequestError(ValueError):
         self.status = status
         self.parameter = parameter
         self.code = code or None
+
+
+def unsupported(name: str) -> RequestError:
+    """Return the error for a field that the server cannot honor."""
+    return RequestError(
+        f"{name:.80} is not supported by this server; remove it from the request",
+        parameter=name[:80],
+    )

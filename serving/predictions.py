@@ -7,7 +7,7 @@ OpenAI's.
 import array
 import asyncio
 import base64
-import json
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -21,11 +21,19 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 from shoal.serving.answers import Origin
-from shoal.serving.api import READ_MAX_S, AccessGuard, read_body, refuse
-from shoal.serving.errors import RequestError
-from shoal.serving.requests import BODY_BYTES_MAX, MODEL
+from shoal.serving.api import READ_MAX_S, AccessGuard, read_body, refuse, server_event
+from shoal.serving.errors import RequestError, unsupported
+from shoal.serving.prediction_requests import (
+    ClassifierParameters,
+    EmbeddingParameters,
+    EmbeddingRequest,
+    Parameters,
+    TranscriptionRequest,
+    check_parameters,
+    check_texts,
+)
+from shoal.serving.requests import BODY_BYTES_MAX, MODEL, check_request, read_object
 
-INPUTS_MAX = 256
 FILE_BYTES_MAX = 25 << 20
 SORTING, EMBEDDING, HEARING = (
     "text-classification",
@@ -38,18 +46,19 @@ class Predictor(NamedTuple):
     """A model for a built-in task.
 
     answer: predicts for one text or the bytes of one file; blocks, and raises ValueError. tokens:
-    counts the tokens that the model reads of a text.
+    counts the tokens that the model reads of a text. options: the keyword arguments of `answer`.
     """
 
     task: str
     takes_files: bool
-    answer: Callable[[Any], Any]
+    answer: Callable[..., Any]
     tokens: Callable[[str], int]
     origin: Origin
+    options: Collection[str] = ()
 
 
-# Returns a model's predictions for some inputs.
-Ask = Callable[[Sequence[Any]], Awaitable[list[Any]]]
+# Returns a model's predictions for a sequence of inputs; keyword arguments are its options.
+Ask = Callable[..., Awaitable[list[Any]]]
 Handler = Callable[[Request, bytes, Predictor, Ask], Awaitable[Response]]
 
 
@@ -72,8 +81,11 @@ def make_app(
             )
         model = current()
 
-        async def ask(inputs: Sequence[Any]) -> list[Any]:
-            return [await run(partial(model.answer, each)) for each in inputs]
+        async def ask(inputs: Sequence[Any], **options: Any) -> list[Any]:
+            for name in options:
+                if name not in model.options:
+                    raise unsupported(name)
+            return [await run(partial(model.answer, each, **options)) for each in inputs]
 
         async with places:
             try:
@@ -118,17 +130,22 @@ def make_app(
 async def _predict(request: Request, body: bytes, model: Predictor, ask: Ask) -> Response:
     if model.takes_files and not body.startswith(b"{"):
         return JSONResponse((await ask([body]))[0])
-    fields, texts = _inputs(body, "inputs")
+    content = read_object(body)
+    inputs = content.pop("inputs", None)
+    texts, parameters = check_texts(inputs, "inputs"), check_parameters(model.task, content)
     answers = await ask([*map(base64.b64decode, texts)] if model.takes_files else texts)
+    answers = [_with_parameters(each, parameters) for each in answers]
     # Clients expect the labels of a single text within a list too.
-    is_one = isinstance(fields["inputs"], str) and model.task != SORTING
+    is_one = isinstance(inputs, str) and model.task != SORTING
     return JSONResponse(answers[0] if is_one else answers)
 
 
 async def _embeddings(request: Request, body: bytes, model: Predictor, ask: Ask) -> Response:
-    fields, texts = _inputs(body, "input")
-    vectors = await ask(texts)
-    if fields.get("encoding_format") == "base64":
+    content = read_object(body)
+    texts = check_texts(content.pop("input", None), "input")
+    fields = check_request(EmbeddingRequest, content)
+    vectors: list[Any] = [_shortened(each, fields.dimensions) for each in await ask(texts)]
+    if fields.encoding_format == "base64":
         vectors = [base64.b64encode(array.array("f", each)).decode() for each in vectors]
     data = [
         {"object": "embedding", "index": index, "embedding": each}
@@ -147,27 +164,51 @@ async def _transcription(request: Request, body: bytes, model: Predictor, ask: A
         raise RequestError("the request must have the content type multipart/form-data", status=415)
     form = await MultiPartParser(request.headers, whole(), max_files=1, max_fields=32).parse()
     try:
-        file, shape = form.get("file"), form.get("response_format", "json")
+        file = form.get("file")
         if not isinstance(file, UploadFile):
             raise RequestError(
                 'the audio file is missing; send it in the form field "file"', parameter="file"
             )
-        if shape not in ("json", "text"):
-            raise RequestError("response_format must be json or text", parameter="response_format")
-        (answer,) = await ask([await file.read()])
+        # An empty value in a form counts as absent, and the names of lists end in brackets.
+        content = {name.partition("[")[0]: value for name, value in form.items() if value}
+        del content["file"]
+        fields = check_request(TranscriptionRequest, content)
+        (answer,) = await ask([await file.read()], **fields.options)
     finally:
         await form.close()
-    return JSONResponse(answer) if shape == "json" else PlainTextResponse(answer["text"])
+    text = answer["text"]
+    if fields.stream:
+        delta = server_event({"type": "transcript.text.delta", "delta": text})
+        done = server_event({"type": "transcript.text.done", "text": text})
+        return Response(delta + done, media_type="text/event-stream")
+    return JSONResponse(answer) if fields.response_format == "json" else PlainTextResponse(text)
 
 
-def _inputs(body: bytes, name: str) -> tuple[dict[str, Any], list[str]]:
-    """A request, and the text or texts under a name in it."""
-    fields = json.loads(body)
-    value = fields.get(name) if isinstance(fields, dict) else None
-    texts = value if isinstance(value, list) else [value]
-    if not 1 <= len(texts) <= INPUTS_MAX or not all(isinstance(each, str) for each in texts):
+def _with_parameters(answer: Any, parameters: Parameters) -> Any:
+    """Apply the parameters of /predict to one prediction; raises RequestError."""
+    if isinstance(parameters, EmbeddingParameters):
+        vector = _shortened(answer, parameters.dimensions)
+        return _normalized(vector) if parameters.normalize else vector
+    if isinstance(parameters, ClassifierParameters):
+        is_softmax = math.isclose(sum(each["score"] for each in answer), 1, abs_tol=0.01)
+        if parameters.function_to_apply and not is_softmax:
+            raise unsupported("function_to_apply")
+        return answer[: parameters.top_k]
+    return answer
+
+
+def _shortened(vector: list[float], dimensions: int | None) -> list[float]:
+    """Return the first values of an embedding at unit length, as OpenAI's API does."""
+    if dimensions is None or dimensions == len(vector):
+        return vector
+    if dimensions > len(vector):
         raise RequestError(
-            f'"{name}" must be a string or a list of 1 to {INPUTS_MAX} strings', parameter=name
+            f"dimensions must be at most {len(vector)}, the size of this model's embeddings",
+            parameter="dimensions",
         )
-    # Replace unpaired surrogates, which tokenizers reject.
-    return fields, [str(each).encode(errors="replace").decode() for each in texts]
+    return _normalized(vector[:dimensions])
+
+
+def _normalized(vector: list[float]) -> list[float]:
+    length = math.hypot(*vector) or 1
+    return [each / length for each in vector]

@@ -6,7 +6,7 @@ looks right is worse than an error.
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import (
     AfterValidator,
@@ -15,10 +15,12 @@ from pydantic import (
     ConfigDict,
     Field,
     ValidationError,
+    ValidationInfo,
+    field_validator,
     model_validator,
 )
 
-from shoal.serving.errors import RequestError
+from shoal.serving.errors import RequestError, unsupported
 from shoal.serving.generation_settings import DRAWING, PENALTIES, GenerationSettings
 from shoal.serving.sampling import Sampling
 
@@ -44,10 +46,19 @@ ASKS_FOR_NOTHING: Mapping[str, Sequence[object]] = {
     "suffix": [""],
     "tool_choice": ["none", "auto"],
     "tools": [[]],
+    "verbosity": ["medium"],
 }
 # Fields that never change a response.
 CHANGES_NOTHING = frozenset(
-    ("metadata", "prompt_cache_key", "safety_identifier", "service_tier", "user")
+    (
+        "metadata",
+        "prompt_cache_key",
+        "prompt_cache_options",
+        "prompt_cache_retention",
+        "safety_identifier",
+        "service_tier",
+        "user",
+    )
 )
 
 
@@ -74,8 +85,13 @@ def _joined(value: object) -> object:
     return value
 
 
-class _Model(BaseModel):
+class Fields(BaseModel):
+    """A JSON object in a request, which may have no other fields than the declared ones."""
+
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
+
+
+F = TypeVar("F", bound=Fields)
 
 
 def _functions(tools: Sequence[Any]) -> Sequence[Any]:
@@ -88,7 +104,7 @@ def _functions(tools: Sequence[Any]) -> Sequence[Any]:
     return tools
 
 
-class JsonSchema(_Model):
+class JsonSchema(Fields):
     """The form of a JSON answer."""
 
     name: str = ""
@@ -98,14 +114,14 @@ class JsonSchema(_Model):
     strict: bool = True
 
 
-class ResponseFormat(_Model):
+class ResponseFormat(Fields):
     """Whether an answer is text or JSON."""
 
     type: Literal["text", "json_object", "json_schema"] = "text"
     json_schema: JsonSchema = JsonSchema()
 
 
-class StreamOptions(_Model):
+class StreamOptions(Fields):
     """Options of a streamed response."""
 
     include_usage: bool = False
@@ -113,7 +129,7 @@ class StreamOptions(_Model):
     include_obfuscation: bool = False
 
 
-class Request(_Model):
+class Request(Fields):
     """Fields of both kinds of request."""
 
     model: str = MODEL
@@ -206,7 +222,7 @@ class CompletionRequest(Request):
         return self.logprobs
 
 
-class Message(_Model):
+class Message(Fields):
     """One message of a conversation."""
 
     role: Literal["system", "developer", "user", "assistant", "tool"]
@@ -234,6 +250,14 @@ class ChatRequest(Request):
     response_format: ResponseFormat = ResponseFormat()
     tools: Annotated[list[dict[str, Any]], AfterValidator(_functions)] = []
     tool_choice: Literal["auto", "none"] = "auto"
+    parallel_tool_calls: bool = True
+
+    @field_validator("top_logprobs")
+    @classmethod
+    def _with_logprobs(cls, count: int, earlier: ValidationInfo) -> int:
+        if count and not earlier.data.get("logprobs"):
+            raise ValueError('requires "logprobs": true')
+        return count
 
     @property
     def requested_tokens(self) -> int | None:
@@ -265,10 +289,10 @@ class ChatRequest(Request):
 
 def parse_request(kind: type[Request], body: bytes) -> Request:
     """Parse the request in `body`; raises RequestError with the invalid field."""
-    return check_request(kind, read_body(body))
+    return check_request(kind, read_object(body))
 
 
-def read_body(body: bytes) -> dict[str, Any]:
+def read_object(body: bytes) -> dict[str, Any]:
     """Return the JSON object in `body`; raises RequestError."""
     try:
         content = json.loads(body)
@@ -279,7 +303,7 @@ def read_body(body: bytes) -> dict[str, Any]:
     return content
 
 
-def check_request(kind: type[Request], content: Mapping[str, Any]) -> Request:
+def check_request(kind: type[F], content: Mapping[str, Any]) -> F:
     """Check the fields of a request; raises RequestError with the invalid one."""
     fields = {name: value for name, value in content.items() if _has_effect(kind, name, value)}
     try:
@@ -288,7 +312,7 @@ def check_request(kind: type[Request], content: Mapping[str, Any]) -> Request:
         raise _refusal(error) from None
 
 
-def _has_effect(kind: type[Request], name: str, value: object) -> bool:
+def _has_effect(kind: type[Fields], name: str, value: object) -> bool:
     """Whether a field has an effect; null counts as absent, as in OpenAI's API."""
     idle = () if name in kind.model_fields else ASKS_FOR_NOTHING.get(name, ())
     return value is not None and name not in CHANGES_NOTHING and value not in idle
@@ -298,9 +322,6 @@ def _refusal(error: ValidationError) -> RequestError:
     first: Any = error.errors(include_url=False, include_context=False, include_input=False)[0]
     name = ".".join(str(part) for part in first["loc"])
     if first["type"] == "extra_forbidden":
-        return RequestError(
-            f"{name:.80} is not supported by this server; remove it from the request",
-            parameter=name[:80],
-        )
+        return unsupported(name)
     why = first["msg"].removeprefix("Input ").removeprefix("Value error, ")
     return RequestError(f"{name:.80} {why[:1].lower()}{why[1:]}", parameter=name[:80])

@@ -256,7 +256,7 @@ def _prepare(served: Served, parsed: Request, seed: int) -> list[tuple[list[int]
     model = served.model
     stop: tuple[str, ...] = ()
     if isinstance(parsed, ChatRequest):
-        key = {"role", "content", "tool_calls", "tool_call_id"}
+        key = {"role", "content", "name", "tool_calls", "tool_call_id"}
         messages = [
             {
                 "role": each.role,

@@ -1,5 +1,6 @@
 """`shoal serve` for classifiers and other built-in tasks; serving/predictions.py has the API."""
 
+import inspect
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
@@ -29,13 +30,14 @@ def open_predictor(
     _ = kind.processor
 
     @torch.no_grad()
-    def predict(item: Any) -> Any:
-        return kind.answer(module, item)
+    def predict(item: Any, **options: Any) -> Any:
+        return kind.answer(module, item, **options)
 
     def tokens(text: str) -> int:
         return int(kind.tokenized([text])["input_ids"].numel())
 
-    return Predictor(kind.name, bool(kind.columns.media), predict, tokens, origin)
+    options = inspect.getfullargspec(kind.answer).kwonlyargs
+    return Predictor(kind.name, bool(kind.columns.media), predict, tokens, origin, options)
 
 
 async def run(

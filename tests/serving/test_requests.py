@@ -32,6 +32,14 @@ def test_one_that_asks_for_something_is_named(field: dict[str, Any]) -> None:
     assert caught.value.parameter == name
 
 
+def test_top_logprobs_require_logprobs() -> None:
+    assert (
+        check_request(ChatRequest, CHAT | {"top_logprobs": 2, "logprobs": True}).top_logprobs == 2
+    )
+    with pytest.raises(RequestError, match='top_logprobs requires "logprobs": true'):
+        check_request(ChatRequest, CHAT | {"top_logprobs": 2})
+
+
 def test_a_prompt_is_text_or_tokens_alone_or_in_a_list() -> None:
     for given, expected in (
         ("a", ["a"]),

@@ -7,7 +7,7 @@ import pytest
 
 from shoal.serving.errors import RequestError
 from shoal.serving.requests import ChatRequest, check_request
-from shoal.serving.responses import parse_responses
+from shoal.serving.responses import echoed_fields, parse_responses
 
 ASKED: Any = {"role": "user", "content": "Hi"}
 WEATHER = {"name": "weather", "parameters": {"type": "object"}}
@@ -23,6 +23,8 @@ def parsed(content: dict[str, Any]) -> Any:
     [
         ({"input": "Hi"}, {}),
         ({"input": [ASKED], "store": True, "truncation": "disabled"}, {}),
+        ({"input": "Hi", "prompt_cache_key": "a", "include": ["reasoning.encrypted_content"]}, {}),
+        ({"input": "Hi", "text": {"verbosity": "medium"}, "top_logprobs": 0}, {}),
         ({"input": [{**ASKED, "content": [{"type": "input_text", "text": "Hi"}]}]}, {}),
         (
             {"input": "Hi", "instructions": "Be brief.", "max_output_tokens": 5, "temperature": 0},
@@ -79,6 +81,8 @@ def test_each_form_is_a_chat(content: dict[str, Any], chat: dict[str, Any]) -> N
         ({"input": "Hi", "previous_response_id": "resp_1"}, "previous_response_id is not supp"),
         ({"input": "Hi", "tools": [{"type": "web_search"}]}, "tools must"),
         ({"input": [{"type": "image"}]}, "input of type image"),
+        ({"input": "Hi", "text": {"verbosity": "low"}}, "text.verbosity is not supported"),
+        ({"input": "Hi", "text": {"type": "json_object"}}, "text.type is not supported"),
         ({"input": "Hi", "tools": 3}, "tools should"),
         ({"input": "Hi", "text": {"format": 3}}, "text"),
         ({"input": [{**ASKED, "content": [{"type": "input_image"}]}]}, "content"),
@@ -88,3 +92,9 @@ def test_each_form_is_a_chat(content: dict[str, Any], chat: dict[str, Any]) -> N
 def test_what_cannot_be_is_named(content: dict[str, Any], message: str) -> None:
     with pytest.raises(RequestError, match=message):
         parsed(content)
+
+
+@pytest.mark.parametrize("value", [float("nan"), "\ud800"])
+def test_a_field_that_a_response_cannot_repeat_is_named(value: object) -> None:
+    with pytest.raises(RequestError, match="metadata must"):
+        echoed_fields(json.dumps({"metadata": {"a": value}}).encode())
