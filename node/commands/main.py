@@ -293,9 +293,9 @@ def run(
 
 
 def _running_program(directory: Path, program: Sequence[str]) -> AbstractContextManager[None]:
-    from shoal.training.client.command import beside
+    from shoal.training.client.command import running_command
 
-    return beside(directory, program)
+    return running_command(directory, program)
 
 
 @app.command()

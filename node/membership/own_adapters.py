@@ -8,7 +8,7 @@ import torch
 
 from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import PREFIX, local_model, model_name
-from shoal.training.models.flat_model import name_in_files
+from shoal.training.models.config import name_in_files
 from shoal.training.models.lora import Lora, base_files
 
 # PEFT settings that a mesh cannot represent, each with the only value that it supports.

@@ -144,7 +144,7 @@ def compress(
             batch=batch,
             sequence=sequence,
             seed=seed,
-            told=_report_distillation,
+            on_progress=_report_distillation,
         )
         text = source if source.startswith(("builtin", "hub:")) else "local text"
         recipe.append(
@@ -192,12 +192,12 @@ def _smaller(
     if limit is not None:
         precision, sizes = fitted(parent, limit, options.precision)
     elif options.prune:
-        sizes = structured.fitting(model, config, int((1 - options.prune) * model.size))
+        sizes = structured.choose_sizes(model, config, int((1 - options.prune) * model.size))
     if sizes is not None:
         report_progress("choosing what to keep")
-        recipe.append(_kept(sizes, Sizes.of(config)))
+        recipe.append(_kept(sizes, Sizes.from_config(config)))
         tensors = structured.prune(model, config, sizes, texts)
-        config = sizes.within(config)
+        config = sizes.to_config(config)
         model = copy_of(config, tensors, model.device)
     if (options.low_rank or options.zeros) and model is parent.model:
         # The parent itself is the teacher.

@@ -26,7 +26,7 @@ def fitted(parent: Parent, limit: float, requested: str | None) -> tuple[str, Si
         model, config = parent.model, parent.config
         if sizes is not None:
             tensors = structured.prune(model, config, sizes, ())
-            config = sizes.within(config)
+            config = sizes.to_config(config)
             model = copy_of(config, tensors)
         with tempfile.TemporaryDirectory() as place:
             file = write_model(
@@ -45,13 +45,13 @@ def fitted(parent: Parent, limit: float, requested: str | None) -> tuple[str, Si
         return precision, _usual(parent, precision)
     precision = min(found, key=lambda each: found[each])
     (size, parameters), sizes = found[precision], None
-    if not structured.is_known(parent.config):
+    if not structured.is_supported(parent.config):
         raise UserError(
             f"the model still takes {size / 1e6:.3g} MB in {precision}, and only models of type "
             f"{', '.join(structured.TYPES)} can be pruned; choose a larger target size"
         )
     while size > limit:
-        sizes = structured.fitting(parent.model, parent.config, int(parameters * limit / size))
+        sizes = structured.choose_sizes(parent.model, parent.config, int(parameters * limit / size))
         size, parameters = measured(sizes, precision)
     return precision, sizes
 
@@ -61,7 +61,7 @@ def _usual(parent: Parent, precision: str) -> Sizes | None:
 
     The blocks of quantised formats need rows of a certain length; others stay in float32.
     """
-    if precision in DTYPES or not structured.is_known(parent.config):
+    if precision in DTYPES or not structured.is_supported(parent.config):
         return None
-    sizes = structured.fitting(parent.model, parent.config, parent.model.size)
-    return None if sizes == Sizes.of(parent.config) else sizes
+    sizes = structured.choose_sizes(parent.model, parent.config, parent.model.size)
+    return None if sizes == Sizes.from_config(parent.config) else sizes

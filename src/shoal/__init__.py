@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from shoal.node.membership.own_model import create_mesh, found_mesh
     from shoal.node.models.open_model import load
     from shoal.node.telemetry.run_summary import loss_table as losses
-    from shoal.training.client.arrays import join_training
+    from shoal.training.client.join import join_training
     from shoal.training.client.lightning_callback import LightningCallback
     from shoal.training.client.trainer_callback import MeshCallback
     from shoal.training.task import Cursor, Task
@@ -42,7 +42,7 @@ def __getattr__(name: str) -> Any:
 
         return create_mesh
     if name == "join_training":
-        from shoal.training.client.arrays import join_training
+        from shoal.training.client.join import join_training
 
         return join_training
     if name == "MeshCallback":

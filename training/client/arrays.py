@@ -6,36 +6,28 @@
             ...                         # about mesh.steps steps, in any framework
             mesh.send(weights, steps=mesh.steps, loss=loss)
 
-door.py implements the node's side and describes the protocol.
+ipc.py implements the node's side and describes the protocol.
 """
 
 import logging
 import math
 import mmap
-import os
 import socket
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, overload
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from shoal.training.client.ipc import Words, reachable
-
-if TYPE_CHECKING:
-    import torch
-
-    from shoal.training.client.modules import Measure, ModuleTraining
+from shoal.training.client.ipc import POLL_S, Channel, socket_path
 
 log = logging.getLogger("shoal")
 
-LOOK_S = 0.5
 # Seconds to wait for the node before logging a warning.
-PATIENCE_S = 3.0
+WARN_AFTER_S = 3.0
 MeasureArrays = Callable[[dict[str, NDArray[np.float32]]], float | Mapping[str, float]]
 
 
@@ -43,7 +35,7 @@ class Diverged(ValueError):
     """The node rejected the weights: they are not finite, or frozen statistics have changed."""
 
 
-class ArrayTraining:
+class ArrayTraining(AbstractContextManager["ArrayTraining"]):
     """Exchanges weights with a mesh as NumPy arrays, for training in any framework.
 
     Returned by `shoal.join_training` when it is given no module. Alternate `receive` and `send`
@@ -63,25 +55,15 @@ class ArrayTraining:
         """The number of local steps that the mesh expects before the next `send`."""
         self.done = False
         """Whether the run has reached its end. It may be extended later."""
-        self._words: Words | None = None
-        self._memory: mmap.mmap | None = None
         # The weights in shared memory, by name.
         self.shared: dict[str, NDArray[np.float32]] = {}
         # The tensors that the mesh does not train. The node discards changes to them.
         self.frozen: list[str] = []
         # Whether `shared` holds weights to train. If not, the node may be using that memory.
         self.has_weights = False
-        self._connect()
+        self._channel = self._connect()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
     def receive(self) -> dict[str, NDArray[np.float32]]:
@@ -111,24 +93,37 @@ class ArrayTraining:
             where = "the mesh has no tensor" if name in weights else "the weights lack the tensor"
             raise ValueError(f"{where} {name}; send the same tensors that `receive` returned")
         for name, values in self.shared.items():
-            found = np.asarray(weights[name])
-            if found.shape != values.shape:
+            array = np.asarray(weights[name])
+            if array.shape != values.shape:
                 raise ValueError(
-                    f"{name} has shape {found.shape}, but the mesh expects {values.shape}"
+                    f"{name} has shape {array.shape}, but the mesh expects {values.shape}"
                 )
             if self.has_weights:
-                values[...] = found
+                values[...] = array
         self.hand_over(steps=steps, examples=examples, loss=loss, metrics=metrics or {})
 
     def await_weights(self) -> bool:
         """Wait until `shared` holds the next or the final weights; returns whether they are new."""
-        were_there = self.has_weights
-        while not self.has_weights and (not self.done or self._has_more()):
-            was_done = self.done
-            self._follow(self._hear())
-            if self.done and not was_done:
-                return True
-        return self.has_weights and not were_there
+        if self.has_weights:
+            return False
+        while not self.has_weights and (not self.done or self._channel.peek()):
+            match self._channel.receive():
+                case None:
+                    log.warning(
+                        "the node in %s has stopped; waiting for it to restart", self._directory
+                    )
+                    self._channel.socket.close()
+                    self._channel = self._connect()
+                case {"word": "train", "steps": steps}:
+                    self.steps, self.done, self.has_weights = int(steps), False, True
+                case {"word": "measure"}:
+                    self._channel.send("measured", values=self._evaluate())
+                case {"word": "done"} if not self.done:
+                    self.done = True
+                    return True
+                case {"word": "refused", "why": reason}:
+                    raise Diverged(reason)
+        return self.has_weights
 
     def hand_over(
         self, *, steps: int, examples: int | None, loss: float | None, metrics: Mapping[str, Any]
@@ -138,147 +133,65 @@ class ArrayTraining:
             # The run has ended or the node has restarted, so these weights are not needed.
             return
         self.has_weights = False
-        self._say(
-            word="trained",
+        self._channel.send(
+            "trained",
             steps=int(steps),
             examples=examples and int(examples),
-            loss=_numbers({"loss": loss}).get("loss"),
-            metrics=_numbers(metrics),
+            loss=_finite_scalars({"loss": loss}).get("loss"),
+            metrics=_finite_scalars(metrics),
         )
-
-    def _measured(self) -> dict[str, float]:
-        if self._measure is None:
-            return {}
-        found = self._measure(self.shared)
-        values = found if isinstance(found, Mapping) else {"loss": found}
-        if "loss" not in values:
-            raise ValueError(
-                f'`measure` returned {[*values]}, but must include "loss", which ranks the '
-                "checkpoints"
-            )
-        numbers = _numbers(values)
-        return numbers if "loss" in numbers else {}
 
     def close(self) -> None:
         """Disconnect. The node keeps running and waits for the next program."""
-        if self._words is not None:
-            self._words.close()
-        self._words = None
+        self._channel.socket.close()
         self.shared = {}
 
-    def _follow(self, words: Mapping[str, Any]) -> None:
-        kind = words["word"]
-        if kind == "train":
-            self.steps, self.done, self.has_weights = int(words["steps"]), False, True
-        elif kind == "measure":
-            self._say(word="measured", values=self._measured())
-        elif kind == "done":
-            self.done = True
-        elif kind == "refused":
-            raise Diverged(words["why"])
+    def _evaluate(self) -> dict[str, float]:
+        if self._measure is None:
+            return {}
+        result = self._measure(self.shared)
+        metrics = result if isinstance(result, Mapping) else {"loss": result}
+        if "loss" not in metrics:
+            raise ValueError(
+                f'`measure` returned {[*metrics]}, but must include "loss", which ranks the '
+                "checkpoints"
+            )
+        scalars = _finite_scalars(metrics)
+        return scalars if "loss" in scalars else {}
 
-    def _has_more(self) -> bool:
-        return self._words is not None and self._words.has_more()
-
-    def _say(self, **words: Any) -> None:
-        try:
-            if self._words is not None:
-                self._words.say(words)
-        except OSError:
-            # The next `_hear` detects the lost connection.
-            return
-
-    def _hear(self) -> dict[str, Any]:
-        """Wait for a message, and reconnect if the node restarts."""
-        while self._words is None or (words := self._words.hear()) is None:
-            log.warning("the node in %s has stopped; waiting for it to restart", self._directory)
-            self._connect()
-        return words
-
-    def _connect(self) -> None:
+    def _connect(self) -> Channel:
         """Wait for the node, and map the weights."""
-        since, has_said = time.monotonic(), False
-        while (connection := _connected(self._directory)) is None:
-            if not has_said and time.monotonic() - since > PATIENCE_S:
-                has_said = True
+        warn_at = time.monotonic() + WARN_AFTER_S
+        while True:
+            channel = Channel(socket.socket(socket.AF_UNIX))
+            with suppress(OSError), socket_path(self._directory) as path:
+                channel.socket.connect(path)
+            if hello := channel.receive():
+                break
+            channel.socket.close()
+            if time.monotonic() > warn_at:
+                warn_at = math.inf
                 log.warning(
                     "waiting for the node in %s; start it with `shoal run %s`, with program = "
                     "true under [train] in its node.toml",
                     self._directory,
                     self._directory,
                 )
-            time.sleep(LOOK_S)
-        words = Words(connection)
-        greeting, descriptor = words.hear_with_file()
-        if greeting is None:
-            words.close()
-            return self._connect()
-        size = os.fstat(descriptor).st_size
-        self._memory = mmap.mmap(descriptor, size)
-        os.close(descriptor)
-        values = np.frombuffer(self._memory, np.float32)
-        self._words, self.has_weights, self.shared, start = words, False, {}, 0
-        for name, shape in greeting["tensors"]:
-            end = start + int(np.prod(shape, dtype=np.int64))
-            self.shared[name] = values[start:end].reshape(shape)
-            start = end
-        self.frozen = [*self.shared][len(self.shared) - greeting.get("frozen", 0) :]
-        return None
+            time.sleep(POLL_S)
+        with open(channel.descriptors.pop(), "r+b") as file:
+            vector = np.frombuffer(mmap.mmap(file.fileno(), 0), np.float32)
+        self.has_weights, self.shared = False, {}
+        for name, shape in hello["tensors"]:
+            values, vector = np.split(vector, [math.prod(shape)])
+            self.shared[name] = values.reshape(shape)
+        self.frozen = [*self.shared][len(self.shared) - hello.get("frozen", 0) :]
+        return channel
 
 
-def _numbers(values: Mapping[str, Any]) -> dict[str, float]:
+def _finite_scalars(values: Mapping[str, Any]) -> dict[str, float]:
     """Keep the values that are finite scalars, of any framework. JSON has no NaN."""
-    found = {}
+    scalars = {}
     for name, value in values.items():
         with suppress(TypeError, ValueError, RuntimeError):
-            found[str(name)] = float(value)
-    return {name: value for name, value in found.items() if math.isfinite(value)}
-
-
-def _connected(directory: Path) -> socket.socket | None:
-    connection = socket.socket(socket.AF_UNIX)
-    try:
-        name, descriptor = reachable(directory)
-        try:
-            connection.connect(name)
-        finally:
-            os.close(descriptor)
-    except OSError:
-        connection.close()
-        return None
-    return connection
-
-
-@overload
-def join_training(
-    directory: str | Path, *, measure: MeasureArrays | None = None
-) -> ArrayTraining: ...
-
-
-@overload
-def join_training(
-    directory: str | Path, module: "torch.nn.Module", measure: "Measure | None" = None
-) -> "ModuleTraining": ...
-
-
-def join_training(
-    directory: str | Path,
-    module: "torch.nn.Module | None" = None,
-    measure: Callable[[Any], float | Mapping[str, float]] | None = None,
-) -> "ArrayTraining | ModuleTraining":
-    """Connect your own training loop to a node. Use the result as a context manager.
-
-    `directory` is the directory of a node that has `program = true` under `[train]`. The node may
-    be started before or after this call.
-
-    If `module` is given, it is loaded with the mesh's weights immediately and updated every few
-    calls of `step`. Otherwise, exchange arrays with `receive` and `send`.
-
-    `measure` evaluates the module, or the arrays, on held-out data. It returns the loss, or a
-    dictionary with "loss" and other metrics, and is used to rank checkpoints.
-    """
-    if module is None:
-        return ArrayTraining(directory, measure)
-    from shoal.training.client.modules import ModuleTraining
-
-    return ModuleTraining(directory, module, measure)
+            scalars[str(name)] = float(value)
+    return {name: value for name, value in scalars.items() if math.isfinite(value)}

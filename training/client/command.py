@@ -23,8 +23,8 @@ def main() -> int:
     """Run the command until the mesh's run ends; returns the exit code."""
     directory, *command = sys.argv[1:]
     try:
-        with ArrayTraining(directory) as mesh, tempfile.TemporaryDirectory() as place:
-            train(mesh, command, Path(place))
+        with ArrayTraining(directory) as mesh, tempfile.TemporaryDirectory() as scratch:
+            train(mesh, command, Path(scratch))
     except KeyboardInterrupt:
         return 130
     except (TrainingError, OSError, ValueError) as error:
@@ -33,37 +33,41 @@ def main() -> int:
     return 0
 
 
-def train(mesh: ArrayTraining, command: Sequence[str], place: Path) -> None:
+def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
     """Run the command once per round; raises TrainingError if it fails."""
-    weights, result = place / "weights.safetensors", place / "result.safetensors"
+    weights, result = scratch / "weights.safetensors", scratch / "result.safetensors"
     start = mesh.receive()
     while not mesh.done:
         save_file({name: torch.from_numpy(each) for name, each in start.items()}, weights)
-        said = {"{weights}": str(weights), "{result}": str(result), "{steps}": str(mesh.steps)}
-        words = [said.get(word, word) for word in command]
-        code = subprocess.run(words).returncode
+        placeholders = {
+            "{weights}": str(weights),
+            "{result}": str(result),
+            "{steps}": str(mesh.steps),
+        }
+        argv = [placeholders.get(argument, argument) for argument in command]
+        code = subprocess.run(argv).returncode
         if code or not result.is_file():
             raise TrainingError(
-                f"the training command {words[0]} exited with code {code}"
+                f"the training command {argv[0]} exited with code {code}"
                 if code
-                else f"the training command {words[0]} did not write the file {{result}}"
+                else f"the training command {argv[0]} did not write the file {{result}}"
             )
-        found = load_file(result)
+        trained = load_file(result)
         result.unlink()
-        if missing := sorted(start.keys() - found.keys()):
+        if missing := sorted(start.keys() - trained.keys()):
             raise TrainingError(
                 f"the file {{result}} lacks the tensor {missing[0]}; save every tensor of "
                 f"{{weights}}"
             )
-        mesh.send({name: found[name].float().numpy() for name in start}, steps=mesh.steps)
+        mesh.send({name: trained[name].float().numpy() for name in start}, steps=mesh.steps)
         start = mesh.receive()
 
 
 @contextmanager
-def beside(directory: Path, command: Sequence[str]) -> Iterator[None]:
+def running_command(directory: Path, command: Sequence[str]) -> Iterator[None]:
     """Run the command alongside a node until the `with` block ends."""
-    words = [sys.executable, "-m", "shoal.training.client.command", str(directory), *command]
-    program = subprocess.Popen(words)
+    argv = [sys.executable, "-m", "shoal.training.client.command", str(directory), *command]
+    program = subprocess.Popen(argv)
     try:
         yield
     finally:

@@ -23,14 +23,14 @@ from shoal.training.optim.local_steps import LocalTrainer, Schedule
 # The learning rate at this hidden size; twice the width gets a quarter of the rate.
 LEARNING_RATE, WIDTH = 1e-3, 128
 MUON_SCALE = 4.0
-WARMUP_SHARE = 0.05
+WARMUP_FRACTION = 0.05
 # The number of steps timed to fit the time limit, after a slower first step.
-TIMED = 4
+TIMED_STEPS = 4
 # Steps over which the reported loss is averaged.
-REPORTED = 20
+REPORTED_STEPS = 20
 
 # A progress callback: steps done, total steps, loss and seconds left.
-Told = Callable[[int, int, float, float], None]
+ProgressCallback = Callable[[int, int, float, float], None]
 
 
 class Distilled(NamedTuple):
@@ -52,9 +52,9 @@ def divergence(
     """Return the mean divergence of a batch, with a gradient for the student; the other arguments
     are those of FlatModel.loss."""
     with torch.no_grad():
-        due = _predictions(teacher, windows, masks, part, parts)
-    said = _predictions(student, windows, masks, part, parts)
-    return functional.kl_div(said, due, log_target=True, reduction="batchmean")
+        targets = _predictions(teacher, windows, masks, part, parts)
+    predictions = _predictions(student, windows, masks, part, parts)
+    return functional.kl_div(predictions, targets, log_target=True, reduction="batchmean")
 
 
 def _predictions(model: FlatModel, *batch: Any) -> torch.Tensor:
@@ -62,7 +62,7 @@ def _predictions(model: FlatModel, *batch: Any) -> torch.Tensor:
     logits: list[torch.Tensor] = []
     # FlatModel.loss handles every batch format but returns a scalar, so a hook captures the logits.
     hook = model.module.register_forward_hook(
-        lambda module, given, output: logits.append(output.logits)
+        lambda module, inputs, output: logits.append(output.logits)
     )
     try:
         model.loss(*batch)
@@ -82,7 +82,7 @@ def distil(
     batch: int,
     sequence: int,
     seed: int,
-    told: Told,
+    on_progress: ProgressCallback,
 ) -> Distilled:
     """Train the student in place. If `steps` is None, train for `seconds`.
 
@@ -95,7 +95,7 @@ def distil(
         tokens = steps * batch * sequence
         return Schedule(
             learning_rate=LEARNING_RATE * min(1.0, WIDTH / width) ** 2,
-            warmup_tokens=int(WARMUP_SHARE * tokens),
+            warmup_tokens=int(WARMUP_FRACTION * tokens),
             schedule_tokens=tokens,
         )
 
@@ -112,9 +112,9 @@ def distil(
     teacher.module.eval()
     trainer.loss = partial(divergence, student, teacher)
     losses: list[float] = []
-    began = timed = time.monotonic()
+    start = timed = time.monotonic()
     try:
-        while len(losses) < (steps or TIMED + 1):
+        while len(losses) < (steps or TIMED_STEPS + 1):
             step = len(losses)
             losses.append(
                 float(trainer.step(round=0, step=step, tokens=step * trainer.step_tokens))
@@ -122,17 +122,17 @@ def distil(
             now = time.monotonic()
             if step == 0:
                 timed = now
-            elif steps is None and step == TIMED:
-                steps = max(step + 1, int(seconds * TIMED / (now - timed)))
+            elif steps is None and step == TIMED_STEPS:
+                steps = max(step + 1, int(seconds * TIMED_STEPS / (now - timed)))
                 trainer.schedule = schedule(steps)
             if steps is not None:
-                left = (steps - step - 1) * (now - timed) / max(1, step)
-                told(step + 1, steps, _recent(losses), left)
+                remaining_s = (steps - step - 1) * (now - timed) / max(1, step)
+                on_progress(step + 1, steps, _recent(losses), remaining_s)
     except KeyboardInterrupt:
         pass
-    return Distilled(len(losses), _recent(losses), time.monotonic() - began)
+    return Distilled(len(losses), _recent(losses), time.monotonic() - start)
 
 
 def _recent(losses: list[float]) -> float:
-    recent = losses[-REPORTED:]
+    recent = losses[-REPORTED_STEPS:]
     return sum(recent) / max(1, len(recent))

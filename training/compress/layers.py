@@ -21,18 +21,18 @@ def hidden_layers(module: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Linea
 
 def input_moments(model: FlatModel, batches: Iterable[Any]) -> dict[str, torch.Tensor]:
     """Return the second moments of each layer's input on some batches of text, [inputs, inputs]."""
-    found = {
+    totals = {
         name: torch.zeros(layer.in_features, layer.in_features, device=model.device)
         for name, layer in hidden_layers(model.module)
     }
 
-    def add(moments: torch.Tensor, _: torch.nn.Module, given: tuple[torch.Tensor]) -> None:
-        rows = given[0].detach().flatten(0, -2).float()
+    def add(moments: torch.Tensor, _: torch.nn.Module, inputs: tuple[torch.Tensor]) -> None:
+        rows = inputs[0].detach().flatten(0, -2).float()
         moments.addmm_(rows.T, rows)
 
     with ExitStack() as hooks, torch.no_grad():
         for name, layer in hidden_layers(model.module):
-            hooks.enter_context(layer.register_forward_pre_hook(partial(add, found[name])))
+            hooks.enter_context(layer.register_forward_pre_hook(partial(add, totals[name])))
         for batch in batches:
             model.loss(batch)
-    return found
+    return totals

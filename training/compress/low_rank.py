@@ -14,7 +14,7 @@ Source: Wang et al., SVD-LLM (2024).
 
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -29,18 +29,6 @@ TYPE, KEY = "shoal_low_rank", "low_rank"
 DAMPING = 1e-4
 
 
-class Parts(NamedTuple):
-    """W = left @ diag(values) @ right, with the most important ranks first.
-
-    `shares` is each rank's fraction of the output variance.
-    """
-
-    left: torch.Tensor
-    values: torch.Tensor
-    right: torch.Tensor
-    shares: torch.Tensor
-
-
 def factorise(model: FlatModel, parameters: int, batches: Iterable[Any]) -> dict[str, int]:
     """Factorise matrices of `model.module` until about `parameters` remain.
 
@@ -48,56 +36,49 @@ def factorise(model: FlatModel, parameters: int, batches: Iterable[Any]) -> dict
     """
     moments = input_moments(model, batches)
     layers = dict(hidden_layers(model.module))
-    parts = {name: _split(layer.weight.detach(), moments[name]) for name, layer in layers.items()}
+    svds = {name: _svd(layer.weight.detach(), moments[name]) for name, layer in layers.items()}
     rest = model.size - sum(layer.weight.numel() for layer in layers.values())
-    ranks = choose_ranks(
-        {name: each.shares for name, each in parts.items()}, layers, parameters - rest
-    )
+    ranks = choose_ranks({name: svd[1] for name, svd in svds.items()}, layers, parameters - rest)
     replace(model.module, ranks)
     for name, rank in ranks.items():
-        left, values, right, _ = parts[name]
+        left, values, right = svds[name]
         first, second = model.module.get_submodule(name).children()
         # Split the singular values evenly, so that both factors train at the same rate.
         root = values[:rank].sqrt()
         first.weight.data = root[:, None] * right[:rank]
         second.weight.data = left[:, :rank] * root
-        if layers[name].bias is not None:
-            second.bias.data = layers[name].bias.data
+        second.bias = layers[name].bias
     return ranks
 
 
 def choose_ranks(
-    shares: Mapping[str, torch.Tensor], layers: Mapping[str, torch.nn.Linear], parameters: int
+    values: Mapping[str, torch.Tensor], layers: Mapping[str, torch.nn.Linear], parameters: int
 ) -> dict[str, int]:
-    """Return the ranks of the layers that become smaller, with at most `parameters` in all."""
-    worth = {
-        name: each / (layers[name].in_features + layers[name].out_features)
-        for name, each in shares.items()
-    }
+    """Return the ranks of the layers that become smaller, with at most `parameters` in all.
 
-    def ranks(least: float) -> dict[str, int]:
-        return {name: max(1, int((each > least).sum())) for name, each in worth.items()}
+    `values` has each layer's singular values.
+    """
+    dense = {name: layer.weight.numel() for name, layer in layers.items()}
+    per_rank = {name: sum(layer.weight.shape) for name, layer in layers.items()}
+    # The fraction of a layer's output variance that each rank explains per parameter.
+    gains = {name: (each / each.norm()).square() / per_rank[name] for name, each in values.items()}
 
-    def is_smaller(name: str, rank: int) -> bool:
-        layer = layers[name]
-        return rank * (layer.in_features + layer.out_features) < layer.weight.numel()
+    def ranks(threshold: float) -> dict[str, int]:
+        chosen = {name: max(1, int((each > threshold).sum())) for name, each in gains.items()}
+        return {name: rank for name, rank in chosen.items() if rank * per_rank[name] < dense[name]}
 
-    def size(least: float) -> int:
-        return sum(
-            rank * (layers[name].in_features + layers[name].out_features)
-            if is_smaller(name, rank)
-            else layers[name].weight.numel()
-            for name, rank in ranks(least).items()
-        )
+    def fits(threshold: float) -> bool:
+        factorised = {name: rank * per_rank[name] for name, rank in ranks(threshold).items()}
+        return sum((dense | factorised).values()) <= parameters
 
-    thresholds = torch.cat(list(worth.values())).sort().values.tolist()
-    at = bisect_left(thresholds, True, key=lambda least: size(least) <= parameters)
-    if at == len(thresholds):
+    thresholds = torch.cat(list(gains.values())).sort().values.tolist()
+    index = bisect_left(thresholds, True, key=fits)
+    if index == len(thresholds):
         raise TrainingError(
             f"the target of {parameters:,} parameters is too small even for rank 1; choose a "
             "larger size"
         )
-    return {name: rank for name, rank in ranks(thresholds[at]).items() if is_smaller(name, rank)}
+    return ranks(thresholds[index])
 
 
 def configuration(config: Mapping[str, Any], ranks: Mapping[str, int]) -> dict[str, Any]:
@@ -115,13 +96,13 @@ def build(config: Mapping[str, Any]) -> torch.nn.Module:
 def original(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the configuration before factorisation; raises TrainingError."""
     try:
-        of, _ = config[KEY]["of"], dict(config[KEY]["ranks"])
+        model_type, _ = config[KEY]["of"], dict(config[KEY]["ranks"])
     except (KeyError, TypeError, ValueError):
         raise TrainingError(
             f'the configuration has model_type {TYPE} but no valid "{KEY}" entry; compress the '
             "model again"
         ) from None
-    return {**{name: value for name, value in config.items() if name != KEY}, "model_type": of}
+    return {name: config[name] for name in config if name != KEY} | {"model_type": model_type}
 
 
 def replace(module: torch.nn.Module, ranks: Mapping[str, int]) -> None:
@@ -141,12 +122,11 @@ def replace(module: torch.nn.Module, ranks: Mapping[str, int]) -> None:
         module.set_submodule(name, pair.to(layer.weight.device))
 
 
-def _split(matrix: torch.Tensor, moments: torch.Tensor) -> Parts:
-    """Decompose a matrix [outputs, inputs], given the second moments of its inputs."""
+def _svd(matrix: torch.Tensor, moments: torch.Tensor) -> tuple[torch.Tensor, ...]:
+    """Decompose a matrix as left @ diag(values) @ right, given its inputs' second moments."""
     moments = moments.double()
     moments.diagonal().add_(DAMPING * moments.diagonal().mean() + torch.finfo(torch.float32).tiny)
     root = torch.linalg.cholesky(moments)
     left, values, right = torch.linalg.svd(matrix.double() @ root, full_matrices=False)
     right = torch.linalg.solve_triangular(root, right, upper=False, left=False)
-    shares = values.square() / values.square().sum()
-    return Parts(left.float(), values.float(), right.float(), shares)
+    return left.float(), values.float(), right.float()

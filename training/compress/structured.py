@@ -24,7 +24,7 @@ from shoal.training.models.flat_model import FlatModel
 TYPES = ("llama", "mistral", "qwen2", "qwen3")
 # The unit along each dimension of a tensor, by module name. Query heads that share keys and values
 # form one unit.
-KINDS = HIDDEN, NEURONS, GROUPS = "hidden", "neurons", "groups"
+UNITS = HIDDEN, NEURONS, GROUPS = "hidden", "neurons", "groups"
 DIMENSIONS = {
     "embed_tokens": ("", HIDDEN),
     "lm_head": ("", HIDDEN),
@@ -55,9 +55,9 @@ class Sizes:
     heads: int = 1
 
     @classmethod
-    def of(cls, config: Mapping[str, Any]) -> "Sizes":
+    def from_config(cls, config: Mapping[str, Any]) -> "Sizes":
         """Read a configuration; raises TrainingError for an unsupported architecture."""
-        if not is_known(config):
+        if not is_supported(config):
             raise TrainingError(
                 f"structured pruning does not support models of type {config.get('model_type')}; "
                 f"the supported types are {', '.join(TYPES)}"
@@ -67,7 +67,7 @@ class Sizes:
         hidden, neurons = int(config["hidden_size"]), int(config["intermediate_size"])
         return cls(hidden, neurons, groups, heads // groups)
 
-    def smaller(self) -> Iterator["Sizes"]:
+    def candidates(self) -> Iterator["Sizes"]:
         """Yield all sizes up to these that run efficiently."""
         for groups in range(1, self.groups + 1):
             # Transformers requires the hidden size to be divisible by the number of heads.
@@ -76,9 +76,9 @@ class Sizes:
                 for neurons in range(MULTIPLE, self.neurons + 1, MULTIPLE):
                     yield Sizes(hidden, neurons, groups, self.heads)
 
-    def within(self, config: Mapping[str, Any]) -> dict[str, Any]:
+    def to_config(self, config: Mapping[str, Any]) -> dict[str, Any]:
         """Return the configuration of a model with these sizes."""
-        before = int(config["hidden_size"]) // int(config["num_attention_heads"])
+        head_dim = int(config["hidden_size"]) // int(config["num_attention_heads"])
         return {
             **config,
             "hidden_size": self.hidden,
@@ -86,41 +86,41 @@ class Sizes:
             "num_attention_heads": self.heads * self.groups,
             "num_key_value_heads": self.groups,
             # Otherwise it would be derived from the hidden size and the number of heads.
-            "head_dim": int(config.get("head_dim") or before),
+            "head_dim": int(config.get("head_dim") or head_dim),
         }
 
 
-def is_known(config: Mapping[str, Any]) -> bool:
+def is_supported(config: Mapping[str, Any]) -> bool:
     """Return whether a model's architecture is supported."""
     return config.get("model_type") in TYPES
 
 
-def fitting(model: FlatModel, config: Mapping[str, Any], parameters: int) -> Sizes:
+def choose_sizes(model: FlatModel, config: Mapping[str, Any], parameters: int) -> Sizes:
     """Return sizes with at most this many parameters, pruning all unit types most evenly.
 
     Raises TrainingError if there are none.
     """
-    whole = Sizes.of(config)
-    shapes = Counter((_kinds(name, len(shape)), shape) for name, shape in model.names_and_shapes())
+    original = Sizes.from_config(config)
+    shapes = Counter((_units(name, len(shape)), shape) for name, shape in model.names_and_shapes())
 
-    def left(sizes: Sizes) -> dict[str, float]:
-        return {kind: getattr(sizes, kind) / getattr(whole, kind) for kind in KINDS}
+    def fractions(sizes: Sizes) -> dict[str, float]:
+        return {unit: getattr(sizes, unit) / getattr(original, unit) for unit in UNITS}
 
     def count(sizes: Sizes) -> float:
-        shares = {**left(sizes), "": 1.0}
+        kept = {**fractions(sizes), "": 1.0}
         return sum(
-            times * math.prod(size * shares[kind] for kind, size in zip(kinds, shape, strict=True))
-            for (kinds, shape), times in shapes.items()
+            times * math.prod(size * kept[unit] for unit, size in zip(units, shape, strict=True))
+            for (units, shape), times in shapes.items()
         )
 
-    counts = {sizes: count(sizes) for sizes in whole.smaller()}
-    found = [sizes for sizes, size in counts.items() if round(size) <= parameters]
-    if not found:
+    counts = {sizes: count(sizes) for sizes in original.candidates()}
+    feasible = [sizes for sizes, size in counts.items() if round(size) <= parameters]
+    if not feasible:
         raise TrainingError(
             f"the target of {parameters:,} parameters is too small for this architecture; choose "
             "a larger size"
         )
-    return max(found, key=lambda sizes: (min(left(sizes).values()), counts[sizes]))
+    return max(feasible, key=lambda sizes: (min(fractions(sizes).values()), counts[sizes]))
 
 
 def prune(
@@ -131,39 +131,38 @@ def prune(
     `batches` is calibration text. If it is empty, all units are equally important, which is enough
     to estimate the file size.
     """
-    before = Sizes.of(config)
+    before = Sizes.from_config(config)
     scores = importance(model, before, batches)
     moments = input_moments(model, batches) if batches else {}
-    found = {}
+    pruned = {}
     for name, parameter in model.module.named_parameters():
         tensor = parameter.detach()
-        for dimension, kind in enumerate(_kinds(name, tensor.ndim)):
-            if kind:
-                equal = torch.zeros(getattr(before, kind), device=tensor.device)
-                of_units = scores.get((kind, _layer(name, kind)), equal)
-                units = of_units.topk(getattr(sizes, kind)).indices.sort().values
-                of_each = torch.arange(tensor.shape[dimension] // len(equal), device=units.device)
-                left = (units[:, None] * len(of_each) + of_each).flatten()
-                if batches and dimension == 1 and kind != HIDDEN:
-                    tensor = _refitted(tensor, left, moments[name.removesuffix(".weight")])
+        for dimension, unit in enumerate(_units(name, tensor.ndim)):
+            if unit:
+                equal = torch.zeros(getattr(before, unit), device=tensor.device)
+                best = scores.get((unit, _layer(name, unit)), equal).topk(getattr(sizes, unit))
+                indices = torch.arange(tensor.shape[dimension], device=tensor.device)
+                kept = indices.view(len(equal), -1)[best.indices.sort().values].flatten()
+                if batches and dimension == 1 and unit != HIDDEN:
+                    tensor = _refit(tensor, kept, moments[name.removesuffix(".weight")])
                 else:
-                    tensor = tensor.index_select(dimension, left)
-        found[name] = tensor.clone()
-    return found
+                    tensor = tensor.index_select(dimension, kept)
+        pruned[name] = tensor.clone()
+    return pruned
 
 
-def _refitted(matrix: torch.Tensor, left: torch.Tensor, moments: torch.Tensor) -> torch.Tensor:
+def _refit(matrix: torch.Tensor, kept: torch.Tensor, moments: torch.Tensor) -> torch.Tensor:
     """Return the remaining columns, adjusted to compensate for the pruned ones.
 
     This is a ridge regression of the matrix's output on the remaining inputs.
     """
     moments = moments.double()
     ridge = RIDGE * moments.diagonal().mean()
-    among = moments[left][:, left]
-    among.diagonal().add_(ridge)
-    wanted = matrix.double() @ moments[:, left] + ridge * matrix[:, left]
-    found: torch.Tensor = torch.linalg.solve(among, wanted, left=False)
-    return found.float()
+    gram = moments[kept][:, kept]
+    gram.diagonal().add_(ridge)
+    target = matrix.double() @ moments[:, kept] + ridge * matrix[:, kept]
+    solution: torch.Tensor = torch.linalg.solve(gram, target, left=False)
+    return solution.float()
 
 
 def importance(
@@ -173,26 +172,26 @@ def importance(
     total: dict[tuple[str, str], torch.Tensor] = {}
     for batch in batches:
         model.loss(batch).backward()  # type: ignore[no-untyped-call]
-        found: dict[tuple[str, str], torch.Tensor] = {}
+        changes: dict[tuple[str, str], torch.Tensor] = {}
         for name, tensor in model.module.named_parameters():
             assert tensor.grad is not None, "gradients are permanent views (flat_model.py)"
             change = tensor.detach() * tensor.grad
-            for dimension, kind in enumerate(_kinds(name, tensor.ndim)):
-                if kind:
-                    units = change.movedim(dimension, 0).reshape(getattr(sizes, kind), -1).sum(1)
-                    place = kind, _layer(name, kind)
-                    found[place] = found[place] + units if place in found else units
+            for dimension, unit in enumerate(_units(name, tensor.ndim)):
+                if unit:
+                    per_unit = change.movedim(dimension, 0).reshape(getattr(sizes, unit), -1).sum(1)
+                    key = unit, _layer(name, unit)
+                    changes[key] = changes.get(key, 0) + per_unit
         model.gradient.zero_()
-        for place, units in found.items():
-            total[place] = total.get(place, torch.zeros_like(units)) + units.square()
+        for key, per_unit in changes.items():
+            total[key] = total.get(key, 0) + per_unit.square()
     return total
 
 
-def _kinds(name: str, dimensions: int) -> tuple[str, ...]:
+def _units(name: str, dimensions: int) -> tuple[str, ...]:
     """Return the unit along each dimension of a tensor; "" for one that is not pruned."""
     return DIMENSIONS.get(name.split(".")[-2], ("", ""))[:dimensions]
 
 
-def _layer(name: str, kind: str) -> str:
+def _layer(name: str, unit: str) -> str:
     """The layer of model.layers.0.mlp.up_proj.weight is model.layers.0."""
-    return "" if kind == HIDDEN else name.rsplit(".", 3)[0]
+    return "" if unit == HIDDEN else name.rsplit(".", 3)[0]

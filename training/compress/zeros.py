@@ -18,7 +18,7 @@ from shoal.training.models.flat_model import FlatModel
 torch_prune: Any = prune
 
 
-def set_zeros(model: FlatModel, share: float, batches: Iterable[Any]) -> None:
+def set_zeros(model: FlatModel, fraction: float, batches: Iterable[Any]) -> None:
     """Prune this fraction of the weights in each hidden matrix of `model.module`.
 
     `batches` is calibration text. The FlatModel is invalid afterwards, as torch adds parameters.
@@ -26,7 +26,7 @@ def set_zeros(model: FlatModel, share: float, batches: Iterable[Any]) -> None:
     moments = input_moments(model, batches)
     for name, layer in list(hidden_layers(model.module)):
         scores = layer.weight.detach().abs() * moments[name].diagonal().sqrt()
-        torch_prune.l1_unstructured(layer, "weight", amount=share, importance_scores=scores)
+        torch_prune.l1_unstructured(layer, "weight", amount=fraction, importance_scores=scores)
 
 
 def make_permanent(module: torch.nn.Module) -> None:

@@ -18,6 +18,9 @@ BY_EPOCHS = "shoal_by_epochs"
 _OTHER_CODE = re.compile(
     r"auto_map|trust_remote_code|use_kernels|kernel_config|(?!cache_)\w*_implementation\w*"
 )
+# The prefix that peft adds to the names of adapter tensors in files, and a part that it removes.
+ADAPTER_PREFIX = "base_model.model."
+ADAPTER_PART = re.compile(r"(?<=\.lora_[AB])\.default(?=\.)|(?<=\.lora_embedding_[AB])\.default$")
 
 
 def names_other_code(key: str) -> bool:
@@ -68,3 +71,9 @@ def is_statistic(tensor: str) -> bool:
     Deltas cannot carry these, because a quantised and scaled update may make a variance negative.
     """
     return tensor.rpartition(".")[2] in ("running_mean", "running_var")
+
+
+def name_in_files(name: str) -> str:
+    """Return the name of a tensor in a file written by transformers, or by peft for adapters."""
+    in_files, adapters = ADAPTER_PART.subn("", name)
+    return ADAPTER_PREFIX + in_files if adapters else name

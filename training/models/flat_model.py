@@ -33,7 +33,7 @@ from shoal.training.lm.output_loss import (
 )
 from shoal.training.lm.packing import Packed, SoftLabels
 from shoal.training.lm.shared_prefixes import has_shared, seen, without_repeated_prefixes
-from shoal.training.models.config import MASKED_SUFFIX
+from shoal.training.models.config import MASKED_SUFFIX, name_in_files
 from shoal.training.models.frozen import is_compact
 from shoal.training.run_ahead import declaring_packing, sent
 
@@ -43,17 +43,8 @@ PIECE_VALUES = 1 << 20
 BFLOAT16_WIDTH = 256
 # The tolerance for logits, relative to the largest one. GPUs compute in bfloat16.
 ROUNDING = {"cpu": 1e-4, "cuda": 3e-2}
-# The prefix that peft adds to the names of adapter tensors in files, and a part that it removes.
-ADAPTER_PREFIX = "base_model.model."
-ADAPTER_PART = re.compile(r"(?<=\.lora_[AB])\.default(?=\.)|(?<=\.lora_embedding_[AB])\.default$")
 # Names of position embeddings, with one row per position.
 POSITIONS = re.compile(r"(^|\.)(position_embeddings|embed_positions|positions_embed|wpe|wp)$")
-
-
-def name_in_files(name: str) -> str:
-    """Return the name of a tensor in a file written by transformers, or by peft for adapters."""
-    in_files, adapters = ADAPTER_PART.subn("", name)
-    return ADAPTER_PREFIX + in_files if adapters else name
 
 
 def tensors_to_keep(module: torch.nn.Module) -> list[str]:

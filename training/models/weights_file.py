@@ -10,7 +10,8 @@ import numpy as np
 import torch
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.flat_model import PIECE_VALUES, FlatModel, name_in_files
+from shoal.training.models.config import name_in_files
+from shoal.training.models.flat_model import PIECE_VALUES, FlatModel
 
 SAFETENSORS = ".safetensors"
 # Twice the size of 2048 tensors with the longest names. Two hundred thousand empty tensors would

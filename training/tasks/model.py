@@ -10,8 +10,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from shoal.training.data.examples import Example
 from shoal.training.models.activation_cache import RememberedStates, is_frozen
-from shoal.training.models.config import is_by_epochs
-from shoal.training.models.flat_model import ADAPTER_PREFIX, KEPT_TENSORS
+from shoal.training.models.config import ADAPTER_PREFIX, is_by_epochs
+from shoal.training.models.flat_model import KEPT_TENSORS
 from shoal.training.models.lora import Lora
 from shoal.training.scores import Score
 from shoal.training.task import Task

@@ -5,13 +5,12 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
 import torch
 
-from shoal.training.client.ipc import Door
+from shoal.training.client.ipc import POLL_S, ProgramServer
 from shoal.training.models.config import is_statistic
 from shoal.training.models.weights_file import read_checkpoint
 from shoal.training.optim.progress import Progress
@@ -47,14 +46,15 @@ class ProgramConfig:
 class ProgramSession:
     """Hands the mesh's weights to a program and turns the trained weights into a round."""
 
-    def __init__(self, config: ProgramConfig, tell: Callable[[bool], None]) -> None:
-        """`tell` is called with whether a program is connected."""
+    def __init__(self, config: ProgramConfig, on_status: Callable[[bool], None]) -> None:
+        """`on_status` is called with whether a program is connected."""
         self._config = config
-        self._tell = tell
+        self._on_status = on_status
         self._sizes = [math.prod(shape) for _, shape in config.tensors]
         self.parameters = sum(self._sizes)
-        self._door = Door(config.directory, config.tensors, self.parameters, config.frozen)
-        self._shared = torch.frombuffer(self._door.weights, dtype=torch.float32)
+        hello = {"tensors": config.tensors, "frozen": config.frozen}
+        self._server = ProgramServer(config.directory, hello, self.parameters)
+        self._shared = torch.frombuffer(self._server.weights, dtype=torch.float32)
         self._progress = Progress(torch.zeros(self.parameters))
         # Whether the program currently holds the weights and cannot answer requests.
         self.is_training = False
@@ -78,8 +78,33 @@ class ProgramSession:
     def run_round(
         self, order: RoundOrder, delta: torch.Tensor, before_step: Callable[[], None]
     ) -> RoundReport:
-        """Have the program train, and write its update to `delta`, like TrainingSession."""
-        trained, seconds = self._trained(order.steps, delta, before_step)
+        """Have the program train, and write its update to `delta`, like TrainingSession.
+
+        A program that exits before replying has no effect. `before_step` applies new starting
+        weights, so that the newest are ready when the program replies.
+        """
+        self._server.set_done(False)
+        while True:
+            if (program := self._server.program()) is None:
+                self._on_status(False)
+                while (program := self._server.program(POLL_S)) is None:
+                    before_step()
+            self._on_status(True)
+            before_step()
+            self._shared.copy_(self._progress.x)
+            start, self.is_training = time.perf_counter(), True
+            program.send("train", steps=order.steps)
+            # Copy the starting weights after sending, so that the program need not wait for it.
+            delta.copy_(self._progress.x)
+            while not program.poll(POLL_S):
+                before_step()
+            trained = self._server.reply(program)
+            seconds, self.is_training = time.perf_counter() - start, False
+            if trained is None:
+                continue
+            if (reason := self._accept_update(delta)) is None:
+                break
+            program.send("refused", why=reason)
         steps = max(1, int(trained["steps"]))
         examples = int(trained["examples"] or steps * self._config.batch)
         return RoundReport(
@@ -91,60 +116,29 @@ class ProgramSession:
             metrics=trained["metrics"],
         )
 
-    def _trained(
-        self, steps: int, delta: torch.Tensor, listen: Callable[[], None]
-    ) -> tuple[Mapping[str, Any], float]:
-        """Have a program train one round, and return its report and the duration.
-
-        A program that exits before replying has no effect. `listen` applies new starting weights,
-        so that the newest are ready when the program replies.
-        """
-        self._door.rest(False)
-        while True:
-            if not self._door.is_open:
-                self._tell(False)
-                while not self._door.is_open:
-                    listen()
-                    self._door.wait()
-            self._tell(True)
-            listen()
-            self._shared.copy_(self._progress.x)
-            began, self.is_training = time.perf_counter(), True
-            # Copy the starting weights after sending, so that the program need not wait for it.
-            keep = partial(delta.copy_, self._progress.x)
-            answer = self._door.ask("train", keep, listen, steps=steps)
-            seconds, self.is_training = time.perf_counter() - began, False
-            if answer is None:
-                continue
-            if name := self._changed_statistic(delta):
-                self._door.refuse(
+    def _accept_update(self, delta: torch.Tensor) -> str | None:
+        """Turn the starting weights in `delta` into the update, or return why it is rejected."""
+        pairs = zip(delta.split(self._sizes), self._shared.split(self._sizes), strict=True)  # type: ignore[no-untyped-call]
+        for (name, _), (before, after) in zip(self._config.tensors, pairs, strict=True):
+            if is_statistic(name) and not torch.equal(before, after):
+                return (
                     f"training changed {name}, which this mesh keeps frozen; keep that layer in "
                     'evaluation mode, or create a mesh with statistics="local"'
                 )
-            elif self._progress.take(self._shared, delta):
-                return answer, seconds
-            else:
-                self._door.refuse(
-                    "the weights contain NaN or infinity; training diverged, so try a lower "
-                    "learning rate"
-                )
-
-    def _changed_statistic(self, given: torch.Tensor) -> str:
-        """Return the name of a frozen statistic that the program has changed, or ""."""
-        pairs = zip(given.split(self._sizes), self._shared.split(self._sizes), strict=True)  # type: ignore[no-untyped-call]
-        for (name, _), (before, after) in zip(self._config.tensors, pairs, strict=True):
-            if is_statistic(name) and not torch.equal(before, after):
-                return name
-        return ""
+        if self._progress.take(self._shared, delta):
+            return None
+        return (
+            "the weights contain NaN or infinity; training diverged, so try a lower learning rate"
+        )
 
     def rest(self) -> None:
         """Tell the program that the run has reached its end, and give it the final weights."""
         self._shared.copy_(self._progress.x)
-        self._door.rest()
+        self._server.set_done(True)
 
     def close(self) -> None:
         """Disconnect the program."""
-        self._door.close()
+        self._server.close()
 
     def evaluate_file(self, path: Path | None, *, full: bool = False) -> Score:
         """Have the program evaluate a checkpoint, or the current weights if `path` is None.
@@ -153,14 +147,15 @@ class ProgramSession:
         FileNotFoundError.
         """
         del full  # The program chooses its own validation data.
-        if not self._door.is_open:
+        if (program := self._server.program()) is None:
             return Score()
         if path is None:
             self._shared.copy_(self._progress.x)
         else:
             read_checkpoint(path, self._shared)
-        found = (self._door.ask("measure") or {}).get("values", {})
-        return Score({str(name): float(value) for name, value in found.items()})
+        program.send("measure")
+        metrics = (self._server.reply(program) or {}).get("values", {})
+        return Score({str(name): float(value) for name, value in metrics.items()})
 
     def answers(self, path: Path | None) -> list[str]:
         """Return no answers, because a program cannot generate them."""
@@ -203,7 +198,7 @@ def serve_program(
     """Run the training process for a user program. For `memory`, see SharedVectors."""
     config = ProgramConfig.from_json(configuration)
     outbox.send("text", shard_tokens=config.shard_tokens, about=[], is_shared=False)
-    session = ProgramSession(config, lambda there: outbox.send("program", there=there))
+    session = ProgramSession(config, lambda connected: outbox.send("program", there=connected))
     vectors = SharedVectors(memory, session.parameters)
     os.close(memory)
     outbox.send(

@@ -1,4 +1,4 @@
-"""A program of one's own at the door of a member: without a node, and in one process."""
+"""User programs against the node's side of the socket, in one process and without a node."""
 
 import sys
 import threading

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from shoal.training.compress import zeros
-from shoal.training.compress.distil import Distilled, Told, distil, divergence
+from shoal.training.compress.distil import Distilled, ProgressCallback, distil, divergence
 from shoal.training.compress.layers import hidden_layers
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.packing import Packed
@@ -17,10 +17,12 @@ from tests.training.compress.models import make, texts
 TOKENS = np.random.default_rng(4).integers(0, 256, 4000).astype(np.uint8)
 
 
-def teach(student: FlatModel, teacher: FlatModel, steps: int | None, told: Told) -> Distilled:
+def teach(
+    student: FlatModel, teacher: FlatModel, steps: int | None, on_progress: ProgressCallback
+) -> Distilled:
     corpus = Corpus("random", TOKENS, TOKENS[:100])
     how = {"batch": 4, "sequence": 32, "seed": 0, "seconds": 0.1}
-    return distil(student, teacher, corpus, steps=steps, told=told, **how)  # type: ignore[arg-type]
+    return distil(student, teacher, corpus, steps=steps, on_progress=on_progress, **how)  # type: ignore[arg-type]
 
 
 def quiet(done: int, of: int, loss: float, left: float) -> None:

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from shoal.training.compress.structured import Sizes, fitting, prune
+from shoal.training.compress.structured import Sizes, choose_sizes, prune
 from shoal.training.errors import TrainingError
 from shoal.training.models.build import build_model
 from shoal.training.models.flat_model import FlatModel
@@ -19,7 +19,7 @@ def test_units_that_do_nothing_leave_and_the_model_says_the_same() -> None:
         layer.self_attn.o_proj.weight.data[:, 32 * number : 32 * (number + 1)] = 0
     sizes = Sizes(hidden=64, neurons=64, groups=1, heads=2)
     tensors = prune(model, CONFIG, sizes, texts())
-    small = FlatModel(build_model(sizes.within(CONFIG), seed=1))
+    small = FlatModel(build_model(sizes.to_config(CONFIG), seed=1))
     for name, parameter in small.module.named_parameters():
         parameter.data.copy_(tensors[name])
     torch.testing.assert_close(logits(small), logits(model), rtol=1e-4, atol=1e-4)
@@ -28,14 +28,14 @@ def test_units_that_do_nothing_leave_and_the_model_says_the_same() -> None:
 @pytest.mark.parametrize("share", [1.0, 0.8, 0.5, 0.3])
 def test_the_chosen_sizes_have_at_most_the_parameters_asked_for(share: float) -> None:
     model = make()
-    sizes = fitting(model, CONFIG, int(share * model.size))
-    size = FlatModel(build_model(sizes.within(CONFIG), seed=0)).size
+    sizes = choose_sizes(model, CONFIG, int(share * model.size))
+    size = FlatModel(build_model(sizes.to_config(CONFIG), seed=0)).size
     assert 0.4 * share * model.size < size <= share * model.size
 
 
 def test_what_cannot_be_pruned_is_refused() -> None:
     model = make()
     with pytest.raises(TrainingError, match="1,000 parameters is too small"):
-        fitting(model, CONFIG, 1000)
+        choose_sizes(model, CONFIG, 1000)
     with pytest.raises(TrainingError, match="does not support models of type gpt2"):
-        Sizes.of({"model_type": "gpt2"})
+        Sizes.from_config({"model_type": "gpt2"})

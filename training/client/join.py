@@ -1,0 +1,47 @@
+"""`shoal.join_training`, which imports torch only if it is given a module."""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, overload
+
+from shoal.training.client.arrays import ArrayTraining, MeasureArrays
+
+if TYPE_CHECKING:
+    from torch.nn import Module
+
+    from shoal.training.client.modules import Measure, ModuleTraining
+
+
+@overload
+def join_training(
+    directory: str | Path, *, measure: MeasureArrays | None = None
+) -> ArrayTraining: ...
+
+
+@overload
+def join_training(
+    directory: str | Path, module: "Module", measure: "Measure | None" = None
+) -> "ModuleTraining": ...
+
+
+def join_training(
+    directory: str | Path,
+    module: "Module | None" = None,
+    measure: Callable[[Any], float | Mapping[str, float]] | None = None,
+) -> "ArrayTraining | ModuleTraining":
+    """Connect your own training loop to a node. Use the result as a context manager.
+
+    `directory` is the directory of a node that has `program = true` under `[train]`. The node may
+    be started before or after this call.
+
+    If `module` is given, it is loaded with the mesh's weights immediately and updated every few
+    calls of `step`. Otherwise, exchange arrays with `receive` and `send`.
+
+    `measure` evaluates the module, or the arrays, on held-out data. It returns the loss, or a
+    dictionary with "loss" and other metrics, and is used to rank checkpoints.
+    """
+    if module is None:
+        return ArrayTraining(directory, measure)
+    from shoal.training.client.modules import ModuleTraining
+
+    return ModuleTraining(directory, module, measure)
