@@ -14,15 +14,16 @@ from typing import Any, NamedTuple
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 from shoal.node.settings.hub import local_data
-from shoal.training.data import chats
-from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT, plain
+from shoal.training.data.chats import export_messages
+from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT
+from shoal.training.data.columns import cell, pick_column
 from shoal.training.data.conversations import as_seen
-from shoal.training.data.documents import ENCODING, FILES, RECORD, SPLIT, FileDocuments, options_of
-from shoal.training.data.examples import WITH_ROWS, Columns, ExampleReader
-from shoal.training.data.file_reader import suffix_of
+from shoal.training.data.examples import Columns, ExampleReader
 from shoal.training.data.media import PICTURES, SOUNDS
-from shoal.training.data.partition import COLUMN, IID, Scheme, partition
-from shoal.training.data.rows import HEAD_ROWS, Row
+from shoal.training.data.partition import COLUMN, IID, Scheme, group_indices, partition
+from shoal.training.data.report import NoColumns, Unreadable
+from shoal.training.data.rows import FORMATS, HEAD_ROWS, Row
+from shoal.training.data.source import ENCODING, FILES, RECORD, SPLIT, DataSource, options_of
 from shoal.training.tasks.token_classification import OUTSIDE, spans_of
 
 FOLDER = "data"
@@ -77,7 +78,9 @@ def partitioned(
     source = local_data(data)
     items, options = _read(source), options_of(source)
     labels = _labels(items, parsed, options, source)
-    records = _records(items, options.get(RECORD), source)
+    # Differential privacy requires all rows of a record to be at one member.
+    record = options.get(RECORD)
+    records = group_indices(_column(items, record, source) if record else range(len(items)))
     parts = partition([labels[rows[0]] if labels else "" for rows in records], nodes, scheme, seed)
     # The new files are UTF-8, and have other names.
     kept = "&".join(f"{key}={options[key]}" for key in options if key not in (FILES, ENCODING))
@@ -85,7 +88,7 @@ def partitioned(
         shares = []
         for number, part in enumerate(parts):
             rows, target = sorted(row for each in part for row in records[each]), f"node{number}"
-            _write([items[row] for row in rows], FileDocuments.of(source).path, folder / target)
+            _write([items[row] for row in rows], DataSource.parse(source).path, folder / target)
             counts = Counter(labels[row] for row in rows if labels)
             shares.append(Share(folder / target, len(rows), counts))
         yield f"{folder}/node{{index}}{'?' * bool(kept)}{kept}", shares
@@ -97,9 +100,8 @@ def partitioned(
 
 
 def _read(source: str) -> list[Item]:
-    pairs = ExampleReader(source, COLUMNS)
-    tables, media = pairs.files()
-    tables = [each for each in tables if each.is_dir() or suffix_of(each) in WITH_ROWS]
+    tables, media = ExampleReader(source, COLUMNS).files()
+    tables = [each for each in tables if each.path.is_dir() or each.suffix in FORMATS]
     if not tables and not media:
         raise UserError(
             f"--partition needs a table, a CoNLL file or a folder of images or audio, but {source} "
@@ -107,13 +109,16 @@ def _read(source: str) -> list[Item]:
         )
     items = []
     for table in tables:
-        rows = [*pairs.rows(table)]
-        if rows and chats.said_in(rows[:HEAD_ROWS], (), table) is not None:
+        try:
+            rows = [row for _, sheet in table.tables() for _, row in sheet]
+        except Unreadable as error:
+            raise UserError(f"{table.path}: {error}") from None
+        if rows and export_messages(rows[:HEAD_ROWS], (), table.path) is not None:
             raise UserError(
-                f"--partition cannot split the chat export {table}, because its rows are single "
-                "messages. To divide it among the members, append ?split=members to --data"
+                f"--partition cannot split the chat export {table.path}, because its rows are "
+                "single messages. To divide it among the members, append ?split=members to --data"
             )
-        items += [Item(table, row) for row in rows]
+        items += [Item(table.path, row) for row in rows]
     return items or [Item(file, None) for file in media]
 
 
@@ -122,14 +127,11 @@ def _labels(
 ) -> list[str]:
     """Return the value of each item to split on. An IID split of unlabelled data returns []."""
     if scheme.name == COLUMN:
-        return _column(items, [scheme.column], source)
+        return _column(items, scheme.column, source)
     if items and items[0].row is None:
         return [item.file.parent.name for item in items]
-    names = [*filter(None, [options.get(LABEL) or options.get(COMPLETION)])]
     try:
-        return _column(
-            items, names or [name + s for name in LABEL_NAMES for s in ("", "s")], source
-        )
+        return _column(items, options.get(LABEL) or options.get(COMPLETION), source)
     except UserError as error:
         if scheme.name == IID:
             return []
@@ -139,34 +141,23 @@ def _labels(
         ) from None
 
 
-def _records(items: Sequence[Item], column: str | None, source: str) -> list[list[int]]:
-    """Group the rows of each record, which differential privacy requires to be at one member."""
-    if column is None:
-        return [[index] for index in range(len(items))]
-    rows: dict[str, list[int]] = {}
-    for index, record in enumerate(_column(items, [column], source)):
-        rows.setdefault(record, []).append(index)
-    return [*rows.values()]
+def _column(items: Sequence[Item], name: str | None, source: str) -> list[str]:
+    """Return the values of a column, by default the label column; raises UserError."""
+    names = tuple(dict.fromkeys(name for item in items for name in item.row or ()))
+    with suppress(NoColumns):
+        if column := pick_column(name, LABEL_NAMES, names):
+            return [_label(cell(item.row or {}, column), column) for item in items]
+    columns = ", ".join(f'"{each:.40}"' for each in names[:8]) or "none"
+    raise UserError(f'{source} has no column "{name or LABEL}" (its columns: {columns})')
 
 
-def _column(items: Sequence[Item], names: Sequence[str], source: str) -> list[str]:
-    """Return the values of the first of these columns that exists; raises UserError."""
-    present = dict.fromkeys(name for item in items for name in item.row or ())
-    by_plain_name = {plain(name): name for name in present}
-    column = next(filter(None, (by_plain_name.get(plain(name)) for name in names)), None)
-    if column is None:
-        columns = ", ".join(f'"{name:.40}"' for name in [*present][:8]) or "none"
-        raise UserError(f'{source} has no column "{names[0]}" (its columns: {columns})')
-    return [_value((item.row or {}).get(column), column) for item in items]
-
-
-def _value(cell: Any, column: str) -> str:
+def _label(value: Any, column: str) -> str:
     """Return a cell as a label. A tagged sentence counts as the type of its first entity."""
-    if isinstance(cell, list) and all(isinstance(tag, str) for tag in cell):
-        return next((label for label, _, _ in spans_of(cell)), OUTSIDE)
-    if isinstance(cell, list | dict):
+    if isinstance(value, list) and all(isinstance(tag, str) for tag in value):
+        return next((label for label, _, _ in spans_of(value)), OUTSIDE)
+    if isinstance(value, list | dict):
         raise UserError(f'the column "{column}" has several values in one row')
-    return "" if cell is None else as_seen(cell).strip()
+    return "" if value is None else as_seen(value).strip()
 
 
 def _write(items: Sequence[Item], root: Path, target: Path) -> None:
@@ -175,8 +166,8 @@ def _write(items: Sequence[Item], root: Path, target: Path) -> None:
     for number, (file, row) in enumerate(items):
         if row is not None:
             cells = {
-                name: _portable(cell, file, target / f"{number}-{column}.bin")
-                for column, (name, cell) in enumerate(row.items())
+                name: _portable(value, file, target / f"{number}-{column}.bin")
+                for column, (name, value) in enumerate(row.items())
             }
             tables.setdefault(file, []).append(json.dumps(cells, default=as_seen) + "\n")
             continue
@@ -191,14 +182,14 @@ def _write(items: Sequence[Item], root: Path, target: Path) -> None:
         (target / f"{number}-{file.stem}.jsonl").write_text("".join(lines))
 
 
-def _portable(cell: Any, table: Path, spare: Path) -> Any:
-    """Return a cell that is valid in another folder. Embedded media are written to `spare`."""
-    if isinstance(cell, dict) and cell.keys() <= {"bytes", "path"}:
-        cell = cell.get("bytes") or cell.get("path")
-    if isinstance(cell, bytes):
-        spare.write_bytes(cell)
-        return spare.name
-    if isinstance(cell, str) and cell.strip().lower().endswith(MEDIA):
+def _portable(value: Any, table: Path, media_file: Path) -> Any:
+    """Return a cell that is valid in another folder. Embedded media are written to `media_file`."""
+    if isinstance(value, dict) and value.keys() <= {"bytes", "path"}:
+        value = value.get("bytes") or value.get("path")
+    if isinstance(value, bytes):
+        media_file.write_bytes(value)
+        return media_file.name
+    if isinstance(value, str) and value.strip().lower().endswith(MEDIA):
         with suppress(OSError, ValueError):
-            return str((table.parent / cell.strip().replace("\\", "/")).resolve(strict=True))
-    return cell
+            return str((table.parent / value.strip().replace("\\", "/")).resolve(strict=True))
+    return value

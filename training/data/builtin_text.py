@@ -15,11 +15,10 @@ import re
 import sysconfig
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cache
 from itertools import accumulate
 from pathlib import Path
 
-from shoal.training.data.file_reader import cut_into_pieces
+from shoal.training.data.documents import cut_into_pieces
 from shoal.training.errors import TrainingError
 
 SHARDS_MAX = 64
@@ -61,6 +60,7 @@ SUBJECTS = {
     """,
     "windows": "curses idlelib tkinter turtle turtledemo",
 }
+_SUBJECT_OF_MODULE = {name: key for key, names in SUBJECTS.items() for name in names.split()}
 # Directories and files that are neither prose nor code, or that differ between builds.
 SKIPPED = re.compile(
     r"site-packages|dist-packages|test|tests|idle_test|encodings|lib-dynload|_bundled|topics"
@@ -79,51 +79,22 @@ def builtin_documents(*, index: int, shards: int) -> list[str]:
             f'"builtin:{index}/{shards}" is not a valid shard; in builtin:I/N, I must be from 0 to '
             f"N-1, and N from 1 to {SHARDS_MAX}"
         )
-    shelf = _shelf()
-    if not shelf:
+    documents = _sorted_documents()
+    if not documents:
         raise TrainingError(
             "this Python lacks the sources of its standard library, so there is no "
             "built-in text; pass --data with a file or directory of text"
         )
-    cuts = _cuts(shelf, shards)
-    return [text for _, text in shelf[cuts[index] : cuts[index + 1]]]
+    boundaries = _shard_boundaries(documents, shards)
+    return [text for _, text in documents[boundaries[index] : boundaries[index + 1]]]
 
 
 def named_documents() -> Iterator[tuple[str, str]]:
     """Yield (name, text) of every document, unsplit and in no particular order."""
-    yield from _reference_topics()
-    yield from _library_sources()
-
-
-def subject_of(name: str) -> str:
-    """Return the subject of a document by its name ("email/parser.py")."""
-    return _subject_by_module().get(name.split("/")[0].removesuffix(".py"), OTHER)
-
-
-@cache
-def _subject_by_module() -> dict[str, str]:
-    return {module: subject for subject, names in SUBJECTS.items() for module in names.split()}
-
-
-def _shelf() -> list[tuple[str, str]]:
-    """Return (subject, text) of every document, ordered by subject."""
-    order = {subject: position for position, subject in enumerate([*SUBJECTS, OTHER])}
-    named = sorted((order[subject_of(name)], name, text) for name, text in named_documents())
-    return [
-        (subject_of(name), piece) for _, name, text in named for piece in cut_into_pieces([text])
-    ]
-
-
-def _reference_topics() -> Iterator[tuple[str, str]]:
-    try:
+    with suppress(ImportError):  # Some systems ship it as a separate package.
         from pydoc_data.topics import topics
-    except ImportError:  # Some systems ship it as a separate package.
-        return
-    for topic, text in topics.items():
-        yield f"pydoc_data/topics/{topic}", text
 
-
-def _library_sources() -> Iterator[tuple[str, str]]:
+        yield from ((f"pydoc_data/topics/{topic}", text) for topic, text in topics.items())
     root = Path(sysconfig.get_path("stdlib"))
     for folder, folders, names in os.walk(root):
         folders[:] = [name for name in folders if not SKIPPED.fullmatch(name)]
@@ -135,20 +106,30 @@ def _library_sources() -> Iterator[tuple[str, str]]:
                 yield path.relative_to(root).as_posix(), path.read_text(encoding="utf-8")
 
 
-def _cuts(shelf: list[tuple[str, str]], shards: int) -> list[int]:
-    """Return the index of each shard's first document, and the number of documents."""
-    ends = list(accumulate(len(text) for _, text in shelf))
-    total = ends[-1]
-    subject_ends = [
-        position + 1
-        for position in range(len(shelf) - 1)
-        if shelf[position][0] != shelf[position + 1][0]
+def subject_of(name: str) -> str:
+    """Return the subject of a document by its name ("email/parser.py")."""
+    return _SUBJECT_OF_MODULE.get(name.split("/")[0].removesuffix(".py"), OTHER)
+
+
+def _sorted_documents() -> list[tuple[str, str]]:
+    """Return (subject, text) of every document, ordered by subject."""
+    order = {subject: position for position, subject in enumerate([*SUBJECTS, OTHER])}
+    named = sorted((order[subject_of(name)], name, text) for name, text in named_documents())
+    return [
+        (subject_of(name), piece) for _, name, text in named for piece in cut_into_pieces([text])
     ]
-    cuts = [0]
+
+
+def _shard_boundaries(documents: list[tuple[str, str]], shards: int) -> list[int]:
+    """Return the index of each shard's first document, and the number of documents."""
+    ends = list(accumulate(len(text) for _, text in documents))
+    total = ends[-1]
+    subject_ends = [n for n in range(1, len(documents)) if documents[n - 1][0] != documents[n][0]]
+    boundaries = [0]
     for shard in range(1, shards):
         ideal = total * shard / shards
         # Within a sixth of a shard: lengths from 2/3 to 4/3 of the mean, a factor of two.
-        near = [cut for cut in subject_ends if abs(ends[cut - 1] - ideal) <= total / shards / 6]
-        candidates = near or range(1, len(shelf))
-        cuts.append(min(candidates, key=lambda cut: abs(ends[cut - 1] - ideal)))
-    return [*cuts, len(shelf)]
+        near = [end for end in subject_ends if abs(ends[end - 1] - ideal) <= total / shards / 6]
+        candidates = near or range(1, len(documents))
+        boundaries.append(min(candidates, key=lambda end: abs(ends[end - 1] - ideal)))
+    return [*boundaries, len(documents)]

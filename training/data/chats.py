@@ -1,13 +1,14 @@
 """Read exports of messenger chats and of ChatGPT as conversations.
 
 Each day is one conversation. The first person to write is the user and all others are the
-assistant, unless the data source names one person as the assistant (documents.py).
+assistant, unless the data source names one person as the assistant (source.py).
 """
 
 import html
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, groupby
 from pathlib import Path
 from typing import NamedTuple
@@ -26,20 +27,20 @@ NOTE = (
     "each day's first writer is treated as the user and everyone else as the assistant; to train "
     "on one person's messages, append ?answers=NAME to the data path"
 )
-PEOPLE_FILE = "users.json"
+USERS_FILE = "users.json"
 # WhatsApp writes "[21.12.25, 14:03:22] Anna: Hi" or "12/21/25, 2:03 PM - Anna: Hi".
 _LINE = re.compile(
     r"[\u200e\u200f]?\[?(\d{1,4}[./-]\d{1,2}[./-]\d{1,4}),?\s+\d{1,2}[.:]\d{2}(?:[.:]\d{2})?"
     r"(?:\s?[AaPp]\.?\s?[Mm]\.?)?(?:\]|\s-)\s+(.*)"
 )
-_SAID = re.compile(r"([^:]{1,80}): (.*)")
+_AUTHORED = re.compile(r"([^:]{1,80}): (.*)")
 # Placeholders for media or deleted messages. WhatsApp prefixes most of them with U+200E.
 _NO_TEXT = re.compile(r"\u200e.*|<[^<>]+>", re.DOTALL)
 _EDITED = re.compile(r"\s*\u200e<[^<>]*>\s*$")
 _SECONDS_OF_DAY = 86_400
 
 
-class Said(NamedTuple):
+class ChatMessage(NamedTuple):
     """One chat message."""
 
     day: str
@@ -52,9 +53,9 @@ def is_whatsapp(head: str) -> bool:
     return _LINE.match(head) is not None
 
 
-def whatsapp_messages(lines: Iterable[str]) -> Iterator[Said]:
+def whatsapp_messages(lines: Iterable[str]) -> Iterator[ChatMessage]:
     """Yield the messages of a WhatsApp export. A message may span several lines."""
-    last: Said | None = None
+    last: ChatMessage | None = None
     for line in lines:
         found = _LINE.match(line)
         if found is None:
@@ -63,88 +64,78 @@ def whatsapp_messages(lines: Iterable[str]) -> Iterator[Said]:
             continue
         if last is not None:
             yield last
-        said = _SAID.match(_EDITED.sub("", found[2]))
+        message = _AUTHORED.match(_EDITED.sub("", found[2]))
         # Lines without an author are system messages.
-        last = said and Said(found[1], said[1].strip("\u200e~ \u202f"), said[2])
+        last = message and ChatMessage(found[1], message[1].strip("\u200e~ \u202f"), message[2])
     if last is not None:
         yield last
 
 
-class Program(NamedTuple):
-    """A messenger's export format: the keys that identify it, and a parser for one message."""
-
-    keys: frozenset[str]
-    said: Callable[[Row, Mapping[str, str]], Said | None]
-
-
-def _slack(row: Row, people: Mapping[str, str]) -> Said | None:
+def _slack(row: Row, people: Mapping[str, str]) -> ChatMessage | None:
     person = str(row.get("user") or row.get("username") or row.get("bot_id") or "")
     # Events such as joining a channel are messages with a subtype.
     if not person or row.get("subtype", "bot_message") not in ("bot_message", "thread_broadcast"):
         return None
 
-    def spelled(found: re.Match[str]) -> str:
-        target, shown = found[1], found[2]
+    def resolve(found: re.Match[str]) -> str:
+        target, caption = found[1], found[2]
         if target[0] in "@#!":
-            return target[0] + (shown or people.get(target[1:], target[1:]))
-        return shown or target
+            return target[0] + (caption or people.get(target[1:], target[1:]))
+        return caption or target
 
-    text = re.sub(r"<([^<>|]+)\|?([^<>]*)>", spelled, str(row["text"]))
+    text = re.sub(r"<([^<>|]+)\|?([^<>]*)>", resolve, str(row["text"]))
     day = int(float(row["ts"])) // _SECONDS_OF_DAY
-    return Said(str(day), people.get(person, person), html.unescape(text))
+    return ChatMessage(str(day), people.get(person, person), html.unescape(text))
 
 
-def _discord(row: Row, people: Mapping[str, str]) -> Said | None:
-    del people
+def _discord(row: Row, _people: Mapping[str, str]) -> ChatMessage | None:
     author = row["author"]
     if row.get("type", "Default") not in ("Default", "Reply") or not isinstance(author, Mapping):
         return None
     person = str(author.get("nickname") or author.get("name"))
-    return Said(str(row["timestamp"])[:10], person, str(row["content"]))
+    return ChatMessage(str(row["timestamp"])[:10], person, str(row["content"]))
 
 
-def _discord_table(row: Row, people: Mapping[str, str]) -> Said | None:
-    del people
+def _discord_table(row: Row, _people: Mapping[str, str]) -> ChatMessage | None:
     day = re.split("[T ]", str(row["Date"]))[0]
-    return Said(day, str(row["Author"]), str(row["Content"] or ""))
+    return ChatMessage(day, str(row["Author"]), str(row["Content"] or ""))
 
 
-def _telegram(row: Row, people: Mapping[str, str]) -> Said | None:
-    del people
+def _telegram(row: Row, _people: Mapping[str, str]) -> ChatMessage | None:
     if row["type"] != "message" or not row.get("from"):
         return None
     parts = row["text"] if isinstance(row["text"], list) else [row["text"]]
     text = "".join(part["text"] if isinstance(part, Mapping) else str(part) for part in parts)
-    return Said(str(row["date"])[:10], str(row["from"]), text)
+    return ChatMessage(str(row["date"])[:10], str(row["from"]), text)
 
 
-PROGRAMS = (
-    Program(frozenset(("type", "ts", "text")), _slack),
-    Program(frozenset(("author", "timestamp", "content")), _discord),
-    Program(frozenset(("AuthorID", "Author", "Date", "Content")), _discord_table),
-    Program(frozenset(("from_id", "date", "type", "text")), _telegram),
+# The keys that identify a messenger's export, and the parser for one of its messages.
+EXPORT_FORMATS = (
+    ({"type", "ts", "text"}, _slack),
+    ({"author", "timestamp", "content"}, _discord),
+    ({"AuthorID", "Author", "Date", "Content"}, _discord_table),
+    ({"from_id", "date", "type", "text"}, _telegram),
 )
 
 
-def said_in(first: Sequence[Row], rows: Iterable[Row], path: Path) -> Iterator[Said] | None:
+def export_messages(
+    first: Sequence[Row], rows: Iterable[Row], path: Path
+) -> Iterator[ChatMessage] | None:
     """Return the messages of a chat export, or None if its first rows do not look like one.
 
     Either each row is a message, or a single row holds the messages of one or all chats.
     """
-    messages = _inner(first[0]) if len(first) == 1 else first
-    for program in PROGRAMS:
-        if any(program.keys <= each.keys() for each in messages[:HEAD_ROWS]):
-            people = _people_beside(path)
+    messages = _nested_messages(first[0]) if len(first) == 1 else first
+    for keys, parse in EXPORT_FORMATS:
+        if any(keys <= each.keys() for each in messages[:HEAD_ROWS]):
+            people = _slack_users(path)
             # System messages may have other keys.
-            return (
-                said
-                for row in chain(messages, rows)
-                if program.keys <= row.keys() and (said := program.said(row, people))
-            )
+            matching = (row for row in chain(messages, rows) if keys <= row.keys())
+            return filter(None, (parse(row, people) for row in matching))
     return None
 
 
-def _inner(row: Row) -> list[Row]:
+def _nested_messages(row: Row) -> list[Row]:
     """Return the messages nested in a file's only object, or that object if it has none."""
     chats = row.get("chats")
     found = [
@@ -157,50 +148,40 @@ def _inner(row: Row) -> list[Row]:
     return found or [row]
 
 
-def _people_beside(path: Path) -> dict[str, str]:
+def _slack_users(path: Path) -> dict[str, str]:
     """Return user names by ID, from the file that Slack exports above the channel folders."""
     for folder in path.parents[:2]:
-        try:
-            listed = json.loads((folder / PEOPLE_FILE).read_bytes())
-            return {
-                each["id"]: each.get("real_name") or each.get("name") or each["id"]
-                for each in listed
-            }
-        except (OSError, ValueError, TypeError, KeyError, AttributeError):
-            continue
+        with suppress(OSError, ValueError, TypeError, KeyError, AttributeError):
+            users = json.loads((folder / USERS_FILE).read_bytes())
+            return {u["id"]: u.get("real_name") or u.get("name") or u["id"] for u in users}
     return {}
 
 
 def conversations(
-    messages: Iterable[Said], answers: str = "", *, learns_all: bool = False
+    messages: Iterable[ChatMessage], answers: str = "", *, learns_all: bool = False
 ) -> Iterator[Conversation]:
     """Yield one conversation for each day that contains a reply.
 
     `answers` is the person whose messages are the training targets. If it is empty, the targets are
     the messages of everyone but the day's first writer.
     """
-    wanted = answers.casefold()
-    for _, of_day in groupby(messages, lambda said: said.day):
-        said = [each for each in of_day if each.text.strip() and not _NO_TEXT.fullmatch(each.text)]
-        if not said:
-            continue
-        first = said[0].person
+    assistant = answers.casefold()
+    for _, of_day in groupby(messages, lambda message: message.day):
+        kept = [each for each in of_day if each.text.strip() and not _NO_TEXT.fullmatch(each.text)]
         turns: list[Message] = []
-        for person, text in ((each.person, each.text.strip()) for each in said):
-            is_answer = person.casefold() == wanted if wanted else person != first
+        for person, text in ((each.person, each.text.strip()) for each in kept):
+            is_answer = person.casefold() == assistant if assistant else person != kept[0].person
             role = ASSISTANT if is_answer else "user"
             if turns and turns[-1]["role"] == role:
                 turns[-1]["content"] += f"\n{text}"
             else:
                 turns.append({"role": role, "content": text})
         # Skip days that lack a question or an answer.
-        try:
+        with suppress(NoDocument):
             yield conversation_of(turns, learns_all=learns_all)
-        except NoDocument:
-            continue
 
 
-def untangled(row: Row) -> Row:
+def flatten_chatgpt(row: Row) -> Row:
     """Flatten a ChatGPT conversation tree to its visible messages; return other rows unchanged.
 
     The visible messages are those of the branch that was open last, without tool calls.
@@ -208,8 +189,8 @@ def untangled(row: Row) -> Row:
     if not isinstance(row.get("mapping"), dict) or "current_node" not in row:
         return row
     found: list[Message] = []
-    left = dict(row["mapping"])
-    node = left.pop(row["current_node"], None)
+    nodes = dict(row["mapping"])
+    node = nodes.pop(row["current_node"], None)
     while node is not None:
         message = node.get("message") or {}
         content = message.get("content") or {}
@@ -221,5 +202,5 @@ def untangled(row: Row) -> Row:
             and text.strip()
         ):
             found.append({"role": role, "content": text})
-        node = left.pop(node.get("parent"), None)
+        node = nodes.pop(node.get("parent"), None)
     return {MESSAGES: found[::-1]}

@@ -1,13 +1,14 @@
-"""Detect which columns of a file hold training data, from their names and content.
+"""Map the columns of a table to roles, from the user's options, their names and their content.
 
-These rules apply to all file formats. Users can select other columns in the data source
-(documents.py); a dot selects a nested column, as in doc.text.
+DocumentColumns does this for language models and ExampleColumns for built-in tasks, with the same
+rules for all file formats. In an option (source.py), a dot selects a nested column, as in doc.text.
 """
 
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from shoal.training.data.column_names import (
     COMPLETION,
@@ -30,15 +31,16 @@ from shoal.training.data.conversations import (
     Message,
     NoDocument,
     conversation_of,
+    format_names,
     in_record,
     is_answer,
-    listed,
     messages_of,
-    shown,
-    side_of,
+    parse_list,
+    prompt_or_answer,
     text_of,
 )
-from shoal.training.data.rows import NoColumns, Row
+from shoal.training.data.report import NoColumns
+from shoal.training.data.rows import Row
 
 # The roles that users can assign to columns.
 PURPOSES = (TEXT, MESSAGES, PROMPT, COMPLETION)
@@ -46,172 +48,212 @@ QUESTION_MARKS = ("?", "？", "؟", "՞")  # noqa: RUF001
 # Prose has more words than names and addresses do, or is in a script without spaces.
 PROSE_WORDS = 5
 PROSE_CHARACTERS = 12
-NAME_OTHERS = (
+SELECT_ADVICE = (
     "to select columns, append ?text=NAME, ?messages=NAME or ?prompt=NAME&completion=NAME to the "
     "data path"
 )
 
 
-class Columns:
-    """The columns that contain documents.
+@dataclass(slots=True)
+class DocumentColumns:
+    """The columns of one table that contain documents.
 
     These are the ones the user selected, or else those with common names, or else those that the
-    file's first rows suggest.
+    table's first rows suggest. The first three fields are those of DataSource.
     """
 
-    def __init__(
-        self,
-        named: Mapping[str, str] | None = None,
-        *,
-        learns_all: bool = False,
-        record: str = "",
-    ) -> None:
-        """`named` maps roles to column names: text, messages, or prompt and completion.
+    selected: Mapping[str, str] = field(default_factory=dict)
+    learns_all: bool = False
+    record: str = ""
+    _guessed: dict[str, str] = field(default_factory=dict)
+    # Empty columns, which are used only if no other column has that role.
+    _empty: frozenset[str] = frozenset()
 
-        `record` is the column that identifies a row's privacy record. If it is empty, each row is a
-        record.
-        """
-        self._named = tuple((named or {}).items())
-        self._learns_all = learns_all
-        self._record = record
-        self._guessed: tuple[tuple[str, str], ...] = ()
-        # Empty columns, which are used only if no other column has that role.
-        self._empty: frozenset[str] = frozenset()
-        # Notes on choices that the user may want to override.
-        self.notes: list[str] = []
-
-    def choose(self, names: Sequence[str]) -> list[str]:
+    def select(self, names: Sequence[str]) -> list[str]:
         """Return the needed columns of a file; raises NoColumns."""
-        found = [*_find(self._named, tuple(names), frozenset()).values()]
-        if not self._named:
+        found = [*_assign_roles(tuple(self.selected.items()), tuple(names), frozenset()).values()]
+        if not self.selected:
             # Which of them are used also depends on their content.
             found += [name for name in names if any(_has_name(name, each) for each in NAMES)]
-        if self._record:
-            found.append(_named_column(self._record, tuple(names)))
+        if self.record:
+            found.append(find_column(self.record, tuple(names)))
         return list(dict.fromkeys(_outermost(name, names) for name in found))
 
-    def look_at(self, rows: Sequence[Row]) -> None:
-        """Detect the columns from a file's first rows; raises NoColumns if that fails."""
-        if not rows:
-            return
-        names = tuple(dict.fromkeys(name for row in rows for name in row))
-        if self._record:
-            _named_column(self._record, names)
-        if self._named:
-            _find(self._named, names, self._empty)
-            return
+    def detect(self, rows: Sequence[Row]) -> list[str]:
+        """Detect the columns from the first rows, and return notes for the user.
+
+        Raises NoColumns if that fails.
+        """
+        names = _names(rows)
+        for name in filter(None, (self.record, *self.selected.values())) if rows else ():
+            find_column(name, names)
+        if not rows or self.selected:
+            return []
         values = {name: [row[name] for row in rows if _is_filled(row.get(name))] for name in names}
-        self._empty = frozenset(name for name in names if not values[name])
-        try:
-            found = self._found_in(rows)
-        except NoColumns:
-            self._guessed = _guess(values)
-            if not self._guessed:
-                raise
-            found = dict(self._guessed)
-        self.notes += _notes(found, [name for name in names if values[name]])
+        filled = [name for name in names if values[name]]
+        self._empty = frozenset(names).difference(filled)
+        # JSON rows may omit empty fields, so any of them may be the first with known columns.
+        for row in rows:
+            try:
+                return _notes(self._roles(tuple(row)), filled)
+            except NoColumns as error:
+                failure = error
+        self._guessed = _guess_roles(values)
+        if not self._guessed:
+            raise failure
+        return _notes(self._guessed, filled)
 
-    def _found_in(self, rows: Sequence[Row]) -> dict[str, str]:
-        """Return the columns of the first row that has any. JSON rows may omit empty fields."""
-        for row in rows[:-1]:
-            with suppress(NoColumns):
-                return self._found(tuple(row))
-        return self._found(tuple(rows[-1]))
-
-    def _found(self, names: tuple[str, ...]) -> dict[str, str]:
+    def _roles(self, names: tuple[str, ...]) -> dict[str, str]:
         try:
-            return _find(self._named, names, self._empty)
+            return _assign_roles(tuple(self.selected.items()), names, self._empty)
         except NoColumns:
-            if self._guessed and all(name in names for _, name in self._guessed):
-                return dict(self._guessed)
+            if self._guessed and all(name in names for name in self._guessed.values()):
+                return self._guessed
             raise
 
     def read(self, row: Row) -> Document:
         """Return the document in a row; raises NoColumns, NoDocument and InvalidRow."""
         document = self._document(row)
-        return in_record(document, self._record_of(row)) if self._record else document
-
-    def _record_of(self, row: Row) -> str:
-        value = _value(row, _named_column(self._record, tuple(row)))
+        if not self.record:
+            return document
+        value = cell(row, find_column(self.record, tuple(row)))
         if value is None or not str(value).strip():
             raise InvalidRow(
-                f'the record column "{self._record}" is empty; every row needs a record ID'
+                f'the record column "{self.record}" is empty; every row needs a record ID'
             )
-        return f"{self._record}={str(value).strip()}"
+        return in_record(document, f"{self.record}={str(value).strip()}")
 
     def _document(self, row: Row) -> Document:
-        columns = self._found(tuple(row))
-        found = {purpose: _value(row, name) for purpose, name in columns.items()}
+        columns = self._roles(tuple(row))
+        found = {role: cell(row, name) for role, name in columns.items()}
         if TEXT in found and not _is_messages(found[TEXT]):
             text = text_of(found[TEXT], columns[TEXT])
             if not text.strip():
                 raise NoDocument(f'the column "{columns[TEXT]}" has no text')
             return text
-        if listing := next((each for each in (MESSAGES, TEXT) if each in found), ""):
-            messages = messages_of(found[listing], columns[listing])
+        if list_role := next((each for each in (MESSAGES, TEXT) if each in found), ""):
+            messages = messages_of(found[list_role], columns[list_role])
             learned = [is_answer(each) for each in messages]
         else:
-            question = side_of(found.get(PROMPT), columns.get(PROMPT, PROMPT), "user")
-            answer = side_of(found[COMPLETION], columns[COMPLETION], ASSISTANT)
+            question = prompt_or_answer(found.get(PROMPT), columns.get(PROMPT, PROMPT), "user")
+            answer = prompt_or_answer(found[COMPLETION], columns[COMPLETION], ASSISTANT)
             if answer[: len(question)] == question:
                 answer = answer[len(question) :]
-            if not self._named:
+            if not self.selected:
                 _add_context(question, [row[each] for each in _contexts(columns, tuple(row))])
             messages = [*question, *answer]
             learned = [False] * len(question) + [is_answer(each) for each in answer]
-        said = found.get(SYSTEM)
-        if isinstance(said, str) and said.strip() and messages and messages[0]["role"] != SYSTEM:
-            messages.insert(0, {"role": SYSTEM, "content": said})
+        system, has_system = found.get(SYSTEM), bool(messages) and messages[0]["role"] == SYSTEM
+        if isinstance(system, str) and system.strip() and not has_system:
+            messages.insert(0, {"role": SYSTEM, "content": system})
             learned.insert(0, False)
-        tools = listed(found.get(TOOLS)) or None
-        return conversation_of(messages, learned, tools, learns_all=self._learns_all)
+        tools = parse_list(found.get(TOOLS)) or None
+        return conversation_of(messages, learned, tools, learns_all=self.learns_all)
+
+
+class ExampleColumns(NamedTuple):
+    """The input and target columns of a built-in task: the user's selection, and the defaults."""
+
+    selected: Mapping[str, str]
+    label: str
+    inputs: Sequence[str]
+    targets: Sequence[str]
+
+    def by_name(self, names: Sequence[str]) -> tuple[str, str]:
+        """Return the input and target columns, each "" if not found; raises NoColumns."""
+        selected = self.selected.get
+        inputs = pick_column(selected(TEXT) or selected(PROMPT), self.inputs, names)
+        others = [name for name in names if plain(name) != plain(inputs)]
+        return inputs, pick_column(self.label or selected(COMPLETION), self.targets, others)
+
+    def select(self, names: Sequence[str]) -> list[str]:
+        """Return the columns with known names; raises NoColumns if there are none."""
+        if found := [*filter(None, self.by_name(names))]:
+            return found
+        raise NoColumns
+
+    def detect(self, rows: Sequence[Row], record: str) -> tuple[str, str, str]:
+        """Return the input and target columns, and a note if they are guessed; raises NoColumns."""
+        names = _names(rows)
+        inputs, target = named = self.by_name(names)
+        used = ("", "id", *map(plain, (*named, record)))
+        others = [name for name in names if plain(name) not in used]
+        if target and not inputs and others:
+            inputs = max(others, key=lambda name: sum(len(str(row.get(name))) for row in rows))
+        elif len(others) == named.count(""):
+            inputs, target = (name or others.pop(0) for name in named)
+        advice = "append ?text=NAME&label=NAME to the data path"
+        if not inputs or not target:
+            quoted = json.dumps(names[:8], ensure_ascii=False)[1:-1][:200]
+            raise NoColumns(
+                f"cannot tell which of the columns {quoted} are the input and the target; {advice}"
+            )
+        note = f'using "{inputs}" as the input and "{target}" as the target; to change this, '
+        return inputs, target, "" if (inputs, target) == named else note + advice
+
+
+def pick_column(selected: str | None, defaults: Iterable[str], names: Sequence[str]) -> str:
+    """Return the selected column, else the first default that exists, else ""; raises NoColumns."""
+    if selected:
+        return find_column(selected, tuple(names), loose=True)
+    columns = {plain(name): name for name in reversed(names)}
+    candidates = (columns.get(name + ending) for name in defaults for ending in ("", "s"))
+    return next(filter(None, candidates), "")
+
+
+def _names(rows: Sequence[Row]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(name for row in rows for name in row))
 
 
 def _add_context(question: list[Message], contexts: Sequence[Any]) -> None:
     """Append context to a question, except context that repeats it, such as a full prompt."""
     if not question:
         return
-    asked = question[-1]["content"]
-    for more in contexts:
-        if isinstance(more, str) and more.strip() and asked.strip() not in more:
-            question[-1]["content"] += f"\n\n{more}"
+    text = question[-1]["content"]
+    for extra in contexts:
+        if isinstance(extra, str) and extra.strip() and text.strip() not in extra:
+            question[-1]["content"] += f"\n\n{extra}"
 
 
 @lru_cache(maxsize=256)
-def _named_column(name: str, names: tuple[str, ...]) -> str:
-    """Return the file's spelling of a column that the user selected; raises NoColumns."""
+def find_column(name: str, names: tuple[str, ...], *, loose: bool = False) -> str:
+    """Return the file's spelling of a column that the user selected; raises NoColumns.
+
+    With `loose`, accents and punctuation may differ too, not only the case.
+    """
     if name in names or _outermost(name, names) != name:
         return name
-    own = {each.strip().casefold(): each for each in reversed(names)}
-    if name.strip().casefold() in own:
-        return own[name.strip().casefold()]
-    raise NoColumns(f'there is no column "{name}"; the columns are {shown(names)}')
+    key = plain if loose else lambda text: text.strip().casefold()
+    for each in names:
+        if key(each) == key(name):
+            return each
+    raise NoColumns(f'there is no column "{name}"; the columns are {format_names(names)}')
 
 
 @lru_cache(maxsize=256)
-def _find(
+def _assign_roles(
     named: tuple[tuple[str, str], ...], names: tuple[str, ...], empty: frozenset[str]
 ) -> dict[str, str]:
     """Return a file's columns by role; raises NoColumns."""
-    more = _picked((SYSTEM, TOOLS), names)
+    extra = _match_names((SYSTEM, TOOLS), names)
     if named:
-        found = {purpose: _named_column(name, names) for purpose, name in named}
-        return found if TEXT in found else {**more, **found}
+        found = {role: find_column(name, names) for role, name in named}
+        return found if TEXT in found else {**extra, **found}
     for usable in ([name for name in names if name not in empty], names):
-        found = _picked((MESSAGES, PROMPT, COMPLETION, TEXT), usable)
+        found = _match_names((MESSAGES, PROMPT, COMPLETION, TEXT), usable)
         if MESSAGES in found:
-            return {MESSAGES: found[MESSAGES], **more}
+            return {MESSAGES: found[MESSAGES], **extra}
         pair = {each: found[each] for each in (PROMPT, COMPLETION) if each in found}
         if len(pair) == 2 or plain(pair.get(COMPLETION, "")) == "chosen":
-            return {**pair, **more}
+            return {**pair, **extra}
         if TEXT in found:
             return {TEXT: found[TEXT]}
     raise NoColumns(
-        f"found no column with text or conversations among {shown(names)}; {NAME_OTHERS}"
+        f"found no column with text or conversations among {format_names(names)}; {SELECT_ADVICE}"
     )
 
 
-def _picked(purposes: Sequence[str], names: Sequence[str]) -> dict[str, str]:
+def _match_names(roles: Sequence[str], names: Sequence[str]) -> dict[str, str]:
     """Return the column for each role that has one.
 
     A column matches by its whole name, or else by its last word, as in "customer question". Among
@@ -220,18 +262,18 @@ def _picked(purposes: Sequence[str], names: Sequence[str]) -> dict[str, str]:
     whole = {plain(name): name for name in reversed(names)}
     last = {each.rsplit(" ", 1)[-1]: name for each, name in whole.items() if " " in each}
     found = {}
-    for purpose in purposes:
-        for own in (whole, last if purpose in (PROMPT, COMPLETION) else {}):
-            spelled = {**{each.removesuffix("s"): name for each, name in own.items()}, **own}
-            if name := next((spelled[each] for each in NAMES[purpose] if each in spelled), None):
-                found[purpose] = name
+    for role in roles:
+        for candidates in (whole, last if role in (PROMPT, COMPLETION) else {}):
+            variants = {key.removesuffix("s"): candidates[key] for key in candidates} | candidates
+            if name := next((variants[each] for each in NAMES[role] if each in variants), None):
+                found[role] = name
                 break
     return found
 
 
 @lru_cache(maxsize=1024)
-def _has_name(name: str, purpose: str) -> bool:
-    return not {plain(name), plain(name).removesuffix("s")}.isdisjoint(NAMES[purpose])
+def _has_name(name: str, role: str) -> bool:
+    return not {plain(name), plain(name).removesuffix("s")}.isdisjoint(NAMES[role])
 
 
 def _contexts(columns: Mapping[str, str], names: Sequence[str]) -> list[str]:
@@ -243,20 +285,20 @@ def _contexts(columns: Mapping[str, str], names: Sequence[str]) -> list[str]:
 def _notes(found: Mapping[str, str], names: Sequence[str]) -> list[str]:
     """Describe the choices that the user may want to override. `names` are non-empty columns."""
     notes = []
-    purposes = [each for each in PURPOSES if each in found]
-    if not all(_has_name(found[each], each) for each in purposes):
-        read = " and ".join(f'"{found[each]}" as {each}' for each in purposes)
-        notes.append(f"guessed from the content to use {read}; {NAME_OTHERS}")
-    other = _picked((REJECTED, LABEL, TEXT), names)
+    roles = [each for each in PURPOSES if each in found]
+    if not all(_has_name(found[each], each) for each in roles):
+        read = " and ".join(f'"{found[each]}" as {each}' for each in roles)
+        notes.append(f"guessed from the content to use {read}; {SELECT_ADVICE}")
+    other = _match_names((REJECTED, LABEL, TEXT), names)
     rejected, label, text = (other.get(each) for each in (REJECTED, LABEL, TEXT))
     if rejected and TEXT not in found:
         learned = found.get(COMPLETION) or found[MESSAGES]
         notes.append(f'training on "{learned}" and ignoring "{rejected}"')
     if label and TEXT in found:
-        how = f"?prompt={found[TEXT]}&completion={label}"
+        option = f"?prompt={found[TEXT]}&completion={label}"
         notes.append(
-            f'the column "{label}" is ignored; to train the model to generate it, append {how} to '
-            "the data path"
+            f'the column "{label}" is ignored; to train the model to generate it, append {option} '
+            "to the data path"
         )
     if PROMPT in found and text in _contexts(found, names):
         notes.append(
@@ -274,8 +316,8 @@ def _is_filled(value: Any) -> bool:
     return value is not None and value != [] and (not isinstance(value, str) or value.strip() != "")
 
 
-def _guess(values: Mapping[str, list[Any]]) -> tuple[tuple[str, str], ...]:
-    """Infer the roles of unrecognised columns from their content; () if it is ambiguous."""
+def _guess_roles(values: Mapping[str, list[Any]]) -> dict[str, str]:
+    """Infer the roles of unrecognised columns from their content; empty if it is ambiguous."""
     texts = {
         name: [str(each) for each in found]
         for name, found in values.items()
@@ -283,18 +325,18 @@ def _guess(values: Mapping[str, list[Any]]) -> tuple[tuple[str, str], ...]:
     }
     for name, found in values.items():
         if found and _is_messages(found[0]) and {*ROLE_KEYS} & {*found[0][0]}:
-            return ((MESSAGES, name),)
-    asked = [
+            return {MESSAGES: name}
+    questions = [
         name
         for name, found in texts.items()
         if 2 * sum(each.strip().endswith(QUESTION_MARKS) for each in found) >= len(found)
     ]
-    others = [name for name in texts if name not in asked]
-    if len(asked) == 1 and others:
+    others = [name for name in texts if name not in questions]
+    if len(questions) == 1 and others:
         answer = max(others, key=lambda name: sum(map(len, texts[name])) / len(texts[name]))
-        return ((PROMPT, asked[0]), (COMPLETION, answer))
+        return {PROMPT: questions[0], COMPLETION: answer}
     prose = [name for name, found in texts.items() if 2 * sum(map(_is_prose, found)) >= len(found)]
-    return ((TEXT, prose[0]),) if len(prose) == 1 else ()
+    return {TEXT: prose[0]} if len(prose) == 1 else {}
 
 
 def _is_prose(text: str) -> bool:
@@ -308,7 +350,8 @@ def _outermost(name: str, names: Sequence[str]) -> str:
     return first if name not in names and first in names else name
 
 
-def _value(row: Row, name: str) -> Any:
+def cell(row: Row, name: str) -> Any:
+    """Return the value of a column, which may be nested; None if the row has none."""
     if name in row:
         return row[name]
     value: Any = row

@@ -15,7 +15,8 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, time
 from typing import Any, NamedTuple
 
-SYSTEM = "system"
+from shoal.training.data.column_names import SYSTEM
+
 ASSISTANT = "assistant"
 # Other names for a message's role and content.
 ROLE_KEYS = ("role", "from", "sender")
@@ -116,15 +117,15 @@ def conversation_of(
     `learned` says for each message whether it may be a target; None allows every answer. Raises
     NoDocument if there is no target.
     """
-    wanted = [is_answer(each) for each in messages] if learned is None else list(learned)
-    asked = [each["role"] in ("user", "tool", "function") for each in messages]
-    if not any(asked):
+    targets = [is_answer(each) for each in messages] if learned is None else list(learned)
+    is_question = [each["role"] in ("user", "tool", "function") for each in messages]
+    if not any(is_question):
         raise NoDocument("the row has no question")
-    first = asked.index(True)
-    wanted[:first] = [False] * first
-    if not any(wanted):
+    first = is_question.index(True)
+    targets[:first] = [False] * first
+    if not any(targets):
         raise NoDocument("the row has no answer to train on")
-    return Conversation(messages, tuple(wanted), tools, learns_all)
+    return Conversation(messages, tuple(targets), tools, learns_all)
 
 
 def text_of(value: Any, name: str) -> str:
@@ -139,7 +140,7 @@ def text_of(value: Any, name: str) -> str:
                 f'the column "{name}" contains bytes that are not UTF-8 text'
             ) from None
     if not isinstance(value, str):
-        raise InvalidRow(f'the column "{name}" contains a {_kind(value)}, not text')
+        raise InvalidRow(f'the column "{name}" contains a {_type_name(value)}, not text')
     return value
 
 
@@ -152,7 +153,7 @@ def as_seen(value: Any) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def side_of(value: Any, name: str, role: str) -> list[Message]:
+def prompt_or_answer(value: Any, name: str, role: str) -> list[Message]:
     """Return the messages of a question or an answer: one text, or a list of messages."""
     if isinstance(value, Mapping) and isinstance(value.get("messages"), list):
         value = value["messages"]
@@ -163,19 +164,19 @@ def side_of(value: Any, name: str, role: str) -> list[Message]:
     if text.lstrip().startswith("Human: "):
         _, *parts = _TRANSCRIPT.split(text)
         return [
-            {"role": ROLES[said.casefold()], "content": content.strip()}
-            for said, content in zip(parts[::2], parts[1::2], strict=True)
+            {"role": ROLES[speaker.casefold()], "content": content.strip()}
+            for speaker, content in zip(parts[::2], parts[1::2], strict=True)
         ]
     return [{"role": role, "content": text}] if text.strip() else []
 
 
-def listed(value: Any) -> list[Any]:
+def parse_list(value: Any) -> list[Any]:
     """Parse a list, which flat tables store as JSON or as a Python literal."""
-    value = _parsed(value)
+    value = _parse_literal(value)
     return value if isinstance(value, list) else []
 
 
-def _parsed(value: Any) -> Any:
+def _parse_literal(value: Any) -> Any:
     if isinstance(value, str):
         for parse in (json.loads, ast.literal_eval):
             try:
@@ -189,16 +190,16 @@ def messages_of(value: Any, name: str) -> list[Message]:
     """Return the messages in a list; raises NoDocument and InvalidRow."""
     if value is None or value == "" or value == []:
         raise NoDocument(f'the column "{name}" has no messages')
-    return [_message(each, name) for each in listed(value) or [value]]
+    return [_message(each, name) for each in parse_list(value) or [value]]
 
 
-def _kind(value: Any) -> str:
+def _type_name(value: Any) -> str:
     if isinstance(value, Mapping):
-        return f"group of columns ({shown(list(value))})"
+        return f"group of columns ({format_names(list(value))})"
     return "list" if isinstance(value, list) else "number"
 
 
-def shown(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """Format the first few column names of a file."""
     return ", ".join(names[:8]) + (" and more" if len(names) > 8 else "")
 
@@ -210,34 +211,36 @@ def _message(value: Any, name: str) -> Message:
             f'{{"role": ..., "content": ...}}'
         )
     # Columnar formats fill in nulls for the keys of other messages.
-    found = {key: each for key, each in value.items() if each is not None}
-    said = next((found.pop(key) for key in ROLE_KEYS if key in found), None)
-    role = ROLES.get(str(said).strip().casefold())
+    fields = {key: each for key, each in value.items() if each is not None}
+    speaker = next((fields.pop(key) for key in ROLE_KEYS if key in fields), None)
+    role = ROLES.get(str(speaker).strip().casefold())
     if role is None:
         raise InvalidRow(
-            f'a message in the column "{name}" has the unknown role {said!r:.40}; use system, '
+            f'a message in the column "{name}" has the unknown role {speaker!r:.40}; use system, '
             "user, assistant or tool"
         )
-    content = next((found.pop(key) for key in CONTENT_KEYS if key in found), "")
+    content = next((fields.pop(key) for key in CONTENT_KEYS if key in fields), "")
     if isinstance(content, list):
-        content = "".join(_part(each, name) for each in content)
+        content = "".join(_part_text(each, name) for each in content)
     if not isinstance(content, str):
         raise InvalidRow(
-            f'the content of a message in the column "{name}" is a {_kind(content)}, not text'
+            f'the content of a message in the column "{name}" is a {_type_name(content)}, not text'
         )
-    more = {key: each for key, each in found.items() if key not in (*ROLE_KEYS, *CONTENT_KEYS)}
-    if calls := _calls(more):
-        more["tool_calls"] = calls
-    return {**more, "role": role, "content": content}
+    extra = {key: each for key, each in fields.items() if key not in (*ROLE_KEYS, *CONTENT_KEYS)}
+    if calls := _tool_calls(extra):
+        extra["tool_calls"] = calls
+    return {**extra, "role": role, "content": content}
 
 
-def _calls(message: Message) -> list[Any]:
+def _tool_calls(message: Message) -> list[Any]:
     """Return a message's tool calls, with JSON arguments parsed, as chat templates expect.
 
     A single `function_call` is the legacy form.
     """
-    older = message.pop("function_call", None)
-    calls = listed(message.pop("tool_calls", None)) or [{"type": "function", "function": older}]
+    legacy = message.pop("function_call", None)
+    calls = parse_list(message.pop("tool_calls", None)) or [
+        {"type": "function", "function": legacy}
+    ]
     return [
         {**call, "function": {**function, "arguments": _arguments(function.get("arguments"))}}
         for call in calls
@@ -246,11 +249,11 @@ def _calls(message: Message) -> list[Any]:
 
 
 def _arguments(value: Any) -> Any:
-    parsed = _parsed(value)
+    parsed = _parse_literal(value)
     return parsed if isinstance(parsed, Mapping) else value or {}
 
 
-def _part(value: Any, name: str) -> str:
+def _part_text(value: Any, name: str) -> str:
     text = value.get("text") if isinstance(value, Mapping) else value
     if not isinstance(text, str):
         raise InvalidRow(

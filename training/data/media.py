@@ -1,6 +1,5 @@
 """Decode images (Pillow) and audio (FFmpeg) from a path or bytes; bad input raises ValueError."""
 
-import importlib
 import io
 from collections.abc import Iterator
 from itertools import chain
@@ -10,7 +9,7 @@ from typing import Any, BinaryIO
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.training.errors import TrainingError
+from shoal.training.data.optional import library as library
 
 PICTURES = (".png", ".jpg", ".jpeg", ".webp", ".bmp", ".gif", ".tif", ".tiff")
 SOUNDS = (".wav", ".flac", ".mp3", ".m4a", ".ogg", ".opus", ".webm")
@@ -21,24 +20,14 @@ _SOUND_FORMATS = "wav,flac,mp3,mov,ogg,matroska"
 Medium = Path | bytes
 
 
-def library(name: str) -> Any:
-    """Import a module of the `tasks` extra; raises TrainingError if it is not installed."""
-    try:
-        return importlib.import_module(name)
-    except ImportError:
-        raise TrainingError(
-            f"this task needs the package {name}; run `pip install '.[tasks]'` in a clone of Shoal"
-        ) from None
-
-
 def picture(medium: Medium) -> Any:
     """Decode an image to 8-bit RGB, with EXIF rotation applied and on a white background."""
     image = library("PIL.Image")
     try:
-        with _opened(medium) as file, image.open(file, formats=_PICTURE_FORMATS) as found:
-            if found.width * found.height > PIXELS_MAX:
+        with _opened(medium) as file, image.open(file, formats=_PICTURE_FORMATS) as source:
+            if source.width * source.height > PIXELS_MAX:
                 raise ValueError(f"the image has more than {PIXELS_MAX:,} pixels")
-            upright = library("PIL.ImageOps").exif_transpose(found)
+            upright = library("PIL.ImageOps").exif_transpose(source)
     except (OSError, SyntaxError, image.DecompressionBombError):
         raise ValueError("the image is damaged or has an unsupported format") from None
     if upright.mode[0] in "IF":
@@ -57,9 +46,9 @@ def sound(medium: Medium, rate: int, longest_s: float) -> NDArray[np.float32]:
     try:
         with (
             _opened(medium) as file,
-            av.open(file, "r", options={"format_whitelist": _SOUND_FORMATS}) as found,
+            av.open(file, "r", options={"format_whitelist": _SOUND_FORMATS}) as source,
         ):
-            for frame in chain(found.decode(audio=0), [None]):
+            for frame in chain(source.decode(audio=0), [None]):
                 for part in resampler.resample(frame):
                     parts.append(part.to_ndarray()[0])
                     count += part.samples
@@ -76,8 +65,8 @@ def cut_at_pauses(samples: NDArray[np.float32], most: int) -> Iterator[NDArray[n
     """Split audio into chunks of at most `most` samples, at the quietest 1% of each second half."""
     step = most // 100
     while len(samples) > most:
-        loudness = np.abs(samples[50 * step : 100 * step]).reshape(-1, step).sum(1)
-        part, samples = np.split(samples, [int((50.5 + loudness.argmin()) * step)])
+        energy = np.abs(samples[50 * step : 100 * step]).reshape(-1, step).sum(1)
+        part, samples = np.split(samples, [int((50.5 + energy.argmin()) * step)])
         yield part
     yield samples
 

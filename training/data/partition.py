@@ -70,9 +70,9 @@ def partition(
     if parsed.name == IID:
         parts = [each.tolist() for each in np.array_split(random.permutation(len(labels)), members)]
     elif parsed.name == DIRICHLET:
-        parts = _dirichlet(_groups(labels), members, parsed.alpha, random)
+        parts = _dirichlet(group_indices(labels), members, parsed.alpha, random)
     else:
-        groups = _groups(labels)
+        groups = group_indices(labels)
         if len(groups) < members:
             raise TrainingError(
                 f"the partition {scheme!r} needs a different value for each of the {members} "
@@ -82,7 +82,7 @@ def partition(
     return [sorted(part) for part in parts]
 
 
-def _groups(labels: Sequence[Hashable]) -> list[list[int]]:
+def group_indices(labels: Sequence[Hashable]) -> list[list[int]]:
     """Return the rows of each label, in the order in which the labels first occur."""
     rows: dict[Hashable, list[int]] = {}
     for index, label in enumerate(labels):

@@ -1,4 +1,4 @@
-"""A report on the files of a data source."""
+"""What was read from a data source, and why files were skipped."""
 
 from dataclasses import dataclass, field
 
@@ -11,3 +11,11 @@ class Report:
     # The reason by file. For skipped rows it includes their number.
     left_out: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
+
+
+class Unreadable(Exception):
+    """A file has no readable content; the message gives the reason."""
+
+
+class NoColumns(Unreadable):
+    """A table has no usable column; the message lists its columns."""

@@ -26,13 +26,14 @@ BLOCK_BYTES = 1 << 20
 ZSTD_WINDOW_BYTES_MAX = 1 << 31
 EXCERPT_CHARACTERS = 40
 # UTF-32 first: its mark begins like that of UTF-16.
-MARKS = (
+BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
+_CORRUPT = (EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error, zstandard.ZstdError)
 # Control characters that occur in text: tab, line ends, form feed, escape and DOS end of file.
 CONTROLS_IN_TEXT = frozenset(b"\t\n\r\f\x1a\x1b")
 # The fraction of other control characters above which a file is not text.
@@ -46,15 +47,11 @@ def open_text(file: BinaryIO, encoding: str | None = None) -> Iterator[TextIO]:
     `encoding` applies to files that have no byte-order mark and are not UTF-8. `explained`
     translates the errors that reading can raise.
     """
-    file.seek(0)
-    content = unpacked(file)
     # A mark in the middle of UTF-8 text stays, since it is a character there.
-    found = _encoding(_head(content))
-    if found == "utf-8" and encoding is not None:
-        file.seek(0)
-        found = "utf-8" if _is_utf8(unpacked(file)) else encoding
-    file.seek(0)
-    text = io.TextIOWrapper(cast(BinaryIO, unpacked(file)), encoding=found)
+    found = _encoding(_head(decompressed(file)))
+    if found == "utf-8" and encoding is not None and not _is_utf8(decompressed(file)):
+        found = encoding
+    text = io.TextIOWrapper(cast(BinaryIO, decompressed(file)), encoding=found)
     try:
         yield text
     finally:
@@ -66,16 +63,17 @@ def is_text(path: Path) -> bool:
     """Return whether a file begins with text, in Unicode or a legacy encoding; raises OSError."""
     with path.open("rb") as file:
         try:
-            head = _head(unpacked(file))
-        except (EOFError, OSError, lzma.LZMAError, zlib.error, zstandard.ZstdError):
+            head = _head(decompressed(file))
+        except (OSError, *_CORRUPT):
             return False
     encoding = _encoding(head)
     text = head if encoding == "utf-8" else head.decode(encoding, "ignore").encode()
-    return _controls(text) <= CONTROLS_SHARE_MAX * len(text)
+    return _count_controls(text) <= CONTROLS_SHARE_MAX * len(text)
 
 
-def unpacked(file: BinaryIO) -> IO[bytes]:
-    """Return the content of a file that may be compressed."""
+def decompressed(file: BinaryIO) -> IO[bytes]:
+    """Return the content of a file that may be compressed, from its start."""
+    file.seek(0)
     first = file.read(6)
     file.seek(0)
     if first.startswith(b"\x1f\x8b"):
@@ -107,26 +105,24 @@ def explained(path: Path) -> Iterator[None]:
     """Translate errors from reading a file to one line that names it and the cause."""
     try:
         yield
-    except (EOFError, gzip.BadGzipFile, lzma.LZMAError, zlib.error, zstandard.ZstdError) as error:
+    except _CORRUPT as error:
         raise TrainingError(f"{path}: cannot be decompressed: {error}; get a new copy") from None
     except UnicodeError:
-        raise TrainingError(_why_not_utf8(path)) from None
+        raise TrainingError(_describe_decode_error(path)) from None
     except OSError as error:
-        why = error.strerror or str(error)
-        raise TrainingError(f"{path}: {why}; check the file and its permissions") from None
+        reason = error.strerror or str(error)
+        raise TrainingError(f"{path}: {reason}; check the file and its permissions") from None
 
 
 def _head(content: IO[bytes]) -> bytes:
-    parts = []
-    left = HEAD_BYTES
-    while left and (part := content.read(left)):
-        parts.append(part)
-        left -= len(part)
-    return b"".join(parts)
+    head = b""
+    while len(head) < HEAD_BYTES and (part := content.read(HEAD_BYTES - len(head))):
+        head += part
+    return head
 
 
 def _encoding(head: bytes) -> str:
-    for mark, name in MARKS:
+    for mark, name in BYTE_ORDER_MARKS:
         if head.startswith(mark):
             return name
     even, odd = head[::2].count(0), head[1::2].count(0)
@@ -135,42 +131,40 @@ def _encoding(head: bytes) -> str:
         return "utf-8"
     # In UTF-16, half the bytes of Latin text are zero, and other scripts also produce other control
     # bytes. A few zeros alone indicate a damaged UTF-8 file.
-    if zeros < len(head) // 4 and _controls(head) == zeros:
+    if zeros < len(head) // 4 and _count_controls(head) == zeros:
         return "utf-8"
     name = "utf-16-be" if even else "utf-16-le"
     text = head[: len(head) & ~1].decode(name, "replace")
-    foreign = text.count("\ufffd") + _controls(text.encode())
-    return name if foreign <= CONTROLS_SHARE_MAX * len(text) else "utf-8"
+    invalid = text.count("\ufffd") + _count_controls(text.encode())
+    return name if invalid <= CONTROLS_SHARE_MAX * len(text) else "utf-8"
 
 
-def _controls(text: bytes) -> int:
+def _count_controls(text: bytes) -> int:
     """Count the control characters that do not normally occur in text."""
     return sum(text.count(byte) for byte in range(32) if byte not in CONTROLS_IN_TEXT)
 
 
 def _is_utf8(content: IO[bytes]) -> bool:
-    decoder = codecs.getincrementaldecoder("utf-8")()
     try:
-        while block := content.read(BLOCK_BYTES):
-            decoder.decode(block)
-        decoder.decode(b"", final=True)
+        for _ in codecs.iterdecode(iter(lambda: content.read(BLOCK_BYTES), b""), "utf-8"):
+            pass
     except UnicodeDecodeError:
         return False
     return True
 
 
-def _why_not_utf8(path: Path) -> str:
+def _describe_decode_error(path: Path) -> str:
     """Describe the first line that cannot be decoded."""
     with path.open("rb") as file:
-        for number, line in enumerate(unpacked(file), start=1):
+        for number, line in enumerate(decompressed(file), start=1):
             try:
                 line.decode()
             except UnicodeDecodeError as error:
                 begin = max(0, error.start - EXCERPT_CHARACTERS // 2)
-                around = line[begin : begin + EXCERPT_CHARACTERS].decode("cp1252", "replace")
-                shown = "".join(each if each.isprintable() else " " for each in around).strip()
+                excerpt = line[begin : begin + EXCERPT_CHARACTERS].decode("cp1252", "replace")
+                text = "".join(each if each.isprintable() else " " for each in excerpt).strip()
                 return (
                     f"{path}:{number}: not UTF-8; convert the file, or append ?encoding=NAME to "
-                    f'the data path. In cp1252 (Windows, Western Europe) this line reads "{shown}"'
+                    f'the data path. In cp1252 (Windows, Western Europe) this line reads "{text}"'
                 )
     return f"{path}: its text does not match its byte-order mark; save it again as UTF-8"

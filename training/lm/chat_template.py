@@ -4,6 +4,7 @@ The model's own chat template renders the text, as in `shoal serve`. Models with
 "role: content" per message. An answer includes its stop token, so the model learns to stop.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -77,7 +78,7 @@ def plain_chat(messages: list[Message], tools: list[Any] | None = None, answer: 
     return "\n".join([*lines, "assistant:"] if answer else lines)
 
 
-def written(conversation: Conversation, render: Render) -> tuple[str, list[Span]]:
+def render_with_spans(conversation: Conversation, render: Render) -> tuple[str, list[Span]]:
     """Return a conversation's text and the ranges of the answers to train on.
 
     An answer begins where its generation prompt ends. Some templates omit the reasoning of earlier
@@ -86,19 +87,21 @@ def written(conversation: Conversation, render: Render) -> tuple[str, list[Span]
     messages, learned, tools = conversation[:3]
     text = render(messages, tools, False)
     spans = []
-    for number, (message, wanted) in enumerate(zip(messages, learned, strict=True)):
-        if not wanted:
+    for number, (message, is_target) in enumerate(zip(messages, learned, strict=True)):
+        if not is_target:
             continue
         before = render(messages[:number], tools, True)
         until = len(text)
         if number + 1 < len(messages):
-            until = _shared(text, render(messages[: number + 1], tools, False))
-        start = min(_shared(text, before), until)
+            until = _common_prefix(text, render(messages[: number + 1], tools, False))
+        start = min(_common_prefix(text, before), until)
         # The line end after the last token of a turn is never generated.
         end = start + len(text[start:until].rstrip())
         if render is plain_chat and text.startswith(PLAIN_CHAT_STOP, end):
             end += len(PLAIN_CHAT_STOP)
-        _require_calls(message, text[start:end])
+        names = (str(call["function"].get("name")) for call in message.get("tool_calls", ()))
+        if any(name not in text[start:end] for name in names):
+            raise TemplateRefusal("the chat template does not support tool calls")
         if message["content"].strip()[-COMPARED_CHARACTERS:] in text[start:end]:
             spans.append((start, end))
     if not spans:
@@ -106,22 +109,10 @@ def written(conversation: Conversation, render: Render) -> tuple[str, list[Span]
     return text, spans
 
 
-def _require_calls(message: Message, text: str) -> None:
-    """Raise TemplateRefusal if the template drops a tool call, leaving an empty answer."""
-    for call in message.get("tool_calls", ()):
-        if str(call["function"].get("name")) not in text:
-            raise TemplateRefusal("the chat template does not support tool calls")
-
-
-def _shared(one: str, other: str) -> int:
+def _common_prefix(one: str, other: str) -> int:
     """Return the length of the common prefix."""
     if one.startswith(other):
         return len(other)
-    low, high = 0, min(len(one), len(other)) + 1
-    while high - low > 1:
-        middle = (low + high) // 2
-        if one.startswith(other[:middle]):
-            low = middle
-        else:
-            high = middle
-    return low
+    return bisect_left(
+        range(len(other)), True, key=lambda last: not one.startswith(other[: last + 1])
+    )

@@ -6,17 +6,24 @@ mesh is created, and written to the model's configuration so that all members us
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Protocol, Self
 
 from shoal.training.errors import TrainingError
 
-if TYPE_CHECKING:
-    from shoal.training.lm.tokenizer import FileTokenizer
-
 KEY = "document_tokens"
 TOKENS_MAX = 16
+
+
+class Vocabulary(Protocol):
+    """The part of FileTokenizer that determines the tokens around a document."""
+
+    begin: tuple[int, ...]
+    end: tuple[int, ...]
+
+    def encode(self, text: str) -> Iterable[Any]: ...
+    def id_of(self, token: str) -> int | None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +55,7 @@ class DocumentTokens:
 
     @classmethod
     def of(
-        cls, tokenizer: "FileTokenizer", files: Mapping[str, bytes], config: Mapping[str, Any]
+        cls, tokenizer: Vocabulary, files: Mapping[str, bytes], config: Mapping[str, Any]
     ) -> Self:
         """Determine the tokens from a model's own files.
 
@@ -57,10 +64,10 @@ class DocumentTokens:
         """
         if tokenizer.end:
             return cls(tokenizer.begin, tokenizer.end)
-        stops = [*_tokens(config), *_tokens(_json(files, "generation_config.json"))]
-        named = _end_of_text(tokenizer, files)
-        if named is not None and (not stops or named in stops):
-            return cls(tokenizer.begin, (named,))
+        stops = [*_stop_tokens(config), *_stop_tokens(_json(files, "generation_config.json"))]
+        eos = _end_of_text(tokenizer, files)
+        if eos is not None and (not stops or eos in stops):
+            return cls(tokenizer.begin, (eos,))
         # As a last resort, a character that does not occur in text.
         end = stops[:1] or [int(token) for token in tokenizer.encode("\0")]
         return cls(tokenizer.begin, tuple(end))
@@ -70,7 +77,7 @@ class DocumentTokens:
         return {"begin": list(self.begin), "end": list(self.end)}
 
 
-def _end_of_text(tokenizer: "FileTokenizer", files: Mapping[str, bytes]) -> int | None:
+def _end_of_text(tokenizer: Vocabulary, files: Mapping[str, bytes]) -> int | None:
     for name in ("tokenizer_config.json", "special_tokens_map.json"):
         for key in ("eos_token", "sep_token"):
             token = _json(files, name).get(key)
@@ -80,14 +87,11 @@ def _end_of_text(tokenizer: "FileTokenizer", files: Mapping[str, bytes]) -> int 
     return None
 
 
-def _tokens(config: Mapping[str, Any]) -> Iterator[int]:
+def _stop_tokens(config: Mapping[str, Any]) -> list[int]:
     """The end tokens in a configuration, including those of a multimodal model's text part."""
-    stops = config.get("eos_token_id")
-    yield from (
-        each for each in (stops if isinstance(stops, list) else [stops]) if type(each) is int
-    )
-    if isinstance(text := config.get("text_config"), Mapping):
-        yield from _tokens(text)
+    stops, text = config.get("eos_token_id"), config.get("text_config")
+    own = [each for each in (stops if isinstance(stops, list) else [stops]) if type(each) is int]
+    return own + (_stop_tokens(text) if isinstance(text, Mapping) else [])
 
 
 def _json(files: Mapping[str, bytes], name: str) -> dict[str, Any]:

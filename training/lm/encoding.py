@@ -12,14 +12,14 @@ import numpy as np
 import numpy.typing as npt
 
 from shoal.training.data.conversations import Conversation, Document
-from shoal.training.lm.chat_template import Span, TemplateRefusal, plain_chat, written
-from shoal.training.lm.tokenizer import Located, Tokenizer, Tokens
+from shoal.training.lm.chat_template import Span, TemplateRefusal, plain_chat, render_with_spans
+from shoal.training.lm.tokenizer import Tokenizer, TokenOffsets, Tokens
 
 # Bits of a mark.
 LEARNED = 1
 FIRST = 2
 
-_HALVES = re.compile("[\ud800-\udfff]")
+_SURROGATES = re.compile("[\ud800-\udfff]")
 
 Marks = npt.NDArray[np.uint8]
 
@@ -52,61 +52,48 @@ class DocumentEncoder:
 
     def encode(self, documents: Sequence[Document]) -> list[Encoded]:
         """Return the tokens of each document, including those before and after it."""
-        texts = [_whole(each) for each in documents if isinstance(each, str)]
-        of_texts = iter(self.tokenizer.encode_documents(texts))
-        of_conversations = iter(
-            self._encode([each for each in documents if isinstance(each, Conversation)])
-        )
-        return [
-            next(of_conversations)
-            if isinstance(each, Conversation)
-            else _marked(next(of_texts), np.bool_(True))
-            for each in documents
-        ]
+        texts = [_without_surrogates(each) for each in documents if isinstance(each, str)]
+        plain = (_marked(tokens, np.True_) for tokens in self.tokenizer.encode_documents(texts))
+        rendered = [self._render(each) for each in documents if isinstance(each, Conversation)]
+        offsets = self.tokenizer.encode_with_offsets([text for text, _ in rendered])
+        chats = (self._with_marks(*each, ids) for each, ids in zip(rendered, offsets, strict=True))
+        return [next(plain if isinstance(each, str) else chats) for each in documents]
 
-    def _encode(self, conversations: Sequence[Conversation]) -> list[Encoded]:
-        found = [self._written(each) for each in conversations]
-        located = self.tokenizer.encode_located([text for text, _ in found])
-        return [
-            self._with_marks(*each, tokens) for each, tokens in zip(found, located, strict=True)
-        ]
-
-    def _written(self, conversation: Conversation) -> tuple[str, list[Span]]:
+    def _render(self, conversation: Conversation) -> tuple[str, list[Span]]:
         try:
-            text, spans = written(conversation, self.tokenizer.template or plain_chat)
-            text = _whole(text)
+            text, spans = render_with_spans(conversation, self.tokenizer.template or plain_chat)
         except TemplateRefusal as error:
             self.refused[str(error)] += 1
             return "", []
-        return text, [(0, len(text))] if conversation.learns_all else spans
+        return _without_surrogates(text), [(0, len(text))] if conversation.learns_all else spans
 
-    def _with_marks(self, text: str, spans: Sequence[Span], found: Located) -> Encoded:
+    def _with_marks(self, text: str, spans: Sequence[Span], encoded: TokenOffsets) -> Encoded:
         if not text:
-            return _marked(found.tokens, np.bool_(True))
-        tokens = found.tokens
-        learned = np.zeros(len(tokens), bool)
+            return _marked(encoded.tokens, np.True_)
+        tokens = encoded.tokens
+        is_target = np.zeros(len(tokens), bool)
         for begin, end in spans:
-            learned |= (found.starts < end) & (found.ends > begin)
+            is_target |= (encoded.starts < end) & (encoded.ends > begin)
         length = len(text.rstrip())
-        last = tokens[np.argmax(found.ends >= length)]
+        last = tokens[np.argmax(encoded.ends >= length)]
         if int(last) not in self.tokenizer.special:
             # The rendered text has no stop token, so add one.
             after = np.asarray(self.tokenizer.document_end, tokens.dtype)
             tokens = np.concatenate([tokens, after])
-            learned = np.append(learned, np.full(len(after), spans[-1][1] >= length))
+            is_target = np.append(is_target, np.full(len(after), spans[-1][1] >= length))
         if self.tokenizer.template is None:
             before = np.asarray(self.tokenizer.begin, tokens.dtype)
             tokens = np.concatenate([before, tokens])
-            learned = np.insert(learned, 0, np.zeros(len(before), bool))
-        return _marked(tokens, learned)
+            is_target = np.insert(is_target, 0, np.zeros(len(before), bool))
+        return _marked(tokens, is_target)
 
 
-def _whole(text: str) -> str:
+def _without_surrogates(text: str) -> str:
     """Replace lone surrogates, which programs leave when they cut an emoji, by U+FFFD."""
-    return _HALVES.sub("\ufffd", text)
+    return _SURROGATES.sub("\ufffd", text)
 
 
-def _marked(tokens: Tokens, learned: npt.NDArray[np.bool_] | np.bool_) -> Encoded:
-    marks = np.full(len(tokens), learned * LEARNED, np.uint8)
+def _marked(tokens: Tokens, is_target: npt.NDArray[np.bool_] | np.bool_) -> Encoded:
+    marks = np.full(len(tokens), is_target * LEARNED, np.uint8)
     marks[:1] |= FIRST
     return Encoded(tokens, marks)

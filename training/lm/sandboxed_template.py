@@ -48,7 +48,7 @@ def sandboxed_template(directory: Path) -> Render | None:
         trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, "jinja2.ext.loopcontrols"]
     )
     environment.filters["tojson"] = _as_json
-    environment.globals["raise_exception"] = _refuse
+    environment.globals["raise_exception"] = _raise_exception
     environment.globals["strftime_now"] = lambda form: datetime.now().strftime(form)
     try:
         template = environment.from_string(source)
@@ -61,9 +61,9 @@ def sandboxed_template(directory: Path) -> Render | None:
     }
 
     def render(messages: list[Message], tools: list[Any] | None, answer: bool) -> str:
-        given = {"messages": messages, "tools": tools, "documents": None}
+        variables = {"messages": messages, "tools": tools, "documents": None}
         try:
-            return template.render(**given, add_generation_prompt=answer, **tokens)
+            return template.render(**variables, add_generation_prompt=answer, **tokens)
         except Exception as error:  # A template may fail in any way.
             raise TemplateRefusal(" ".join(str(error).split())[:200]) from None
 
@@ -78,10 +78,10 @@ def _json(path: Path) -> dict[str, Any]:
     return content if isinstance(content, dict) else {}
 
 
-def _as_json(value: Any, indent: int | None = None, **how: Any) -> str:
+def _as_json(value: Any, indent: int | None = None, **options: Any) -> str:
     # Jinja's own filter would escape HTML characters.
-    return json.dumps(value, ensure_ascii=False, indent=indent, **how)
+    return json.dumps(value, ensure_ascii=False, indent=indent, **options)
 
 
-def _refuse(why: str) -> NoReturn:
-    raise TemplateError(why)
+def _raise_exception(message: str) -> NoReturn:
+    raise TemplateError(message)

@@ -2,7 +2,7 @@
 
 An entry is a directory. train.bin and held_out.bin hold the tokens in order (little-endian).
 train.marks and held_out.marks hold one byte per token if the data has marks (encoding.py).
-train.owners holds an id per document if the data is shared or grouped by record (data.py).
+train.owners holds an id per document if the data is shared or grouped by record (corpus.py).
 about.json holds the sizes. The entry's name is a hash of everything that determines the tokens. It
 is written as NAME.new and renamed once it is on disk, so an entry with its final name is complete.
 
@@ -37,10 +37,10 @@ from shoal.training.lm.tokenizer import Tokens
 FORMAT = 3
 # Maximum size of tokens in memory.
 MEMORY_BYTES = 64 << 20
-HALVES = ("train", "held_out")
+SPLITS = ("train", "held_out")
 FILES = ("train.bin", "held_out.bin", "train.marks", "held_out.marks")
 OWNERS = "train.owners"
-ABOUT = "about.json"
+METADATA = "about.json"
 NEW = ".new"
 TYPES = ("|u1", "<u2", "<u4")
 # Data that takes longer than this to tokenise is cached too, to speed up the next start.
@@ -72,11 +72,10 @@ class BuiltMeanwhile(Exception):
 
 
 class Entry:
-    """The cache entry of one source, which may not exist."""
+    """The cache entry of one source, which may not exist. It is written in `staging`."""
 
     def __init__(self, cache: Path, name: str) -> None:
-        self.cache = cache
-        self.path = cache / name
+        self.cache, self.path, self.staging = cache, cache / name, cache / (name + NEW)
 
     @classmethod
     def of(cls, documents: FileDocuments, encoder: DocumentEncoder, cache: Path) -> Self:
@@ -92,37 +91,33 @@ class Entry:
         The mapping stays valid, even if the entry is removed.
         """
         try:
-            about = json.loads((self.path / ABOUT).read_bytes())
-            kind = np.dtype(TYPES[TYPES.index(about["type"])])
-            train, held_out = (
-                self._mapped(f"{half}.bin", kind, int(about[half])) for half in HALVES
+            metadata = json.loads((self.path / METADATA).read_bytes())
+            dtype = TYPES[TYPES.index(metadata["type"])]
+            train, held_out = (self._map(f"{name}.bin", dtype, metadata[name]) for name in SPLITS)
+            marks = (self._map(f"{name}.marks", "u1", metadata[name]) for name in SPLITS)
+            split = Split(
+                train,
+                held_out,
+                int(metadata["largest"]),
+                (next(marks), next(marks)) if metadata["marked"] else None,
+                Summary.from_json(metadata["summary"]),
+                self._map(OWNERS, "<u8", metadata["owners"]) if "owners" in metadata else None,
             )
-            marks = None
-            if about["marked"]:
-                of_train, of_held_out = (
-                    self._mapped(f"{half}.marks", np.dtype(np.uint8), int(about[half]))
-                    for half in HALVES
-                )
-                marks = of_train, of_held_out
-            largest = int(about["largest"])
-            summary = Summary.from_json(about["summary"])
-            owned = about.get("owners")
-            owners = None if owned is None else self._mapped(OWNERS, np.dtype("<u8"), int(owned))
         except (OSError, ValueError, KeyError, TypeError):
             return None
         with suppress(OSError):
-            os.utime(self.path / ABOUT)
-        return Split(train, held_out, largest, marks, summary, owners)
+            os.utime(self.path / METADATA)
+        return split
 
-    def _mapped(self, name: str, kind: np.dtype[Any], count: int) -> Any:
+    def _map(self, name: str, dtype: str, count: int) -> Any:
         with (self.path / name).open("rb") as file:
-            if os.fstat(file.fileno()).st_size != count * kind.itemsize:
+            if os.fstat(file.fileno()).st_size != count * np.dtype(dtype).itemsize:
                 raise ValueError("incomplete")
             # The mapping duplicates the descriptor and so keeps the lock. Some network disks have
             # no locks.
             with suppress(OSError):
                 fcntl.flock(file, fcntl.LOCK_SH)
-            return np.memmap(file, kind, mode="r", shape=(count,))
+            return np.memmap(file, dtype, mode="r", shape=(count,))
 
     def remove(self) -> None:
         """Remove the entry, unless a process has it mapped."""
@@ -138,7 +133,7 @@ class Spool:
         """Spill to `entry` beyond `bound` bytes. If `entry` is None, everything stays in memory."""
         self._entry = entry
         self._bound = bound
-        self._began = time.monotonic()
+        self._started = time.monotonic()
         self._files: list[BinaryIO] = []
         self.restart(marked=False)
 
@@ -149,7 +144,7 @@ class Spool:
         self._largest = 0
         self._type = ""
         # The tokens of both splits, then their marks, in the order of the files.
-        self._waiting: tuple[list[Any], ...] = ([], [], [], [])
+        self._buffers: tuple[list[Any], ...] = ([], [], [], [])
         self._owners: list[int] = []
         self._bytes = 0
         for file in self._files:
@@ -170,54 +165,46 @@ class Spool:
         self.counts[held_out] += len(tokens)
         self._largest = max(self._largest, int(tokens.max()))
         self._type = tokens.dtype.newbyteorder("<").str
-        self._waiting[held_out].append(tokens)
+        self._buffers[held_out].append(tokens)
         self._bytes += tokens.nbytes
         if self.marked:
-            self._waiting[2 + held_out].append(marks)
+            self._buffers[2 + held_out].append(marks)
             self._bytes += marks.nbytes
         if self._entry is not None and self._bytes > self._bound:
-            with _explained(self._entry):
+            with _write_errors(self._entry):
                 self._write(self._entry)
 
     def finish(self, summary: Summary) -> Split:
         """Return the tokens. Neither split may be empty. Raises TrainingError."""
-        is_slow = time.monotonic() - self._began > SLOW_S
+        is_slow = time.monotonic() - self._started > SLOW_S
+        owners = np.array(self._owners, "<u8") if self._owners else None
         if self._entry is None or not (self._files or is_slow):
-            train, held_out, *marks = (_joined(parts) for parts in self._waiting)
-            of_both = (marks[0], marks[1]) if self.marked else None
-            return Split(train, held_out, self._largest, of_both, summary, self._numbers())
-        with _explained(self._entry):
+            train, held_out, *marks = (np.concatenate(parts or [[]]) for parts in self._buffers)
+            both_marks = (marks[0], marks[1]) if self.marked else None
+            return Split(train, held_out, self._largest, both_marks, summary, owners)
+        with _write_errors(self._entry):
             self._write(self._entry)
             for file in self._files:
                 file.flush()
-                os.fsync(file.fileno())
-            about = dict(zip(HALVES, self.counts, strict=True), type=self._type)
-            about |= {"largest": self._largest, "marked": self.marked}
-            if (owners := self._numbers()) is not None:
-                with (_new(self._entry) / OWNERS).open("wb") as file:
-                    file.write(owners.astype("<u8").tobytes())
-                    file.flush()
-                    os.fsync(file.fileno())
-                about["owners"] = len(owners)
-            _publish(self._entry, {**about, "summary": summary.to_json()})
+            metadata = dict(zip(SPLITS, self.counts, strict=True), type=self._type)
+            metadata |= {"largest": self._largest, "marked": self.marked}
+            if owners is not None:
+                (self._entry.staging / OWNERS).write_bytes(owners.tobytes())
+                metadata["owners"] = len(owners)
+            _publish(self._entry, {**metadata, "summary": summary.to_json()})
         # Downgrade the lock without a gap in which the entry could be removed.
         fcntl.flock(self._files[0], fcntl.LOCK_SH)
         found = self._entry.open()
         self.close()
         if found is None:
             raise TrainingError(f"cannot read the new token cache {self._entry.path}; try again")
-        _tidy(self._entry)
+        _evict(self._entry)
         return found
-
-    def _numbers(self) -> Owners | None:
-        return np.array(self._owners, np.uint64) if self._owners else None
 
     def close(self) -> None:
         """Close the files, and delete them if they are incomplete."""
-        if self._files and self._entry is not None:
-            new = _new(self._entry)
-            if _is_at(self._files[0], new / "train.bin"):
-                shutil.rmtree(new, ignore_errors=True)
+        if self._files and self._entry and _is_at(self._files[0], self._entry.staging / FILES[0]):
+            shutil.rmtree(self._entry.staging, ignore_errors=True)
         for file in self._files:
             # A failed write would fail again on closing.
             with suppress(OSError):
@@ -226,27 +213,27 @@ class Spool:
 
     def _write(self, entry: Entry) -> None:
         if not self._files:
-            self._files.append(_locked(entry))
+            self._files.append(_lock_for_writing(entry))
             self._files[0].truncate(0)
             if entry.open() is not None:
                 raise BuiltMeanwhile
         for name in FILES[len(self._files) : len(FILES) if self.marked else 2]:
-            self._files.append((_new(entry) / name).open("ab"))
+            self._files.append((entry.staging / name).open("ab"))
             self._files[-1].truncate(0)
-        for file, parts in zip(self._files, self._waiting, strict=False):
+        for file, parts in zip(self._files, self._buffers, strict=False):
             for part in parts:
-                kind = part.dtype if part.dtype == np.uint8 else self._type
-                file.write(part.astype(kind, copy=False).data)
+                dtype = part.dtype if part.dtype == np.uint8 else self._type
+                file.write(part.astype(dtype, copy=False).data)
             parts.clear()
         self._bytes = 0
 
 
-def _locked(entry: Entry) -> BinaryIO:
+def _lock_for_writing(entry: Entry) -> BinaryIO:
     """Open the file that locks an entry for writing; waits while another process has it.
 
     Raises BuiltMeanwhile if that process has finished the entry.
     """
-    path = _new(entry) / "train.bin"
+    path = entry.staging / "train.bin"
     while True:
         if entry.open() is not None:
             raise BuiltMeanwhile
@@ -264,20 +251,17 @@ def _locked(entry: Entry) -> BinaryIO:
             file.close()
 
 
-def _publish(entry: Entry, about: dict[str, Any]) -> None:
-    new = _new(entry)
-    with (new / ABOUT).open("w", encoding="utf-8") as file:
-        json.dump(about, file)
-        file.flush()
-        os.fsync(file.fileno())
-    _synchronise(new)
+def _publish(entry: Entry, metadata: dict[str, Any]) -> None:
+    (entry.staging / METADATA).write_text(json.dumps(metadata), encoding="utf-8")
+    for path in (*entry.staging.iterdir(), entry.staging):
+        _fsync(path)
     # An existing entry is unreadable, otherwise this one would not be written.
     shutil.rmtree(entry.path, ignore_errors=True)
-    new.rename(entry.path)
-    _synchronise(entry.cache)
+    entry.staging.rename(entry.path)
+    _fsync(entry.cache)
 
 
-def _tidy(entry: Entry) -> None:
+def _evict(entry: Entry) -> None:
     """Remove outdated tokens of this source, entries that were not used for long, and leftovers of
     killed processes."""
     source, others = entry.path.name.split("-")[0], []
@@ -287,7 +271,7 @@ def _tidy(entry: Entry) -> None:
                 Entry(entry.cache, path.name).remove()
             continue
         with suppress(OSError):
-            others.append(((path / ABOUT).stat().st_mtime, path.name))
+            others.append(((path / METADATA).stat().st_mtime, path.name))
     oldest = time.time() - UNUSED_DAYS_MAX * 86400
     for position, (opened, name) in enumerate(sorted(others, reverse=True), start=1):
         if opened < oldest or position >= ENTRIES_MAX:
@@ -295,22 +279,18 @@ def _tidy(entry: Entry) -> None:
 
 
 @contextmanager
-def _explained(entry: Entry) -> Iterator[None]:
+def _write_errors(entry: Entry) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        elsewhere = "set token_cache under [train] to a directory on "
+        advice = "set token_cache under [train] to a directory on "
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            elsewhere = f"free some disk space, or {elsewhere}a larger disk"
+            advice = f"free some disk space, or {advice}a larger disk"
         else:
-            elsewhere += "this machine's own disk that can be written to"
+            advice += "this machine's own disk that can be written to"
         raise TrainingError(
-            f"cannot write tokens to {entry.cache}: {error.strerror}; {elsewhere}"
+            f"cannot write tokens to {entry.cache}: {error.strerror}; {advice}"
         ) from None
-
-
-def _new(entry: Entry) -> Path:
-    return entry.path.with_name(entry.path.name + NEW)
 
 
 def _is_at(file: BinaryIO, path: Path) -> bool:
@@ -320,12 +300,8 @@ def _is_at(file: BinaryIO, path: Path) -> bool:
         return False
 
 
-def _joined(parts: list[Tokens]) -> Tokens:
-    return np.concatenate(parts) if parts else np.zeros(0, dtype=np.uint8)
-
-
-def _synchronise(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
+def _fsync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:

@@ -10,21 +10,17 @@ before and after each document are part of the mesh's configuration (document_to
 
 import hashlib
 import json
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from shoal.training.errors import TrainingError
-from shoal.training.lm.chat_template import (
-    TEMPLATE,
-    TOKENIZER_CONFIG,
-    Render,
-    open_template,
-)
+from shoal.training.lm.chat_template import TEMPLATE, TOKENIZER_CONFIG, Render, open_template
 from shoal.training.lm.document_tokens import DocumentTokens
 
 # Separates documents, and ends the text of a byte-level model.
@@ -37,7 +33,7 @@ TOKENIZER_FILE_BYTES_MAX = 64 * 1024 * 1024
 Tokens = npt.NDArray[np.unsignedinteger[Any]]
 
 
-class Located(NamedTuple):
+class TokenOffsets(NamedTuple):
     """The tokens of a text with their character offsets.
 
     If a character is split into several tokens, each of them spans the whole character.
@@ -48,139 +44,97 @@ class Located(NamedTuple):
     ends: npt.NDArray[np.int64]
 
 
-class Tokenizer(Protocol):
+class Tokenizer(ABC):
     """The interface of all tokenizers."""
 
-    @property
-    def vocabulary_size(self) -> int:
-        """The number of tokens."""
-        ...
+    vocabulary_size: int
+    # A fingerprint that is equal only for tokenizers with the same output.
+    identity: str
+    # The mask token of a masked model.
+    mask_token: int | None
+    # The tokens before a text that a model continues, and those after a document.
+    begin: tuple[int, ...] = ()
+    document_end: tuple[int, ...]
+    # The special tokens, such as those that end a turn.
+    special: frozenset[int]
+    # Whether plain-text documents are kept separate instead of joined into one stream.
+    separates = False
+    # The model's chat template. Reading it may raise TrainingError.
+    template: Render | None = None
 
-    @property
-    def mask_token(self) -> int | None:
-        """The mask token of a masked model; None if there is none."""
-        ...
-
-    @property
-    def identity(self) -> str:
-        """A fingerprint that is equal only for tokenizers with the same output."""
-        ...
-
-    @property
-    def begin(self) -> tuple[int, ...]:
-        """The tokens before a text that a model continues."""
-        ...
-
+    @abstractmethod
     def encode(self, text: str) -> Tokens:
-        """Return the tokens of `text`, in the smallest unsigned type that holds the vocabulary."""
-        ...
+        """Return the ids of `text`, without special tokens, in the smallest unsigned type."""
 
     def encode_all(self, texts: Sequence[str]) -> list[Tokens]:
-        """Return the result of `encode` for each text, computed in parallel."""
-        ...
+        """Return the result of `encode` for each text."""
+        return [self.encode(text) for text in texts]
 
     def encode_documents(self, texts: Sequence[str]) -> list[Tokens]:
         """Return the tokens of complete documents, including those before and after each."""
-        ...
+        return self.encode_all([text + SEPARATOR for text in texts])
 
-    def encode_located(self, texts: Sequence[str]) -> list[Located]:
+    @abstractmethod
+    def encode_with_offsets(self, texts: Sequence[str]) -> list[TokenOffsets]:
         """Return the tokens of each text with their offsets, recognising special tokens."""
-        ...
 
-    @property
-    def template(self) -> Render | None:
-        """The model's chat template, if it has one."""
-        ...
-
-    @property
-    def document_end(self) -> tuple[int, ...]:
-        """The tokens after a document."""
-        ...
-
-    @property
-    def separates(self) -> bool:
-        """Whether plain-text documents are kept separate instead of joined into one stream."""
-        ...
-
-    @property
-    def special(self) -> frozenset[int]:
-        """The special tokens, such as those that end a turn."""
-        ...
-
+    @abstractmethod
     def decode(self, tokens: list[int]) -> str:
         """Return the text of `tokens`; invalid UTF-8 becomes U+FFFD."""
-        ...
 
+    @abstractmethod
     def spelled(self, tokens: list[int]) -> str:
         """Return the text of `tokens`, including special ones."""
-        ...
 
 
-class ByteTokenizer:
+class ByteTokenizer(Tokenizer):
     """One token per UTF-8 byte."""
 
     vocabulary_size = 256
     identity = "bytes"
     # A byte that does not occur in UTF-8.
     mask_token = 0xFF
-    begin: tuple[int, ...] = ()
     document_end = (0,)
-    separates = False
     special = frozenset({0})
-    template: Render | None = None
 
     def encode(self, text: str) -> Tokens:
-        """Return the UTF-8 bytes of `text` as uint8."""
         return np.frombuffer(text.encode(), dtype=np.uint8)
 
-    def encode_all(self, texts: Sequence[str]) -> list[Tokens]:
-        """Return the UTF-8 bytes of each text as uint8."""
-        return [self.encode(text) for text in texts]
-
-    def encode_documents(self, texts: Sequence[str]) -> list[Tokens]:
-        """Return the UTF-8 bytes of each text, followed by byte 0."""
-        return self.encode_all([text + SEPARATOR for text in texts])
-
-    def encode_located(self, texts: Sequence[str]) -> list[Located]:
-        """Return the UTF-8 bytes of each text with their character offsets."""
+    def encode_with_offsets(self, texts: Sequence[str]) -> list[TokenOffsets]:
         found = []
         for tokens in self.encode_all(texts):
             # All bytes of a character but the first are 10xxxxxx.
             starts = np.cumsum((tokens & 0xC0) != 0x80) - 1
-            found.append(Located(tokens, starts, starts + 1))
+            found.append(TokenOffsets(tokens, starts, starts + 1))
         return found
 
     def decode(self, tokens: list[int]) -> str:
-        """Return the text whose UTF-8 bytes are `tokens`."""
         return bytes(tokens).decode(errors="replace")
 
     def spelled(self, tokens: list[int]) -> str:
-        """Return the text of `tokens`, with a visible symbol for the byte that ends documents."""
         return self.decode(tokens).replace(SEPARATOR, "\N{SYMBOL FOR NULL}")
 
     def files(self) -> dict[str, bytes]:
         """Return the files with which transformers' AutoTokenizer becomes the same tokenizer."""
         alphabet = {character: byte for byte, character in enumerate(_byte_alphabet())}
         byte_level = {"type": "ByteLevel", "add_prefix_space": False, "use_regex": False}
+        byte_level["trim_offsets"] = True
         content: dict[str, Any] = {
             "version": "1.0",
             "truncation": None,
             "padding": None,
             "added_tokens": [],
             "normalizer": None,
-            "pre_tokenizer": {**byte_level, "trim_offsets": True},
+            "pre_tokenizer": byte_level,
             "post_processor": None,
-            "decoder": {**byte_level, "trim_offsets": True},
+            "decoder": byte_level,
             "model": {"type": "BPE", "vocab": alphabet, "merges": []},
         }
-        config: dict[str, Any] = {
+        config = {
             "tokenizer_class": "PreTrainedTokenizerFast",
             "clean_up_tokenization_spaces": False,
         }
-        return {
-            TOKENIZER_FILE: _json_bytes(content),
-            "tokenizer_config.json": _json_bytes(config),
-        }
+        return {TOKENIZER_FILE: _json_bytes(content), TOKENIZER_CONFIG: _json_bytes(config)}
 
     def save(self, directory: Path) -> None:
         """Write the tokenizer's files to `directory`, which is created if missing."""
@@ -189,16 +143,13 @@ class ByteTokenizer:
             (directory / name).write_bytes(data)
 
 
-class FileTokenizer:
-    """A tokenizer of the tokenizers library.
-
-    begin, end: the special tokens that it puts before and after a text.
-    """
+class FileTokenizer(Tokenizer):
+    """A tokenizer of the tokenizers library. `end` has the tokens that it appends to a text."""
 
     def __init__(
-        self, data: bytes, around: DocumentTokens | None = None, directory: Path | None = None
+        self, data: bytes, delimiters: DocumentTokens | None = None, directory: Path | None = None
     ) -> None:
-        """`around` has the tokens around a document. It is None in a mesh without that setting,
+        """`delimiters` has the tokens around a document. It is None in a mesh without that setting,
         where a NUL character joins documents. `directory` holds the model's chat template."""
         import tokenizers
 
@@ -210,86 +161,65 @@ class FileTokenizer:
         for name in (TEMPLATE, TOKENIZER_CONFIG):
             if directory is not None and (directory / name).is_file():
                 digest.update((directory / name).read_bytes())
-        self._sha256 = digest.hexdigest()
-        self._around = around
+        self.identity = self._sha256 = digest.hexdigest()
         self._directory = directory
-        self.begin, self.end = self._added()
+        self.begin, self.end = self._post_processor_tokens()
         self.vocabulary_size = int(self._tokenizer.get_vocab_size(with_added_tokens=True))
         masks = (self._tokenizer.token_to_id(name) for name in MASK_TOKENS)
-        self.mask_token: int | None = next((token for token in masks if token is not None), None)
+        self.mask_token = next((token for token in masks if token is not None), None)
         self._dtype = np.min_scalar_type(max(self.vocabulary_size - 1, 0))
+        added = self._tokenizer.get_added_tokens_decoder()
+        self.special = frozenset(number for number, token in added.items() if token.special)
+        if delimiters is not None:
+            self.agree(delimiters)
 
-    @property
-    def identity(self) -> str:
-        """The files' SHA-256, and the tokens around a document."""
-        if self._around is None:
-            return self._sha256
-        return f"{self._sha256} {self._around.begin} {self._around.end}"
+    def agree(self, delimiters: DocumentTokens) -> None:
+        """Use these tokens around documents from now on."""
+        self._document_begin, self.document_end, self.separates = (
+            delimiters.begin,
+            delimiters.end,
+            True,
+        )
+        self.identity = f"{self._sha256} {delimiters.begin} {delimiters.end}"
 
     @cached_property
-    def template(self) -> Render | None:
-        """The chat template beside the tokenizer; raises TrainingError if it cannot be read."""
+    def template(self) -> Render | None:  # type: ignore[override]
         return None if self._directory is None else open_template(self._directory)
 
-    @property
-    def separates(self) -> bool:
-        """Whether the mesh has agreed on the tokens around a document."""
-        return self._around is not None
-
-    @property
-    def document_end(self) -> tuple[int, ...]:
-        """The tokens after a document."""
-        if self._around is None:
-            return tuple(int(token) for token in self.encode(SEPARATOR))
-        return self._around.end
-
     @cached_property
-    def special(self) -> frozenset[int]:
-        """The special tokens."""
-        added = self._tokenizer.get_added_tokens_decoder()
-        return frozenset(number for number, token in added.items() if token.special)
-
-    def agree(self, around: DocumentTokens) -> None:
-        """Use these tokens around documents from now on."""
-        self._around = around
+    def document_end(self) -> tuple[int, ...]:  # type: ignore[override]
+        return tuple(self.encode(SEPARATOR).tolist())
 
     def encode(self, text: str) -> Tokens:
-        """Return the ids of `text`, without special tokens."""
         ids = self._tokenizer.encode(text, add_special_tokens=False).ids
         return np.asarray(ids, dtype=self._dtype)
 
     def encode_all(self, texts: Sequence[str]) -> list[Tokens]:
-        """Return the ids of each text, without special tokens; uses all of rayon's threads."""
         found = self._tokenizer.encode_batch_fast(list(texts), add_special_tokens=False)
         return [np.asarray(each.ids, dtype=self._dtype) for each in found]
 
     def encode_documents(self, texts: Sequence[str]) -> list[Tokens]:
-        """Return the ids of each text, including the tokens around a document."""
-        if self._around is None:
-            return self.encode_all([text + SEPARATOR for text in texts])
-        begin, end = (
-            np.asarray(tokens, dtype=self._dtype)
-            for tokens in (self._around.begin, self._around.end)
-        )
+        if not self.separates:
+            return super().encode_documents(texts)
+        begin = np.asarray(self._document_begin, self._dtype)
+        end = np.asarray(self.document_end, self._dtype)
         return [np.concatenate([begin, each, end]) for each in self.encode_all(texts)]
 
-    def encode_located(self, texts: Sequence[str]) -> list[Located]:
-        """Return the ids of each text with their offsets."""
+    def encode_with_offsets(self, texts: Sequence[str]) -> list[TokenOffsets]:
         found = []
         for each in self._tokenizer.encode_batch(list(texts), add_special_tokens=False):
             starts, ends = np.array(each.offsets, np.int64).reshape(-1, 2).T
             # Some tokenizers exclude the white space around a token from its offsets.
             reached = np.maximum.accumulate(np.append(0, ends))[:-1]
             starts = np.minimum(starts, reached)
-            found.append(Located(np.asarray(each.ids, dtype=self._dtype), starts, ends))
+            found.append(TokenOffsets(np.asarray(each.ids, dtype=self._dtype), starts, ends))
         return found
 
     def id_of(self, token: str) -> int | None:
         """Return the id of a token by its text; None if there is none."""
-        found: int | None = self._tokenizer.token_to_id(token)
-        return found
+        return cast(int | None, self._tokenizer.token_to_id(token))
 
-    def _added(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    def _post_processor_tokens(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """The tokens that the file's post-processor adds before and after a text."""
         for text in ("a", "0", *list(self._tokenizer.get_vocab())[:8]):
             plain = self._tokenizer.encode(text, add_special_tokens=False).ids
@@ -300,11 +230,9 @@ class FileTokenizer:
         return (), ()
 
     def decode(self, tokens: list[int]) -> str:
-        """Return the text of `tokens`."""
         return str(self._tokenizer.decode(tokens, skip_special_tokens=True))
 
     def spelled(self, tokens: list[int]) -> str:
-        """Return the text of `tokens`, including special ones."""
         return str(self._tokenizer.decode(tokens, skip_special_tokens=False))
 
 
@@ -328,17 +256,17 @@ def load_tokenizer(directory: Path | None, config: Mapping[str, Any] | None = No
     return open_tokenizer(data, str(path), DocumentTokens.agreed(config or {}))
 
 
-def open_tokenizer(data: bytes, path: str, around: DocumentTokens | None = None) -> Tokenizer:
+def open_tokenizer(data: bytes, path: str, delimiters: DocumentTokens | None = None) -> Tokenizer:
     """Create a tokenizer from the content of its tokenizer.json.
 
-    `path` is that file's path, beside the model's other files. For `around`, see FileTokenizer.
+    `path` is that file's path, beside the model's other files. For `delimiters`, see FileTokenizer.
     Raises TrainingError if the content is invalid.
     """
     # The library would give the same tokens a hundred times slower.
     if data == (byte_tokenizer := ByteTokenizer()).files()[TOKENIZER_FILE]:
         return byte_tokenizer
     try:
-        return FileTokenizer(data, around, Path(path).parent)
+        return FileTokenizer(data, delimiters, Path(path).parent)
     except Exception as error:  # The library has no narrower exception.
         raise TrainingError(f"{path}: not a valid tokenizer file: {error}") from None
 

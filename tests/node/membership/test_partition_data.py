@@ -22,7 +22,7 @@ def split(place, data, scheme, nodes=3):
 
 
 def pairs(source, kind):
-    return [(each.given, each.wanted) for each in ExampleReader(str(source), kind.columns)]
+    return [(each.inputs, each.target) for each in ExampleReader(str(source), kind.columns)]
 
 
 def test_init_gives_each_node_its_labels_and_says_so(tmp_path, capsys):

@@ -8,6 +8,8 @@ import pytest
 
 from shoal.training.data.conversations import Conversation
 from shoal.training.data.documents import FileDocuments
+from shoal.training.data.examples import Columns, ExampleReader
+from shoal.training.data.rows import FORMATS as READERS
 from shoal.training.errors import TrainingError
 
 ROWS = [(f"Is room {n} free?", f"Yes, room {n}, upstairs.") for n in range(8)]
@@ -65,6 +67,8 @@ FORMATS = {
     "rows.xlsx": as_workbook,
     # A workbook whose name was changed instead of its format.
     "renamed.csv": as_workbook,
+    # CSV that a program exported with the extension of a workbook.
+    "export.xls": as_csv,
     "rows.parquet": as_parquet,
 }
 
@@ -189,3 +193,43 @@ def test_a_table_without_rows_says_so(tmp_path: Path, write_table) -> None:
 def test_a_table_may_have_no_header(tmp_path: Path) -> None:
     as_csv(tmp_path / "rows.csv", *[(ROWS[0]), ROWS[1:]])
     assert learned(FileDocuments(tmp_path / "rows.csv")) == ROWS
+
+
+def examples(source) -> list[tuple[str, str]]:
+    return [each[:2] for each in ExampleReader(str(source), Columns(["question"], ["answer"]))]
+
+
+def test_tasks_read_the_same_tables_as_language_models(write) -> None:
+    assert examples(write(("Question", "Answers"), ROWS).path) == ROWS
+
+
+def test_a_registered_format_serves_all_workloads(tmp_path: Path, monkeypatch) -> None:
+    def arrow_rows(file):
+        with file.text() as text:
+            for number, line in enumerate(text, start=1):
+                question, answer = line.strip().split(" -> ")
+                yield number, {"question": question, "answer": answer}
+
+    monkeypatch.setitem(READERS, ".pairs", arrow_rows)
+    (tmp_path / "a.pairs").write_text("".join(f"{q} -> {a}\n" for q, a in ROWS))
+    assert learned(FileDocuments(tmp_path)) == examples(tmp_path) == ROWS
+
+
+def test_all_workloads_skip_and_report_a_sheet_without_data(tmp_path: Path) -> None:
+    book = pytest.importorskip("openpyxl").Workbook()
+    book.active.append(["Made by Ann"])
+    book.active.append(["in May"])
+    sheet = book.create_sheet("Data")
+    for row in [("question", "answer"), *ROWS]:
+        sheet.append(row)
+    book.save(path := tmp_path / "a.xlsx")
+    documents = FileDocuments(path)
+    reader = ExampleReader(str(path), Columns(["question"], ["answer"]))
+    assert learned(documents) == [each[:2] for each in reader] == ROWS
+    assert [*documents.report.left_out] == [*reader.report.left_out] == [f"{path}, Sheet"]
+
+
+def test_all_workloads_select_nested_columns(tmp_path: Path) -> None:
+    as_jsonl(tmp_path / "a.jsonl", ["qa"], [[{"q": q, "a": a}] for q, a in ROWS])
+    source = f"{tmp_path}?prompt=qa.q&completion=qa.a"
+    assert learned(FileDocuments.of(source)) == examples(source) == ROWS

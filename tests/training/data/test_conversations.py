@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-from shoal.training.data.columns import Columns
+from shoal.training.data.columns import DocumentColumns
 from shoal.training.data.conversations import Conversation, InvalidRow, NoDocument
 from shoal.training.data.documents import FileDocuments
-from shoal.training.data.rows import NoColumns
-from shoal.training.lm.chat_template import TemplateRefusal, written
+from shoal.training.data.report import NoColumns
+from shoal.training.lm.chat_template import TemplateRefusal, render_with_spans
 from shoal.training.lm.document_tokens import DocumentTokens
 from shoal.training.lm.encoding import FIRST, LEARNED, DocumentEncoder
 from shoal.training.lm.masking import IGNORE_INDEX
@@ -81,7 +81,7 @@ def opened(directory: Path) -> FileTokenizer:
     ids=lambda row: " ".join(row),
 )
 def test_each_form_gives_the_same_conversation(row: dict[str, Any]) -> None:
-    found = Columns().read(row)
+    found = DocumentColumns().read(row)
     assert isinstance(found, Conversation)
     assert found.messages == [ASKED, ANSWERED]
     assert found.learned == (False, True)
@@ -89,19 +89,19 @@ def test_each_form_gives_the_same_conversation(row: dict[str, Any]) -> None:
 
 def test_columns_can_be_named() -> None:
     row = {"text": "All of it.", "prompt": "Where?", "completion": "Here.", "doc": {"body": "In."}}
-    assert Columns({"text": "text"}).read(row) == "All of it."
-    assert Columns({"text": "doc.body"}).read(row) == "In."
-    named = Columns({"prompt": "text", "completion": "completion"}).read(row)
+    assert DocumentColumns({"text": "text"}).read(row) == "All of it."
+    assert DocumentColumns({"text": "doc.body"}).read(row) == "In."
+    named = DocumentColumns({"prompt": "text", "completion": "completion"}).read(row)
     assert isinstance(named, Conversation) and named.messages[0]["content"] == "All of it."
     with pytest.raises(
         NoColumns, match='no column "title"; the columns are text, prompt, completion, doc'
     ):
-        Columns({"text": "title"}).read(row)
+        DocumentColumns({"text": "title"}).read(row)
 
 
 def test_what_belongs_to_a_question_and_the_system_message_are_in_front() -> None:
     row = {"instruction": "Translate", "input": "Haus", "output": "house", "system": "Be brief."}
-    found = Columns().read(row)
+    found = DocumentColumns().read(row)
     assert isinstance(found, Conversation)
     assert [each["content"] for each in found.messages] == [
         "Be brief.",
@@ -134,7 +134,7 @@ def test_a_row_without_a_document_says_why(
     row: dict[str, Any], error: type[Exception], message: str
 ) -> None:
     with pytest.raises(error, match=message):
-        Columns().read(row)
+        DocumentColumns().read(row)
 
 
 TEXTS = (
@@ -188,7 +188,7 @@ def test_tokens_are_those_of_the_template_and_answers_alone_are_learned(chat_mod
         expected, mask = read["input_ids"], [yes for part, yes in parts for _ in part]
         # Also a token that begins in front of an answer.
         learned = [any(mask[start:end]) for start, end in read["offset_mapping"]]
-        (found,) = encoder.encode([Columns().read({"messages": messages})])
+        (found,) = encoder.encode([DocumentColumns().read({"messages": messages})])
         assert found.tokens.tolist() == expected
         assert found.tokens.tolist() == reference.apply_chat_template(messages, return_dict=False)
         assert (found.marks & LEARNED).astype(bool).tolist() == learned
@@ -202,14 +202,16 @@ def test_tokens_are_those_of_the_template_and_answers_alone_are_learned(chat_mod
 
 
 def test_all_of_a_conversation_is_learned_if_asked(model: Path) -> None:
-    conversation = Columns(learns_all=True).read({"prompt": "Where?", "completion": "Here."})
+    conversation = DocumentColumns(learns_all=True).read(
+        {"prompt": "Where?", "completion": "Here."}
+    )
     (found,) = DocumentEncoder(opened(model)).encode([conversation])
     assert (found.marks & LEARNED).all()
 
 
 def test_a_model_without_a_template_learns_lines_and_when_to_stop() -> None:
     messages = [ASKED, ANSWERED, {"role": "user", "content": "Sure?"}, ANSWERED]
-    conversation = Columns().read({"messages": messages})
+    conversation = DocumentColumns().read({"messages": messages})
     (found,) = DocumentEncoder(ByteTokenizer()).encode([conversation])
     text = "user: Where?\nassistant: Here.\nuser: Sure?\nassistant: Here.\0"
     assert bytes(found.tokens).decode() == text
@@ -227,9 +229,9 @@ def test_reasoning_that_a_template_drops_from_earlier_answers_is_not_learned(
     assert render is not None
     first = {"role": "assistant", "content": "<think>Hm.</think>One."}
     last = {"role": "assistant", "content": "<think>Ah.</think>Two."}
-    conversation = Columns().read({"messages": [ASKED, first, ASKED, last]})
+    conversation = DocumentColumns().read({"messages": [ASKED, first, ASKED, last]})
     assert isinstance(conversation, Conversation)
-    text, spans = written(conversation, render)
+    text, spans = render_with_spans(conversation, render)
     assert text == (
         "[user]Where?<|im_end|>[assistant]One.<|im_end|>[user]Where?<|im_end|>"
         "[assistant]<think>Ah.</think>Two.<|im_end|>"
@@ -245,15 +247,17 @@ def test_a_conversation_that_the_template_refuses_is_counted(model: Path, tmp_pa
         + CHATML
     )
     encoder = DocumentEncoder(opened(tmp_path))
-    refused = Columns().read({"prompt": "Where?", "completion": "Here.", "system": "Be brief."})
-    accepted = Columns().read({"prompt": "Where?", "completion": "Here."})
+    refused = DocumentColumns().read(
+        {"prompt": "Where?", "completion": "Here.", "system": "Be brief."}
+    )
+    accepted = DocumentColumns().read({"prompt": "Where?", "completion": "Here."})
     assert [len(each.tokens) > 0 for each in encoder.encode([refused, accepted])] == [False, True]
     assert encoder.refused == {"no system": 1}
     assert isinstance(refused, Conversation)
     render = encoder.tokenizer.template
     assert render is not None
     with pytest.raises(TemplateRefusal, match="no system"):
-        written(refused, render)
+        render_with_spans(refused, render)
 
 
 WITH_CALLS = (
@@ -278,7 +282,7 @@ AS_TEXT = {**CALL, "arguments": json.dumps(ARGUMENTS)}
 )
 def test_arguments_of_tool_calls_are_objects(called: dict[str, Any]) -> None:
     row = {"messages": [ASKED, {"role": "assistant", "content": None, **called}]}
-    found = Columns().read(row)
+    found = DocumentColumns().read(row)
     assert isinstance(found, Conversation) and found.learned == (False, True)
     assert found.messages[1]["tool_calls"][0]["function"] == CALL
 
@@ -304,7 +308,7 @@ def test_calls_and_tools_from_parquet_have_no_keys_of_others(tmp_path: Path) -> 
 
 def test_a_template_that_drops_calls_teaches_no_empty_answer(model: Path, tmp_path: Path) -> None:
     call = {"role": "assistant", "content": "", "tool_calls": [{"function": CALL}]}
-    conversation = Columns().read({"messages": [ASKED, call, ASKED, ANSWERED]})
+    conversation = DocumentColumns().read({"messages": [ASKED, call, ASKED, ANSWERED]})
     for tokenizer in (opened(model), ByteTokenizer()):
         encoder = DocumentEncoder(tokenizer)
         assert len(encoder.encode([conversation])[0].tokens) == 0
@@ -321,7 +325,7 @@ def test_a_template_that_drops_calls_teaches_no_empty_answer(model: Path, tmp_pa
 def test_half_an_emoji_is_replaced(model: Path, text: str) -> None:
     rows = [{"text": text}, {"prompt": text, "completion": f"{text}!"}]
     for tokenizer in (opened(model), ByteTokenizer()):
-        for found in DocumentEncoder(tokenizer).encode([*map(Columns().read, rows)]):
+        for found in DocumentEncoder(tokenizer).encode([*map(DocumentColumns().read, rows)]):
             assert "\ufffd" in tokenizer.spelled([int(each) for each in found.tokens])
 
 

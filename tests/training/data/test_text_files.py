@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from shoal.training.data.columns import NAME_OTHERS
+from shoal.training.data.columns import SELECT_ADVICE as ADVICE
 from shoal.training.data.documents import FileDocuments
 from shoal.training.errors import TrainingError
 
@@ -129,8 +129,8 @@ def test_everything_in_a_directory_is_read_or_named(tmp_path: Path) -> None:
         "photo": "not a text file",
         "photo.heic": "to read .heic files, append ?files=*.heic to the data path",
         "letter.odt": "unsupported document format; save it as .docx",
-        "numbers.csv": f"found no column with text or conversations among id, score; {NAME_OTHERS}",
-        "settings.json": f"found no column with text or conversations among colour; {NAME_OTHERS}",
+        "numbers.csv": f"found no column with text or conversations among id, score; {ADVICE}",
+        "settings.json": f"found no column with text or conversations among colour; {ADVICE}",
     }
     assert list(FileDocuments.of(f"{tmp_path}?files=*.heic")) == ["x"]
 

@@ -30,8 +30,8 @@ def test_builtin_shards_are_a_partition_into_pieces_of_similar_length(
     shards: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Read once, not once per shard.
-    shelf = builtin_text._shelf()
-    monkeypatch.setattr(builtin_text, "_shelf", lambda: shelf)
+    shelf = builtin_text._sorted_documents()
+    monkeypatch.setattr(builtin_text, "_sorted_documents", lambda: shelf)
     pieces = [builtin_documents(index=index, shards=shards) for index in range(shards)]
     sizes = [sum(map(len, piece)) for piece in pieces]
     assert max(sizes) <= 2 * min(sizes)
@@ -279,7 +279,7 @@ def test_parquet_without_pyarrow_says_what_to_install(
 ) -> None:
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     (tmp_path / "data.parquet").write_bytes(json.dumps({}).encode())
-    with pytest.raises(TrainingError, match=r"needs pyarrow; run `pip install '.\[parquet\]'"):
+    with pytest.raises(TrainingError, match=r"package pyarrow; run `pip install '.\[parquet\]'"):
         load(str(tmp_path / "data.parquet"), BYTES)
 
 

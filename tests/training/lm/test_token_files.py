@@ -174,7 +174,7 @@ def test_a_disk_that_takes_no_more_is_one_line(
 
 
 def test_reading_says_how_far_it_is(book: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(documents, "TELL_S", 0.0)
+    monkeypatch.setattr(documents, "PROGRESS_INTERVAL_S", 0.0)
     told: list[tuple[int, int]] = []
     load(str(book), BYTES, tell=lambda done, of: told.append((done, of)))
     size = book.stat().st_size
