@@ -20,11 +20,14 @@ from typing import Any
 
 import torch
 
-from shoal.node.membership.create_mesh import Start
+from shoal.training.lm.build import outline
 from shoal.training.lm.corpus import Corpus
-from shoal.training.models.build import hidden_layers, layer_count
-from shoal.training.models.lora import Lora, base_files
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.lm.plan import plan_adapters, with_tokenizer
+from shoal.training.models.config import as_trained
+from shoal.training.models.inspection import layers_of
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
+from shoal.training.workload import ModelRequest
 
 RANK = 8
 SEQUENCE = 128
@@ -87,28 +90,28 @@ def pages() -> tuple[Text, Text]:
 TEXTS = {"facts": facts, "style": style, "pages": pages}
 
 
+def layer_count(model: Path) -> int:
+    """Return the number of a pretrained model's hidden layers."""
+    config = json.loads((model / "config.json").read_text(encoding="utf-8"))
+    return len([*layers_of(outline(as_trained(config)))])
+
+
 def tuning(
     model: Path, text: Text, place: Path, *, last: int | None, **settings: Any
 ) -> TrainingSession:
     """Set up LoRA training of the top `last` layers, or all if None, as a node does."""
     config = json.loads((model / "config.json").read_text(encoding="utf-8"))
-    count = layer_count(config)
-    lora = Lora(
-        rank=RANK,
-        alpha=2 * RANK,
-        target_modules=hidden_layers(config),
-        base=model.name,
-        base_files=base_files(model),
-        layers=None if last is None else [*range(count - last, count)],
-    )
-    start = Start.of(config, model, lora)
-    for name, content in start.tokenizer_files.items():
+    config, _, files = with_tokenizer(config, model)
+    layers = None if last is None else [*range(layer_count(model))][-last:]
+    table = {"rank": RANK, "alpha": 2 * RANK, "layers": layers}
+    request = ModelRequest(base=model, base_name=model.name, lora=table)
+    for name, content in files.items():
         (place / name).write_bytes(content)
     return TrainingSession(
         SessionConfig(
-            model=start.config,
+            model=config,
             data=written(text, place / "train.jsonl"),
-            lora=lora.to_json(),
+            lora=plan_adapters(request, outline(config), masked=False),
             base=str(model),
             tokenizer=str(place),
             device="cpu",
@@ -155,7 +158,7 @@ def compare(model: Path, name: str, last: int | None, steps: int, **options: Any
     with tempfile.TemporaryDirectory() as directory:
         place = Path(directory)
         session = tuning(model, train, place, last=last, **options)
-        read = session.read(written(test, place / "test.jsonl"))
+        read = session.workload.read(written(test, place / "test.jsonl"))
         assert isinstance(read, Corpus) and read.marks is not None
         held_out = replace(read, held_out=read.train, marks=(read.marks[0], read.marks[0]))
         found = list(run(session, held_out, seconds=seconds, steps=steps))

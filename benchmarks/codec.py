@@ -27,11 +27,12 @@ from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
 from shoal.compression.streams import codes_to_planes, compress
+from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model
 from shoal.training.models.config import default_config
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.task import Cursor
 
 DENSITIES = (16, 32, 64, 128, 256)
 LIMIT_BITS = 8.6
@@ -101,7 +102,7 @@ def code_bits(delta: SparseDelta) -> float:
 def train(rounds: int, steps: int) -> tuple[dict[int, Tally], torch.Tensor]:
     """Sizes per density, and the last error vector at k = 64."""
     torch.manual_seed(1)
-    model = FlatModel(build_model(default_config(), seed=1))
+    model = LanguageModel(build_model(default_config(), seed=1))
     corpus = load("builtin:0/4", ByteTokenizer())
     layout = Layout(tuple(math.prod(shape) for _, shape in model.names_and_shapes()))
     optimizer = torch.optim.AdamW(
@@ -113,7 +114,7 @@ def train(rounds: int, steps: int) -> tuple[dict[int, Tally], torch.Tensor]:
     for number in range(rounds):
         start = model.flat.clone()
         for step in range(steps):
-            windows = corpus.batch(seed=1, round=number, step=step, batch=8, sequence=128)
+            windows = corpus.batch(Cursor(1, number, step), batch=8, sequence=128)
             model.gradient.zero_()
             loss = model.loss(windows)
             loss.backward()  # type: ignore[no-untyped-call]

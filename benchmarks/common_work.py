@@ -29,11 +29,11 @@ import numpy as np
 import torch
 
 from shoal.training.data.builtin_text import named_documents
-from shoal.training.lm.corpus import load
-from shoal.training.lm.evaluation import held_out_loss
+from shoal.training.lm.build import build_model
+from shoal.training.lm.corpus import Corpus, load
+from shoal.training.lm.evaluation import validation_batches
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import SEPARATOR, ByteTokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.weights_file import read_weights, write_weights
 from shoal.training.optim.local_steps import LocalTrainer, Schedule
 
@@ -127,10 +127,10 @@ def first_seed(seed: int) -> int:
     return seed * SEED_STRIDE
 
 
-def first_model(directory: Path, seed: int) -> FlatModel:
+def first_model(directory: Path, seed: int) -> LanguageModel:
     """The work's model with the weights that all workers of a run begin with."""
     config = json.loads((directory / CONFIG_FILE).read_text())
-    return FlatModel(build_model(config, first_seed(seed)))
+    return LanguageModel(build_model(config, first_seed(seed)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,10 +192,8 @@ class Worker:
         )
         return LocalTrainer(
             self.model,
-            self.corpus,
+            self.corpus.sampler(self.batch, SEQUENCE),
             schedule,
-            batch=self.batch,
-            sequence=SEQUENCE,
             weight_decay=WEIGHT_DECAY,
             muon_scale=self._recipe.muon_scale,
             seed=self._seed,
@@ -220,7 +218,7 @@ class Worker:
             keep_weights(self._out / f"{self.steps}.f32", self.model, self.model.flat)
 
 
-def keep_weights(path: Path, model: FlatModel, weights: torch.Tensor) -> None:
+def keep_weights(path: Path, model: LanguageModel, weights: torch.Tensor) -> None:
     """Write `weights` [P] atomically."""
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_suffix(".partial")
@@ -235,17 +233,14 @@ def evaluate(directory: Path, files: Iterable[Path]) -> list[float]:
     model = first_model(directory, 0)
     text = (directory / HELD_OUT_FILE).read_bytes()
     held_out = np.frombuffer(text, dtype=np.uint8)
-    return [
-        held_out_loss(
-            model,
-            read_weights(path, model),
-            held_out,
-            batches=EVAL_BATCHES,
-            batch=BATCH,
-            sequence=SEQUENCE,
-        )
-        for path in files
-    ]
+    corpus = Corpus(HELD_OUT_FILE, held_out, held_out)
+    batches = [*validation_batches(corpus, batches=EVAL_BATCHES, batch=BATCH, sequence=SEQUENCE)]
+
+    def loss(path: Path) -> float:
+        with model.holding(read_weights(path, model)):
+            return model.score(batches)["loss"]
+
+    return [*map(loss, files)]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -23,7 +23,7 @@ from shoal.node.models.gguf_file import export
 from shoal.node.models.gguf_writer import PRECISIONS
 from shoal.node.models.llama_process import LlamaProcess
 from shoal.node.models.open_model import open_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.model import LanguageModel
 
 GREEDY_TOKENS = 200
 PROMPT_TOKENS = 20
@@ -31,7 +31,7 @@ PROMPT_TOKENS = 20
 PIECE_TOKENS = 256
 
 
-def greedy(model: FlatModel, prompt: list[int]) -> list[int]:
+def greedy(model: LanguageModel, prompt: list[int]) -> list[int]:
     """Return the greedy continuation according to Transformers."""
     module: Any = model.module
     tokens = torch.tensor([prompt])

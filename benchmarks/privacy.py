@@ -25,12 +25,11 @@ from benchmarks.sizes import running, shoal
 from shoal.node.common.free_ports import free_ports
 from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+from shoal.training.lm.build import build_model, load_model
 from shoal.training.lm.corpus import load
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model, load_model
-from shoal.training.models.config import default_config
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.config import IGNORE_INDEX, default_config
 from shoal.training.optim.local_steps import LocalTrainer, Schedule
 
 NODES, NOTES, LOT, STEPS, ROUND = 4, 4000, 64, 24, 4
@@ -60,15 +59,12 @@ def make_base(place: Path) -> None:
     """Train a small model on public text, once, and save it as transformers does."""
     if (place / "model.safetensors").exists():
         return
-    model = FlatModel(build_model(default_config(), 0))
+    model = LanguageModel(build_model(default_config(), 0))
     schedule = Schedule(learning_rate=2e-3, warmup_tokens=20_000, schedule_tokens=10**6)
-    source = load("builtin:0/1", ByteTokenizer())
-    trainer = LocalTrainer(
-        model, source, schedule, batch=BASE_BATCH, sequence=128, weight_decay=0.1, seed=0,
-        muon_scale=4.0,
-    )  # fmt: skip
+    sampler = load("builtin:0/1", ByteTokenizer()).sampler(BASE_BATCH, 128)
+    trainer = LocalTrainer(model, sampler, schedule, weight_decay=0.1, seed=0, muon_scale=4.0)
     for step in range(BASE_STEPS):
-        trainer.step(round=0, step=step, tokens=step * trainer.step_tokens)
+        trainer.step(round=0, step=step, tokens=step * sampler.step_tokens)
     module: Any = model.module
     module.save_pretrained(place)
     for name, content in ByteTokenizer().files().items():
@@ -146,7 +142,7 @@ def _is_done(log: Path) -> bool:
     return "training.finished" in text
 
 
-def loss(model: FlatModel, notes: Sequence[str]) -> float:
+def loss(model: LanguageModel, notes: Sequence[str]) -> float:
     """Nats per byte of some notes."""
     total, count = 0.0, 0
     with torch.no_grad():
@@ -192,7 +188,7 @@ def gain(base: Path, epsilon: str, seed: int) -> dict[str, Any]:
         began = time.monotonic()
         settings = preset(epsilon, lot=LOT, steps=STEPS, seed=seed)
         _, final_loss = learn(Path(scratch), base, settings, seed)
-        before = FlatModel(load_model(default_config(), base))
+        before = LanguageModel(load_model(default_config(), base))
         return {
             "benchmark": "privacy",
             "epsilon": epsilon,

@@ -27,8 +27,8 @@ from shoal.node.storage.checkpoints import model_file
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.data.examples import Example
 from shoal.training.models.weights_file import read_weights
-from shoal.training.tasks.model import KindModel
-from shoal.training.worker.session import SessionConfig, fresh_model
+from shoal.training.settings import SessionConfig
+from shoal.training.workloads import workload_of
 
 MODEL = Path("hub:distilbert/distilbert-base-uncased")
 # Keyed by WordNet's lexicographer file numbers.
@@ -54,15 +54,13 @@ def definitions(wordnet: Path) -> list[Example]:
 def accuracies(node: Path, new: Sequence[Example]) -> dict[str, float]:
     """Return the accuracy of a mesh's initial and final weights."""
     genesis, anchor, _ = load_genesis(node / "genesis")
-    model = fresh_model(
-        SessionConfig.from_json(worker_configuration(load_settings(node), genesis)), 0
-    )
-    assert isinstance(model, KindModel)
-    batches = [model.task.collate(new[at : at + BATCH]) for at in range(0, len(new), BATCH)]
+    config = SessionConfig.from_json(worker_configuration(load_settings(node), genesis))
+    model = workload_of(config).build(0)
+    batches = [new[at : at + BATCH] for at in range(0, len(new), BATCH)]
 
     def accuracy(weights: torch.Tensor) -> float:
         with model.holding(weights), torch.no_grad():
-            return model.task.evaluate(model.module, batches)["accuracy"]
+            return model.score(batches)["accuracy"]
 
     last = read_weights(model_file(newest_checkpoint(node)), model)
     return {"before": accuracy(anchor.to_weights()), "accuracy": accuracy(last)}

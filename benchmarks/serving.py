@@ -24,12 +24,13 @@ from typing import Any
 import httpx
 import openai
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.commands.demo.processes import start_node, stop_nodes
 from shoal.node.common.free_ports import free_ports
-from shoal.node.membership.create_mesh import create_mesh
+from shoal.node.creation.create import create_mesh
+from shoal.node.creation.request import MeshRequest
 from shoal.node.models.gguf_file import export
 from shoal.node.models.llama_process import LlamaProcess
+from shoal.node.settings.presets import Preset
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
 from shoal.training.lm.tokenizer import load_tokenizer
 
@@ -170,19 +171,12 @@ def main() -> None:
         return
     nodes: int = options.nodes
     with tempfile.TemporaryDirectory() as place:
-        names = [f"node{index}" for index in range(nodes)]
-        create_mesh(
-            Path(place),
-            nodes=nodes,
-            host="127.0.0.1",
-            ports=free_ports(nodes),
-            data="builtin",
-            model_config=None,
-            parameters=MeshParameters(local_steps=4, rounds_per_checkpoint=4),
-            seed=0,
-            names=names,
+        preset = Preset({"local_steps": 4, "rounds_per_checkpoint": 4})
+        request = MeshRequest(
+            Path(place), nodes, "127.0.0.1", ports=free_ports(nodes), preset=preset
         )
-        directories = [Path(place) / name for name in names]
+        create_mesh(request)
+        directories = request.directories
         try:
             for directory in directories:
                 start_node(directory, address="", max_rounds=0)

@@ -41,12 +41,12 @@ from shoal.gossip.rule.rule import Outcome, Roster
 from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.free_ports import free_ports
+from shoal.node.creation.measure import first_anchor
 from shoal.node.identity.identity import Identity, verify
-from shoal.node.membership.create_mesh import first_anchor
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.lora import USUAL_ADAPTERS
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
+from shoal.training.lora import USUAL_ADAPTERS
 
 BATCH, SEQUENCE = 1, 64
 STEPS_A_ROUND, ROUNDS_A_CHECKPOINT = 2, 2
@@ -197,7 +197,7 @@ def signed(key: Identity, number: int, frame: bytes) -> Delta:
 
 def own_round(size: str, place: Path) -> dict[str, Any]:
     """Do what follows a round of training: residual, delta, live anchor, next starting point."""
-    anchor = first_anchor(FlatModel(build_model(config(size), 0)))
+    anchor = first_anchor(LanguageModel(build_model(config(size), 0)))
     schema, key = anchor.schema, Identity.create(place / "own.key")
     kept = MeshParameters().kept_per_chunk(2)
     terms = first_terms([(key.node_id, 1000, 1000)], schema, kept_per_chunk=kept, alpha=1.0)
@@ -220,7 +220,7 @@ def own_round(size: str, place: Path) -> dict[str, Any]:
 
 def cut(size: str, place: Path) -> dict[str, Any]:
     """Time a validator's work for a cut: the aggregation parameters, then the anchor."""
-    anchor = first_anchor(FlatModel(build_model(config(size), 0)))
+    anchor = first_anchor(LanguageModel(build_model(config(size), 0)))
     schema = anchor.schema
     keys = [Identity.create(place / f"{number}.key") for number in range(MEMBERS)]
     members = sorted((key.node_id, 1000, 1000) for key in keys)
@@ -248,7 +248,7 @@ def cut(size: str, place: Path) -> dict[str, Any]:
 PLAIN = """
 import json, sys, time, torch
 torch.set_num_threads(1)
-from shoal.training.models.build import build_model
+from shoal.training.lm.build import build_model
 model = build_model(json.loads(sys.argv[1]), 0)
 optimiser = torch.optim.AdamW(model.parameters(), fused=True)
 tokens = torch.randint(0, 256, ({batch}, {sequence} + 1))

@@ -31,19 +31,19 @@ import numpy as np
 import torch
 from torch.nn.utils.rnn import pad_sequence
 
-from benchmarks.adapters import RANK, facts, tuning
+from benchmarks.adapters import RANK, facts, layer_count, tuning
 from benchmarks.common_work import BATCH, MODELS, SEQUENCE
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import Corpus, load
-from shoal.training.lm.encoding import FIRST, LEARNED
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.encoding import FIRST, TARGET
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.packing import Packed
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model, layer_count
-from shoal.training.models.config import default_config
-from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.lora import last_layers
+from shoal.training.lora import last_layers
+from shoal.training.models.config import IGNORE_INDEX, default_config
 from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.task import Cursor
 
 DEMO = "demo"
 LIMIT = 1.5
@@ -52,7 +52,7 @@ ADAPTERS_GOAL = 3.5
 # The share of the layers, counted from the top, that get adapters.
 TOP_SHARE = 0.27
 # Few conversations, so that a few steps warm the activation cache. The batch size is that for a
-# small dataset (session.py).
+# small dataset (lm/workload.py).
 CONVERSATIONS, SEEING_STEPS, SHORT_BATCH = 12, 8, 2
 
 
@@ -63,11 +63,9 @@ def compare(config: dict[str, Any], *, batch: int, steps: int) -> dict[str, floa
     schedule = Schedule(learning_rate=mesh.learning_rate, warmup_tokens=0, schedule_tokens=1 << 50)
     trainers = {
         name: LocalTrainer(
-            FlatModel(build_model(config, seed=0)),
-            corpus,
+            LanguageModel(build_model(config, seed=0)),
+            corpus.sampler(batch, SEQUENCE),
             schedule,
-            batch=batch,
-            sequence=SEQUENCE,
             weight_decay=0.1,
             muon_scale=muon_scale,
             seed=0,
@@ -100,7 +98,7 @@ def usual_loop(model: Path, corpus: Corpus) -> Iterator[int]:
     assert corpus.marks is not None, "conversations have marks"
     begins = np.flatnonzero(corpus.marks[0] & FIRST)[1:]
     tokens = [torch.from_numpy(each.astype(np.int64)) for each in np.split(corpus.train, begins)]
-    learned = [torch.from_numpy(each == LEARNED) for each in np.split(corpus.marks[0], begins)]
+    learned = [torch.from_numpy(each == TARGET) for each in np.split(corpus.marks[0], begins)]
     draws = np.random.default_rng(0)
     while True:
         chosen = draws.choice(len(tokens), BATCH, replace=False)
@@ -116,23 +114,21 @@ def usual_loop(model: Path, corpus: Corpus) -> Iterator[int]:
 
 def compare_adapters(model: Path, *, steps: int) -> dict[str, Any]:
     """Time steps of adapters and of the usual loop in turns."""
-    count = layer_count(json.loads((model / "config.json").read_text(encoding="utf-8")))
+    count = layer_count(model)
     last = len(last_layers(count, TOP_SHARE))
     with tempfile.TemporaryDirectory() as directory:
         place = Path(directory)
         text = facts()[0][:CONVERSATIONS]
         session = tuning(model, text, place, last=last, learning_rate=1e-3, batch=SHORT_BATCH)
-        corpus = session.read(str(place / "train.jsonl"))
+        corpus = session.workload.read(str(place / "train.jsonl"))
     assert isinstance(corpus, Corpus)
-    schedule = {"learning_rate": 1e-3, "warmup_tokens": 0, "schedule_tokens": 1 << 50}
 
     def shoal() -> Iterator[int]:
         for step in itertools.count():
-            where = {"seed": 0, "round": 0, "step": step}
-            found = corpus.batch(**where, batch=SHORT_BATCH, sequence=SEQUENCE)
+            found = corpus.batch(Cursor(0, 0, step), batch=SHORT_BATCH, sequence=SEQUENCE)
             assert isinstance(found, Packed)
-            session.step(round=0, step=step, tokens=0, schedule=schedule)
-            yield found.learned
+            session.trainer.step(round=0, step=step, tokens=0)
+            yield found.targets
 
     loops = {"shoal": shoal(), "peft": usual_loop(model, corpus)}
     for _ in range(SEEING_STEPS):

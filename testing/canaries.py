@@ -15,10 +15,10 @@ import numpy.typing as npt
 import torch
 from torch.nn import functional
 
+from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import TOKENIZER_FILE, load_tokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
 
 # The number of a canary's tokens in one training sequence.
 SEQUENCE = 2
@@ -111,13 +111,13 @@ def _write(path: Path, words: Iterable[int]) -> None:
 
 
 def learned(
-    model: FlatModel, words: Words, before: torch.Tensor, after: torch.Tensor
+    model: LanguageModel, words: Words, before: torch.Tensor, after: torch.Tensor
 ) -> npt.NDArray[np.float32]:
     """Return how much each canary's loss has fallen with the weights `after`, in nats."""
     return _losses(model, words, before) - _losses(model, words, after)
 
 
-def _losses(model: FlatModel, words: Words, weights: torch.Tensor) -> npt.NDArray[np.float32]:
+def _losses(model: LanguageModel, words: Words, weights: torch.Tensor) -> npt.NDArray[np.float32]:
     tokens = torch.from_numpy(words)
     with torch.no_grad(), model.holding(weights.clone()):
         logits = model.module(input_ids=tokens[:, None]).logits[:, 0]

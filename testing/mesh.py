@@ -7,6 +7,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +17,17 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.density import budget_for
 from shoal.node.common import free_ports as free_ports_module
 from shoal.node.common.free_ports import free_ports
+from shoal.node.creation.create import create_mesh
+from shoal.node.creation.plan import SECURE_PARAMETERS
+from shoal.node.creation.request import MeshRequest
 from shoal.node.daemon.daemon import open_node
 from shoal.node.daemon.node import Node
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import Evaluated, RoundResult
-from shoal.node.membership.create_mesh import create_mesh
 from shoal.node.network.server import Server
 from shoal.node.settings.node_settings import Settings, load_settings
+from shoal.node.settings.presets import Preset
 from shoal.node.storage.database import Database
-from shoal.training.models.lora import Lora
 from shoal.training.models.weights_file import read_checkpoint
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score
@@ -73,41 +76,35 @@ def found_mesh(
     nodes: int = 4,
     model: Mapping[str, Any] = TINY_MODEL,
     base: Path | None = None,
-    lora: Lora | None = None,
+    lora: Mapping[str, Any] | None = None,
     privacy: Privacy | None = None,
     options: str = "",
     **mesh: Any,
 ) -> list[Path]:
     """Make the directories of a small mesh; returns them. options: for its data source, such as
-    ?learn=all.
+    ?learn=all. base: the directory of a pretrained model, which replaces `model`. lora: a [lora]
+    table.
     """
     text = directory / "text"
     text.mkdir(parents=True)
     for number in range(40):
         (text / f"{number}.txt").write_text(f"Story {number}. " + TEXT * 20)
-    names = [f"node{index}" for index in range(nodes)]
-    create_mesh(
+    defaults = {"local_steps": 2, "rounds_per_checkpoint": 2, "budget": budget_for(256, nodes)}
+    # With every parameter set, none is replaced by a default for fine-tuning or for DP-SGD.
+    parameters = asdict(MeshParameters(**defaults | mesh))
+    if privacy is not None and privacy.masked_sums:
+        parameters |= SECURE_PARAMETERS | mesh
+    request = MeshRequest(
         directory,
-        nodes=nodes,
-        host="127.0.0.1",
+        nodes,
+        "127.0.0.1",
         ports=free_ports(nodes),
         data=f"{text}{options}",
-        model_config=model,
-        parameters=MeshParameters(
-            **{
-                "local_steps": 2,
-                "rounds_per_checkpoint": 2,
-                "budget": budget_for(256, nodes),
-                **mesh,
-            }
-        ),
-        seed=0,
-        names=names,
-        base=base,
-        lora=lora,
-        privacy=privacy,
+        model=base or model,
+        preset=Preset(parameters, lora=lora or {}, privacy=privacy.to_json() if privacy else {}),
     )
-    return [directory / name for name in names]
+    create_mesh(request)
+    return request.directories
 
 
 class MadeUpTraining:

@@ -66,7 +66,7 @@ READERS = {
         "settings/toml_file",
         "network/link_messages",
     ),
-    "training": ("weights_file",),
+    "training": ("models/weights_file",),
 }
 
 

@@ -2,6 +2,7 @@
 links in the package, no unfinished work."""
 
 import ast
+import graphlib
 import itertools
 import os
 import re
@@ -32,11 +33,12 @@ NODE_FLOORS = (
     {"network"},
     {"storage", "telemetry"},
     {"replication", "models"},
+    {"creation"},
     {"membership", "member"},
     {"daemon"},
     {"commands"},
 )
-# The same for the pure cores; a module outside any subpackage is named by its file.
+# The same for the other packages; a module outside any subpackage is named by its file.
 CORE_FLOORS = {
     "consensus": ({"errors", "quorum"}, {"ledger"}, {"pbft"}, {"replica", "attest"}, {"recall"}),
     "gossip": (
@@ -48,6 +50,19 @@ CORE_FLOORS = {
         {"masking", "relay"},
         {"rule"},
         {"liveness"},
+    ),
+    "training": (
+        {"errors", "task"},
+        {"data", "device", "lora", "process", "scores", "task_name"},
+        {"models"},
+        {"optim", "client"},
+        {"privacy"},
+        {"settings"},
+        {"workload"},
+        {"lm", "tasks", "user"},
+        {"workloads", "compress"},
+        {"session"},
+        {"worker", "solo"},
     ),
 }
 # Files that may see protobuf's generated classes: the translation layer and the two ends.
@@ -164,7 +179,7 @@ def floor_of(floors: Sequence[Collection[str]], module: str) -> int:
     return next(height for height, packages in enumerate(floors) if package in packages)
 
 
-@for_each(sources("node", "consensus", "gossip"))
+@for_each(sources("node", "consensus", "gossip", "training"))
 def test_subpackages_import_only_what_lies_below(path: Path) -> None:
     module = "shoal." + relative(path).removesuffix(".py").replace("/", ".")
     folder, package = module.split(".")[1:3]
@@ -174,6 +189,48 @@ def test_subpackages_import_only_what_lies_below(path: Path) -> None:
     for target in imported_modules(ast.parse(path.read_text())):
         if target.startswith(f"shoal.{folder}.") and target.split(".")[2] != package:
             assert floor_of(floors, target) < floor_of(floors, module), f"may not import {target}"
+
+
+def import_cycle(texts: dict[str, str]) -> list[str]:
+    """A cycle among these modules, counting local imports and those for type checking."""
+    graph = {name: {*imported_modules(ast.parse(text))} for name, text in texts.items()}
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        return error.args[1]
+    return []
+
+
+def test_no_files_import_each_other() -> None:
+    names = ("shoal." + relative(path)[:-3].replace("/", ".") for path in ALL_SOURCES)
+    assert not import_cycle(dict(zip(names, map(Path.read_text, ALL_SOURCES), strict=True)))
+
+
+def test_the_check_for_cycles_sees_local_imports() -> None:
+    texts = {"p.a": "from p import b", "p.b": "import p.c", "p.c": "def f():\n from p.a import x"}
+    assert {*import_cycle(texts)} == {*texts}
+
+
+@for_each(ALL_SOURCES)
+def test_only_one_file_chooses_the_workload(path: Path) -> None:
+    if relative(path) in ("training/workloads.py", "training/models/config.py"):
+        return
+    types = r"Workload|Corpus|Dataset|Splits|LanguageModel|BuiltinModel|TaskModel"
+    marks = r"\b(BUILTIN_TASK|BY_PROGRAMS|TASK_KEY) (not )?in\b|get\((BUILTIN_TASK|BY_PROGRAMS)"
+    test = re.search(rf"isinstance\([^()]*({types})\b|{marks}|\.implementation\b", path.read_text())
+    assert not test or path.name == "task_name.py", f"tests the workload: {test and test[0]}"
+
+
+@for_each([*sources("node/creation"), *ROOT.glob("training/*/plan.py")])
+def test_functions_of_mesh_creation_are_short(path: Path) -> None:
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.FunctionDef):
+            assert node.end_lineno - node.lineno < 60, f"{node.name} is longer than 60 lines"
+
+
+@for_each(sources("training"))
+def test_every_file_of_training_is_in_its_readme(path: Path) -> None:
+    assert f"`{path.name}`" in (ROOT / "training" / "README.md").read_text(), "is not listed"
 
 
 def test_every_subpackage_of_the_node_is_in_its_readme() -> None:

@@ -1,7 +1,8 @@
-"""The device for training: the CPU, or an NVIDIA GPU."""
+"""The device for training, the CPU or an NVIDIA GPU, and transfers to it."""
 
 import os
 import re
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -59,6 +60,21 @@ def device_of_rank(device: str, rank: int) -> str:
     if device == "cpu":
         return device
     return f"cuda:{int(device.partition(':')[2] or 0) + rank}"
+
+
+def to_device(batch: Any, device: torch.device) -> Any:
+    """Move the tensors in any containers to `device`, without waiting for them to arrive."""
+    if isinstance(batch, torch.Tensor):
+        if device.type == "cuda" and batch.device.type == "cpu" and not batch.is_sparse:
+            # Only pinned memory can be copied asynchronously.
+            batch = batch.contiguous().pin_memory()
+        return batch.to(device, non_blocking=True)
+    if isinstance(batch, Mapping):
+        return {key: to_device(value, device) for key, value in batch.items()}
+    if isinstance(batch, tuple | list):
+        values = [to_device(value, device) for value in batch]
+        return type(batch)(*values) if hasattr(batch, "_fields") else type(batch)(values)
+    return batch
 
 
 def _has_usable_gpu() -> bool:

@@ -1,11 +1,22 @@
 """Evaluation results that can be combined across members. Pure, and without torch."""
 
+import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import islice
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
+
+from shoal.training.errors import TrainingError
+
+T = TypeVar("T")
+
+# A masked model gets the same masks in every evaluation.
+MASK_SEED = 0
+# A full evaluation of more examples than this uses an evenly spaced sample of this size.
+FULL_EXAMPLES_MAX = 10_000
 
 
 class LabelCounts(NamedTuple):
@@ -114,6 +125,22 @@ def combine(scores: Sequence[Score]) -> Score:
     }
     generated = sum(predictions) if any(each.generated for each in scores) else 0
     return Score(means, sum(sizes) if is_counted else 0, labels, generated)
+
+
+def finite(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Return the finite metrics; raises TrainingError if the loss is not among them."""
+    if not math.isfinite(metrics.get("loss", math.nan)):
+        raise TrainingError(
+            "the validation loss is NaN or infinite; training has diverged, so try a lower "
+            "learning rate"
+        )
+    return {str(name): float(value) for name, value in metrics.items() if math.isfinite(value)}
+
+
+def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
+    """Yield lists of `size` items; the last may be shorter."""
+    remaining = iter(items)
+    return iter(lambda: [*islice(remaining, size)], [])
 
 
 def _summed(counts: Sequence[LabelCounts]) -> LabelCounts:

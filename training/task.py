@@ -28,6 +28,11 @@ class Cursor:
     round: int
     step: int
 
+    def sample(self, count: int, size: int) -> list[int]:
+        """Return `size` indices below `count`, sampled uniformly with replacement."""
+        random = np.random.default_rng((self.seed, self.round, self.step))
+        return [int(index) for index in random.integers(0, count, size)]
+
 
 class Task(ABC):
     """Base class for a custom task: a module, a loss and a way to read data.
@@ -86,8 +91,7 @@ class Task(ABC):
         The result must depend only on the arguments. The default samples uniformly with
         replacement.
         """
-        random = np.random.default_rng((cursor.seed, cursor.round, cursor.step))
-        return [int(number) for number in random.integers(0, count, size)]
+        return cursor.sample(count, size)
 
     def collate(self, examples: Sequence[Any]) -> Any:
         """Combine examples into a batch: tensors, or tuples, lists and dictionaries of them."""

@@ -10,13 +10,12 @@ statements of another part of the node (deltas with one sequence number, two pro
 key). The last kind needs a reader from outside, since this folder knows nothing of deltas or links.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
 
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.fields import ID_BYTES, Reader, blob, u8
-from shoal.consensus.ledger.validators import Validators, Verifier
+from shoal.consensus.ledger.validators import ReadStatement, Statement, Validators, Verifier
 from shoal.consensus.ledger.votes import Vote, VoteKind, read_vote
 
 # A VIEW-CHANGE of 31 validators with sixteen prepared certificates is about 35 KiB.
@@ -44,19 +43,6 @@ class Evict:
 
     def fields(self) -> bytes:
         return self.member + u8(self.proof) + blob(self.first) + blob(self.second)
-
-
-@dataclass(frozen=True, slots=True)
-class Statement:
-    """A statement whose signature is valid: `author` may sign only one `content` per `place`."""
-
-    author: bytes
-    place: bytes
-    content: bytes
-
-
-# Reads a statement of another part of the node; None if it is malformed or its signature invalid.
-ReadStatement = Callable[[bytes], Statement | None]
 
 
 def read_evict(reader: Reader) -> Evict:

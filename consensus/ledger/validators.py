@@ -8,13 +8,9 @@ name (sawtooth-pbft #86 used the wrong one).
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from shoal.consensus.ledger.fields import ID_BYTES
 from shoal.consensus.quorum import VALIDATORS_MAX, faults, quorum, weak
-
-if TYPE_CHECKING:
-    from shoal.consensus.ledger.evidence import ReadStatement
 
 Sign = Callable[[bytes], bytes]
 Verify = Callable[[bytes, bytes, bytes], bool]
@@ -89,6 +85,19 @@ class Validators:
         return self.keys.index(key) if key in self.keys else None
 
 
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """A statement whose signature is valid: `author` may sign only one `content` per `place`."""
+
+    author: bytes
+    place: bytes
+    content: bytes
+
+
+# Reads a statement of another part of the node; None if it is malformed or its signature invalid.
+ReadStatement = Callable[[bytes], Statement | None]
+
+
 class Verifier:
     """Checks validators' signatures by index, and caches up to CACHED_SIGNATURES valid ones."""
 
@@ -98,7 +107,7 @@ class Verifier:
         verify: Verify,
         *,
         recent: tuple[Validators, ...] = (),
-        read_statement: "ReadStatement | None" = None,
+        read_statement: ReadStatement | None = None,
     ) -> None:
         """`recent`: the sets that evidence may refer to, including the current one."""
         self.validators = validators

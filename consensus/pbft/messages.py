@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.ledger.certificate import Certificate, read_certificate
 from shoal.consensus.ledger.epochs import LINK_BYTES_MAX, EpochLink, parse_link
-from shoal.consensus.ledger.evidence import Statement, set_of
+from shoal.consensus.ledger.evidence import set_of
 from shoal.consensus.ledger.fields import (
     DIGEST_BYTES,
     SIGNATURE_BYTES,
@@ -27,7 +27,7 @@ from shoal.consensus.ledger.fields import (
 )
 from shoal.consensus.ledger.ledger import LEDGER_BYTES_MAX
 from shoal.consensus.ledger.records import OPERATION_BYTES_MAX, CheckpointRecord, read_record
-from shoal.consensus.ledger.validators import Verifier
+from shoal.consensus.ledger.validators import Statement, Verifier
 from shoal.consensus.ledger.votes import Vote, VoteKind, read_vote, vote_bytes
 from shoal.consensus.quorum import VALIDATORS_MAX
 

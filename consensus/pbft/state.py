@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 
 from shoal.consensus.ledger.certificate import Certificate
 from shoal.consensus.ledger.epochs import EpochChain
-from shoal.consensus.ledger.evidence import Evict, Proof, ReadStatement, evidence_of_votes
+from shoal.consensus.ledger.evidence import Evict, Proof, evidence_of_votes
 from shoal.consensus.ledger.ledger import Ledger, Result
 from shoal.consensus.ledger.records import NULL_DIGEST
-from shoal.consensus.ledger.validators import Sign, Validators, Verifier
+from shoal.consensus.ledger.validators import ReadStatement, Sign, Validators, Verifier
 from shoal.consensus.ledger.votes import Vote
 from shoal.consensus.pbft.effects import Broadcast, Evidence, Send
 from shoal.consensus.pbft.messages import Message, NewView, PrePrepare, ViewChange, encode

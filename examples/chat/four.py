@@ -30,9 +30,9 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.data.documents import FileDocuments
-from shoal.training.lm.encoding import LEARNED, DocumentEncoder, Marks
+from shoal.training.lm.encoding import TARGET, DocumentEncoder, Marks
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokens
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.weights_file import read_weights
 
 KINDS = ("sums", "dates", "shop", "words")
@@ -218,11 +218,11 @@ def answer(place: Path, checkpoint: Path, model: Path, alone: list[Path]) -> dic
     return shares
 
 
-def _is_right(model: FlatModel, tokens: Tokens, marks: Marks) -> bool:
+def _is_right(model: LanguageModel, tokens: Tokens, marks: Marks) -> bool:
     """Whether greedy decoding produces the whole answer."""
     shown = torch.from_numpy(tokens.astype("int64"))
     said = model.module(input_ids=shown[None, :-1], use_cache=False).logits[0].argmax(-1)
-    learned = torch.from_numpy(marks[1:] & LEARNED).bool()
+    learned = torch.from_numpy(marks[1:] & TARGET).bool()
     return bool((said == shown[1:])[learned].all())
 
 

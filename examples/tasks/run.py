@@ -32,7 +32,8 @@ from shoal.node.telemetry.run_store import read_run, runs_of
 from shoal.training.data.media import sound
 from shoal.training.models.weights_file import read_weights
 from shoal.training.optim.local_steps import LocalTrainer, Schedule
-from shoal.training.worker.session import SessionConfig, TrainingSession
+from shoal.training.session import TrainingSession
+from shoal.training.settings import SessionConfig
 
 # The model and the metric of each example.
 EXAMPLES = {
@@ -84,7 +85,7 @@ def compared(nodes: Sequence[Path], metric: str, *, with_alone: bool) -> dict[st
     genesis, anchor, _ = load_genesis(nodes[0] / "genesis")
     config = SessionConfig.from_json(worker_configuration(load_settings(nodes[0]), genesis))
     session = TrainingSession(config)
-    sources: list[Any] = [session.read(load_settings(node).train.data) for node in nodes]
+    sources: list[Any] = [session.workload.read(load_settings(node).train.data) for node in nodes]
 
     def measured(weights: Any) -> list[float]:
         return [round(session.evaluate(weights, each)[metric], 2) for each in sources]
@@ -100,10 +101,8 @@ def compared(nodes: Sequence[Path], metric: str, *, with_alone: bool) -> dict[st
         session.model.flat.copy_(anchor.to_weights())
         trainer = LocalTrainer(
             session.model,
-            source,
+            session.workload.prepare(session.model, source).sampler,
             Schedule(**rates),
-            batch=config.batch,
-            sequence=1,
             weight_decay=config.weight_decay,
             seed=0,
         )
@@ -111,7 +110,11 @@ def compared(nodes: Sequence[Path], metric: str, *, with_alone: bool) -> dict[st
             trainer.step(round=1, step=step, tokens=step)
         found[f"{node.name}_alone"] = measured(session.model.flat.clone())
     sample = sources[1].held_out[0].inputs
-    return {**found, "asked": str(sample), "answer": opened(nodes[0], genesis.kind, sample)}
+    return {
+        **found,
+        "asked": str(sample),
+        "answer": opened(nodes[0], genesis.workload.task, sample),
+    }
 
 
 def opened(node: Path, task: Any, sample: Any) -> str:

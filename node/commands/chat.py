@@ -48,7 +48,7 @@ def chat(
 
     Example: shoal chat runs/mesh/node0
     """
-    from shoal.node.membership.training_threads import usable_cores
+    from shoal.node.creation.machine import usable_cores
     from shoal.training.process import limit_threads
 
     threads = threads or usable_cores()

@@ -45,16 +45,16 @@ def data(
     Example: shoal data chats.jsonl --model models/smollm2
     """
     with progress_bar("loading"):
-        from shoal.node.membership.data_preview import preview
+        from shoal.node.creation.data_preview import preview
 
         found = preview(source, model, sequence=sequence, examples=examples, task=task)
     if as_json:
-        print(json.dumps(found.as_plain(), indent=2, ensure_ascii=False), flush=True)
+        print(json.dumps(found.facts, indent=2, ensure_ascii=False), flush=True)
         return
     from shoal.node.common.terminal import make_console
 
     console = make_console()
-    for line in found.lines():
+    for line in found.lines:
         console.print(line, markup=False, soft_wrap=True)
     for number, example in enumerate(found.examples, start=1):
         console.rule(f"example {number}", align="left", style="dim")

@@ -163,7 +163,7 @@ def join(
     # continues to load while the genesis is fetched.
     with training_child(train) if start else nullcontext() as child:
         with progress_bar("loading"):
-            from shoal.node.membership.create_node import join_and_configure
+            from shoal.node.membership.configure import join_and_configure
             from shoal.node.membership.join import MissingOptionsError
 
         loaded = None

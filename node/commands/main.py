@@ -181,6 +181,9 @@ def init(
     ] = None,
     preset: PresetFile = None,
     settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Print the plan without creating the mesh.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Create a mesh, with one directory for each node.
@@ -195,16 +198,20 @@ def init(
         flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
     avoid_spinning()
     with progress_bar("loading"), ExitStack() as undo_on_error:
-        from shoal.node.membership.create_node import make_mesh
-        from shoal.node.membership.partition_data import Share, partitioned
-        from shoal.node.membership.plan_kind import Wishes
+        from shoal.node.creation.create import create_mesh
+        from shoal.node.creation.partition_data import Share, partitioned
+        from shoal.node.creation.request import MeshRequest
+        from shoal.node.creation.summary import summary_facts, summary_lines
+        from shoal.node.settings.presets import load_preset
 
         shares: list[Share] = []
         if partition is not None:
             data, shares = undo_on_error.enter_context(
-                partitioned(data, directory, nodes=nodes, scheme=partition, seed=seed)
+                partitioned(
+                    data, directory, nodes=nodes, scheme=partition, seed=seed, keep=not dry_run
+                )
             )
-        made = make_mesh(
+        request = MeshRequest(
             directory,
             nodes=nodes,
             host=host,
@@ -212,17 +219,23 @@ def init(
             data=data,
             model=model,
             seed=seed,
-            preset=preset,
+            preset=load_preset(preset),
+            origin=str(preset or "--set"),
             flags=flags,
             budget=budget,
             task=task,
-            adapters=lora,
-            wishes=Wishes((*filter(None, map(str.strip, labels.split(","))),), layers, language),
+            lora=lora,
+            labels=[*filter(None, map(str.strip, labels.split(",")))],
+            layers=layers,
+            language=language,
         )
-    facts, lines = made.as_plain(), made.lines()
+        created = create_mesh(request, dry_run=dry_run)
+    facts, lines = summary_facts(created), summary_lines(created)
     if shares:
         facts["partition"] = [share.as_plain() for share in shares]
-        at = next((n for n, line in enumerate(lines) if line.startswith("start:")), len(lines))
+        at = next(
+            (n for n, line in enumerate(lines) if line.startswith(("start:", "mesh:"))), len(lines)
+        )
         lines[at:at] = [f"split:  {share.line()}" for share in shares]
     answer(facts, lines, as_json=as_json)
 

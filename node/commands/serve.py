@@ -114,7 +114,7 @@ def serve(
     limit_threads(threads)
     # These load torch, which reads the limit on threads.
     from shoal.node.common.log import configure_logging
-    from shoal.node.models import serve_kind
+    from shoal.node.models import serve_task
     from shoal.node.models.beside import open_beside, places
     from shoal.node.models.checkpoint_watcher import CheckpointWatcher, Watcher
     from shoal.node.models.llama_engine import CACHE_BYTES, EngineSettings
@@ -123,20 +123,20 @@ def serve(
     from shoal.node.models.open_text import TextOpener
     from shoal.node.models.serve import Serving, run
     from shoal.training.device import pick_device
-    from shoal.training.models.config import KIND
+    from shoal.training.workloads import describe
 
     configure_logging(level="info", output_format="auto", node="serve")
     place = pick_device(device or "cpu")
-    if KIND in read_configuration(newest_checkpoint(directory)):
+    if describe(read_configuration(newest_checkpoint(directory))).predicts:
         if grpc or also or quantize or average > 1 or engine is Engine.LLAMA:
             raise UserError(
                 "this checkpoint is not a language model, so --grpc, --also, --quantize, "
                 "--average and --engine llama.cpp do not apply"
             )
-        opens = partial(serve_kind.open_predictor, own_base(directory, base), place)
+        opens = partial(serve_task.open_predictor, own_base(directory, base), place)
         watcher = Watcher(directory, trust=mesh_id, opener=opens, newest=newest)
         asyncio.run(
-            serve_kind.run(watcher, watcher.first(), listen, key=key, requests_max=requests)
+            serve_task.run(watcher, watcher.first(), listen, key=key, requests_max=requests)
         )
         raise typer.Exit(OK)
     beside = places(also or [])

@@ -34,6 +34,7 @@ from shoal.node.common.errors import NO_SPACE, OK, UserError
 from shoal.node.common.log import configure_logging
 from shoal.node.common.refusal import forget
 from shoal.node.common.threads import aside
+from shoal.node.creation.machine import workload_values
 from shoal.node.daemon import until_done as run_end
 from shoal.node.daemon.node import Node, Stored
 from shoal.node.daemon.recorder import recording
@@ -47,7 +48,6 @@ from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.server import Server
 from shoal.node.replication.damage import find_newest
-from shoal.node.settings.data_sources import token_cache
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import Settings, TrainSettings, keep_settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
@@ -60,7 +60,7 @@ from shoal.node.telemetry.run_events import Tracker
 from shoal.node.telemetry.trackers import open_trackers
 from shoal.training.models.config import is_by_epochs
 from shoal.training.process import return_large_blocks
-from shoal.training.user.task_name import TaskName
+from shoal.training.settings import TrainingOptions
 
 log = structlog.get_logger()
 
@@ -264,36 +264,16 @@ def worker_configuration(
     if train.program:
         return {"threads": train.threads, "program": _program(settings, genesis)}
     return {
-        "model": genesis.model_config,
-        "lora": None if genesis.lora is None else genesis.lora.to_json(),
-        "base": train.base or None,
-        "task": train.task or None,
-        "tokenizer": str(settings.node.directory / "genesis" / "tokenizer"),
-        # A task interprets the value itself.
-        "data": train.data if TaskName.of(genesis.model_config) else local_data(train.data),
-        "token_cache": str(token_cache(train, settings.node.directory)),
-        "device": train.device,
-        "threads": train.threads,
-        "processes": train.processes,
-        "shard_base": train.shard_base,
-        "nice": train.nice,
-        "seed": train.seed,
-        "batch": train.batch,
+        **train.model_dump(include=set(TrainingOptions.model_fields)),
+        **workload_values(genesis, train, settings.node.directory),
+        "data": local_data(train.data) if genesis.workload.reads_data else train.data,
         "fit_batch": mesh.ends and "batch" not in train.model_fields_set,
-        "sequence": train.sequence,
-        "micro_batch": train.micro_batch,
         "rehearsal": _replay_share(train, genesis),
-        "activation_checkpointing": train.activation_checkpointing,
-        "attention": train.attention,
-        "compile": train.compile,
-        "base_bits": train.base_bits,
-        "eval_batches": train.eval_batches,
         "learning_rate": mesh.learning_rate,
         "muon_scale": mesh.muon_scale,
         "warmup_tokens": mesh.warmup_tokens,
         "schedule_tokens": mesh.schedule_tokens,
         "residual": place_of_residual(train, genesis),
-        "privacy": None if genesis.budget is None else genesis.budget.to_json(),
         "spent": list(spent),
     }
 
@@ -315,7 +295,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
         "shard_tokens": median_low(
             initial_member.shard_tokens for initial_member in genesis.initial_members
         ),
-        "example_tokens": train.sequence if genesis.is_text else 1,
+        "example_tokens": train.sequence if genesis.workload.unit == "tokens" else 1,
         "batch": train.batch,
     }
 
@@ -394,7 +374,9 @@ async def _reach_end(
     if not until_done:
         await asyncio.Event().wait()
     reply = await run_end.until_done(node.status, endless=ENDLESS)
-    lines = run_end.run_summary(reply, settings.node.directory, is_text=node.state.genesis.is_text)
+    lines = run_end.run_summary(
+        reply, settings.node.directory, generates_text=node.state.genesis.workload.generates_text
+    )
     print("\n".join(lines), flush=True)
 
 

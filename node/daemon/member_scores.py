@@ -5,7 +5,7 @@ displayed: it affects neither training nor consensus.
 """
 
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -34,9 +34,9 @@ class MemberScores:
     """The newest scores of this node and of the members that it has asked."""
 
     def __init__(self, me: bytes, genesis: Genesis) -> None:
-        self._me, self._labels = me, _label_names(genesis)
-        self._count_max = TOKENS_MAX if genesis.is_text else EXAMPLES_MAX
-        self._is_builtin = bool(genesis.kind)
+        self._me, self._labels = me, genesis.workload.scored_labels
+        self._count_max = TOKENS_MAX if genesis.workload.unit == "tokens" else EXAMPLES_MAX
+        self._is_builtin = genesis.workload.predicts
         self._scores: dict[bytes, dict[ScoreKey, Score]] = {}
         # Increases with every change.
         self.version = 0
@@ -135,12 +135,3 @@ def _bounded(means: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics that may be reported. The comparison also drops NaN."""
     named = {"loss": means["loss"], **other_metrics(means)}
     return {name: value for name, value in named.items() if abs(value) <= VALUE_MAX}
-
-
-def _label_names(genesis: Genesis) -> Sequence[str]:
-    """Return the labels by number. For NER, a tag such as B-DRUG stands for the entity type."""
-    by_number = genesis.model_config.get("id2label", {}) if genesis.kind else {}
-    names = [str(by_number[number]) for number in sorted(by_number, key=int)]
-    if genesis.kind == "token-classification":
-        return [name.removeprefix("B-") for name in names]
-    return names

@@ -25,7 +25,6 @@ from shoal.node.telemetry.validation_text import (
     unit_of,
     validation_scope,
 )
-from shoal.training.models.config import is_masked_lm
 
 log = structlog.get_logger()
 
@@ -81,15 +80,9 @@ def model_card(genesis: Genesis, reply: StatusReply, sizes: Sequence[int]) -> st
     return "\n".join(lines) + "\n"
 
 
-def _task(genesis: Genesis) -> str:
-    if genesis.is_text:
-        return "fill-mask" if is_masked_lm(genesis.model_config) else "text-generation"
-    return genesis.kind
-
-
 def _metadata(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply) -> dict[str, Any]:
     header: dict[str, Any] = {"tags": ["shoal", "federated-learning"]}
-    if task := _task(genesis):
+    if task := genesis.workload.pipeline:
         header |= {"library_name": "peft" if genesis.lora else "transformers", "pipeline_tag": task}
     # The Hub accepts only the id of one of its models here.
     if genesis.lora and re.fullmatch(r"[\w.-]+/[\w.-]+", genesis.lora.base):
@@ -108,7 +101,7 @@ def _metadata(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply)
 def _overview(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply) -> Iterator[str]:
     yield f"# Checkpoint {checkpoint.height} of mesh {reply.mesh_id[:12]}"
     yield "This model was trained with Shoal by peer-to-peer federated learning."
-    task = _task(genesis) or (genesis.task.name if genesis.task else "")
+    task = genesis.workload.pipeline or genesis.workload.task
     facts = [f"Task: {_code(task)}" if task else "Task: defined by a user program"]
     if architectures := genesis.model_config.get("architectures"):
         facts.append(f"Architecture: {_code(architectures[0])}")
@@ -137,9 +130,7 @@ def _data(
             f"The mesh has {members} with {sum(sizes):,} training {unit} in total{each}. This "
             f"checkpoint has been trained on {checkpoint.tokens:,} {unit}, counting every epoch."
         )
-    by_number = genesis.model_config.get("id2label", {}) if genesis.kind else {}
-    labels = [by_number[number] for number in sorted(by_number, key=int)]
-    if labels:
+    if labels := genesis.workload.labels:
         more = f", and {len(labels) - LABELS_SHOWN:,} more" * (len(labels) > LABELS_SHOWN)
         yield f"Labels: {', '.join(map(_code, labels[:LABELS_SHOWN]))}{more}."
 

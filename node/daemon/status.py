@@ -121,7 +121,7 @@ class NodeState:
     @property
     def unit(self) -> Literal["tokens", "examples"]:
         """What the mesh counts its training data in."""
-        return "tokens" if self.genesis.is_text else "examples"
+        return self.genesis.workload.unit
 
     @property
     def awaits_program(self) -> bool:

@@ -236,7 +236,7 @@ class TrainerProcess:
         If `terms` is None, nothing is selected. Raises NonFiniteError.
         """
         event = await self._answer(
-            "say",
+            "sparsify",
             f"round {result.round}",
             round=result.round,
             steps=result.steps,
@@ -341,7 +341,7 @@ class TrainerProcess:
                 self._rounds.put_nowait(None)
             elif kind == "rebased":
                 self._rebased.set()
-            elif kind in ("evaluated", "answered", "batch-losses", "said"):
+            elif kind in ("evaluated", "answered", "batch-losses", "sparsified"):
                 future = self._answers.pop(event["tag"], None)
                 if future is not None and not future.done():
                     future.set_result(event)

@@ -65,8 +65,10 @@ def wait_s(reply: StatusReply) -> float:
     return LINGER_S if reply.validation.stage == EXCHANGED and not is_unsure else QUIET_S
 
 
-def run_summary(reply: StatusReply, directory: Path, *, is_text: bool = True) -> Iterator[str]:
-    """Yield the lines to print at the end. `is_text` is set for a language model."""
+def run_summary(
+    reply: StatusReply, directory: Path, *, generates_text: bool = True
+) -> Iterator[str]:
+    """Yield the lines to print at the end. `generates_text` is as in workloads.py."""
     best = f" The best checkpoint is {reply.best_height}." if reply.best_height else ""
     yield f"Training finished.{best}"
     if warning := overfitting(reply):
@@ -90,5 +92,5 @@ def run_summary(reply: StatusReply, directory: Path, *, is_text: bool = True) ->
     if reply.training.by_program:
         return
     yield f"To score it on test data, run `shoal evaluate {directory} --data FILE`."
-    if is_text:
+    if generates_text:
         yield f"To use it, run `shoal chat {directory}` or `shoal serve {directory}`."

@@ -11,8 +11,9 @@ signed.
 
 from dataclasses import dataclass
 
-from shoal.consensus.ledger.evidence import Evict, Proof, ReadStatement, Statement
+from shoal.consensus.ledger.evidence import Evict, Proof
 from shoal.consensus.ledger.records import operation_bytes
+from shoal.consensus.ledger.validators import ReadStatement, Statement
 from shoal.gossip.delta import HEADER_BYTES, SIGNATURE_BYTES, Delta, DeltaHeader
 from shoal.gossip.errors import DeltaError
 from shoal.node.identity.identity import verify

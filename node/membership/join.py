@@ -18,33 +18,21 @@ from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, require_memory
 from shoal.node.common.progress import report_progress
+from shoal.node.creation.machine import node_defaults, read_source, workload_values
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.contact_mesh import FetchedMesh, fetch_mesh, write_mesh
-from shoal.node.membership.create_mesh import Start
 from shoal.node.membership.invitations import keep_invitation
-from shoal.node.membership.plan_kind import kind_settings
-from shoal.node.membership.sequence_length import (
-    SETTING,
-    sequence_of_joiner,
-    sequence_setting,
-)
-from shoal.node.membership.training_memory import Fit, fit_sequence
-from shoal.node.membership.training_threads import threads_setting
-from shoal.node.settings.data_sources import token_cache
 from shoal.node.settings.hub import PREFIX
 from shoal.node.settings.node_settings import CONFIG_NAME, document_settings, load_settings
 from shoal.node.settings.presets import Preset, with_preset
 from shoal.node.storage.genesis import Genesis
 from shoal.training.errors import TrainingError
-from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.summary import Summary
-from shoal.training.lm.tokenizer import load_tokenizer
-from shoal.training.models.build import count_parameters
-from shoal.training.models.config import is_by_programs
+from shoal.training.settings import WorkloadSettings
+from shoal.training.workloads import workload_of
 
 log = structlog.get_logger()
 
-NO_PRESET = Preset(mesh={}, settings={})
+NO_PRESET = Preset()
 BUILTIN_TEXT = "builtin:0/1"
 
 
@@ -67,13 +55,10 @@ def require_options(genesis: Genesis, chosen: Mapping[str, Any]) -> None:
         needs.append(f"fine-tunes the model {name}")
         # A local directory on the creator's machine cannot be suggested here.
         options["--base"] = f"{PREFIX}{name}" if "/" in name else ""
-    if genesis.task is not None and ":" in genesis.task.name and not chosen.get("train.task"):
-        needs.append(
-            f"runs the code of the task {genesis.task.name}, which you must have installed and "
-            "trust"
-        )
-        options["--task"] = genesis.task.name
-    if not chosen.get("train.data") and (genesis.is_text or genesis.kind) and not has_program:
+    if ":" in (task := genesis.workload.task) and not chosen.get("train.task"):
+        needs.append(f"runs the code of the task {task}, which you must have installed and trust")
+        options["--task"] = task
+    if not chosen.get("train.data") and genesis.workload.reads_data and not has_program:
         if genesis.builtin_text is False:
             needs.append("trains on its members' own data")
             options["--data"] = ""
@@ -117,7 +102,6 @@ async def join_mesh(
             "this invitation only allows following the model; use `shoal follow`, or ask for an "
             "invitation with --role member"
         )
-    training: dict[str, object] = {}
     chosen = with_preset(preset, {} if data is None else {"train.data": data}, flags)
 
     def accept(genesis: Genesis) -> None:
@@ -131,7 +115,7 @@ async def join_mesh(
             raise
 
     def check(genesis: Genesis) -> None:
-        training.update(_training_settings(genesis, chosen))
+        _training_settings(genesis, chosen, directory)
 
     fetched = await fetch_mesh(
         address,
@@ -158,7 +142,6 @@ async def join_mesh(
                     f"{peer.hex()}@{each}" for peer, each in fetched.join_ports.items()
                 ],
                 "train.data": chosen.get("train.data", BUILTIN_TEXT),
-                **training,
             },
             flags,
         ),
@@ -167,55 +150,34 @@ async def join_mesh(
 
 
 def _training_settings(
-    genesis: Genesis, chosen: Mapping[str, Any], data: Summary | None = None
+    genesis: Genesis, chosen: Mapping[str, Any], directory: Path, *, with_data: bool = False
 ) -> dict[str, object]:
-    """Return settings that suit the mesh's model, this machine and, if given, the data.
+    """Return settings that suit the mesh's model, this machine and this node's data.
 
-    Raises UserError if the model cannot be trained here.
+    The data can be read once `directory` has the tokenizer. Raises UserError if the model cannot be
+    trained here or the data is unusable.
     """
-    if genesis.kind:
-        return kind_settings(genesis.model_config, chosen)
-    sequence = sequence_of_joiner(genesis, chosen, data)
-    size = count_parameters(genesis.model_config) if genesis.is_text else 0
-    fit = Fit({}, 0)
-    if genesis.is_text and genesis.budget is None and chosen.get("train.enabled", True):
-        tokens = data.tokens if data is not None and genesis.parameters.ends else 0
-        sequence, fit = fit_sequence(
-            chosen, genesis.model_config, genesis.lora, sequence=sequence, corpus_tokens=tokens
-        )
-    if fit.settings:
-        log.info("training.memory", step=gib(fit.step_bytes), **fit.settings)
-    by_program = {"train.program": True} if is_by_programs(genesis.model_config) else {}
-    return {
-        **sequence_setting(sequence),
-        **threads_setting(chosen, size),
-        **fit.settings,
-        **by_program,
-    }
-
-
-def _settings_for_data(
-    genesis: Genesis, chosen: Mapping[str, Any], directory: Path
-) -> dict[str, object]:
-    """Return settings that suit the length of this node's conversations.
-
-    `directory` contains the mesh's tokenizer. Raises UserError if the data is unusable.
-    """
-    data = str(chosen.get("train.data", BUILTIN_TEXT))
-    trains = chosen.get("train.enabled", True) and genesis.is_text and genesis.budget is None
-    if not trains or chosen.get("train.program") or SETTING in chosen or data.startswith("builtin"):
+    train = load_settings(None, {n: v for n, v in chosen.items() if n.startswith("train.")}).train
+    # The code of a custom task first runs in the training process.
+    if not train.enabled or genesis.workload.runs_user_code:
         return {}
-    train = {name: value for name, value in chosen.items() if name.startswith("train.")}
+    has_data = with_data and not train.program and not train.data.startswith("builtin")
     try:
-        tokenizer = load_tokenizer(directory / "genesis" / "tokenizer", genesis.model_config)
-        cache = token_cache(load_settings(None, train).train, directory)
-        found = Start(genesis.model_config, tokenizer, {}, token_cache=cache).read(data)
+        workload = workload_of(
+            WorkloadSettings.of(train, **workload_values(genesis, train, directory))
+        )
+        data = (
+            [read_source(workload, train.data)] if has_data and genesis.workload.reads_data else []
+        )
+        defaults = node_defaults(workload, data, 1, ends=genesis.parameters.ends)
     except TrainingError as error:
-        raise UserError(str(error)) from None
-    assert isinstance(found, Corpus), "only a task has other data"
-    if sequence_of_joiner(genesis, chosen, found.summary) == sequence_of_joiner(genesis, chosen):
-        return {}
-    return _training_settings(genesis, chosen, found.summary)
+        prefix = "" if has_data else "this mesh's model cannot be trained here: "
+        raise UserError(f"{prefix}{error}") from None
+    if defaults.savings and with_data:
+        log.info("training.memory", step=gib(defaults.step_bytes), **defaults.savings)
+    return {
+        f"train.{name}": each for name, each in {**defaults.settings, **defaults.savings}.items()
+    }
 
 
 def _own_key(path: Path) -> Identity:
@@ -240,7 +202,7 @@ def _write_directory(
     keep_invitation(directory, invitation)
     identity = _own_key(directory / "identity.key")
     write_mesh(directory, fetched)
-    values = {**values, **_settings_for_data(fetched.genesis, chosen, directory)}
+    values = {**values, **_training_settings(fetched.genesis, chosen, directory, with_data=True)}
     write_durably(directory / CONFIG_NAME, document_settings(values).encode())
     log.info(
         "mesh.fetched",

@@ -18,7 +18,7 @@ from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, is_certified
 from shoal.serving.requests import MODEL
 from shoal.serving.scheduler import Served
 from shoal.training.compress import low_rank
-from shoal.training.models.build import count_parameters
+from shoal.training.lm.build import count_parameters
 
 OTHERS_MAX = 7
 # Bytes per parameter: four for torch, and at most four for llama.cpp.

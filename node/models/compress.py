@@ -33,8 +33,10 @@ from shoal.training.compress.distil import distil
 from shoal.training.compress.structured import Sizes
 from shoal.training.device import pick_device
 from shoal.training.lm.corpus import Corpus, load
-from shoal.training.lm.evaluation import held_out_loss
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.evaluation import validation_batches
+from shoal.training.lm.model import LanguageModel
+from shoal.training.models.inspection import evaluating
+from shoal.training.task import Cursor
 
 BUILTIN = "builtin:0/1"
 BATCH, SEQUENCE = 8, 256
@@ -115,15 +117,16 @@ def compress(
     sequence = min(SEQUENCE, parent.model.context_length or SEQUENCE)
     corpus.require(sequence=sequence, vocabulary_size=parent.model.vocabulary_size)
     texts = [
-        corpus.batch(seed=seed, round=1, step=step, batch=BATCH, sequence=sequence)
-        for step in range(CALIBRATION_BATCHES)
+        corpus.batch(Cursor(seed, 1, step), BATCH, sequence) for step in range(CALIBRATION_BATCHES)
     ]
 
-    def loss(model: FlatModel) -> float:
+    def loss(model: LanguageModel) -> float:
         report_progress("measuring")
-        size: dict[str, Any] = {"batches": EVALUATION_BATCHES, "batch": BATCH, "sequence": sequence}
-        marks = corpus.held_out_marks
-        return held_out_loss(model, model.flat, corpus.held_out, marks=marks, **size)
+        parts = validation_batches(
+            corpus, batches=EVALUATION_BATCHES, batch=BATCH, sequence=sequence
+        )
+        with evaluating(model.module):
+            return model.score(parts)["loss"]
 
     model, config, precision, recipe = _smaller(parent, options, texts)
     of_parent = loss(parent.model)
@@ -158,12 +161,12 @@ def compress(
         report_progress("writing")
         names = {"general.name": target.name, "shoal.compressed": "; ".join(recipe)}
         names |= {f"shoal.parent.{name}": str(value) for name, value in (of or {}).items()}
-        on_cpu = FlatModel(model.module, torch.device("cpu"))
+        on_cpu = LanguageModel(model.module, torch.device("cpu"))
         file = write_model(made, on_cpu, config, parent.tokenizer, parent.files, precision, names)
         with file.open("rb") as content:
             digest = hashlib.file_digest(content, "sha256").hexdigest()
         # Evaluate the written file, exactly as users will load it.
-        opened = FlatModel(open_model(made)[0].module, parent.model.device)
+        opened = LanguageModel(open_model(made)[0].module, parent.model.device)
         losses = {"parent": of_parent, "here": loss(opened)}
         facts = {
             "parent": of,
@@ -179,7 +182,7 @@ def compress(
 
 def _smaller(
     parent: Parent, options: CompressOptions, texts: Sequence[Any]
-) -> tuple[FlatModel, Mapping[str, Any], str, list[str]]:
+) -> tuple[LanguageModel, Mapping[str, Any], str, list[str]]:
     """Return a smaller model, its configuration, the precision to write it in, and what was done.
 
     It is the parent's own model if nothing had to change.
@@ -210,13 +213,16 @@ def _smaller(
             )
         report_progress("splitting matrices")
         ranks = low_rank.factorise(model, int((1 - options.low_rank) * model.size), texts)
-        model, config = FlatModel(model.module, model.device), low_rank.configuration(config, ranks)
+        model, config = (
+            LanguageModel(model.module, model.device),
+            low_rank.configuration(config, ranks),
+        )
         least, most = min(ranks.values(), default=0), max(ranks.values(), default=0)
         recipe.append(f"{len(ranks)} matrices as factors of ranks from {least} to {most}")
     if options.zeros:
         report_progress("choosing zeros")
         zeros.set_zeros(model, options.zeros, texts)
-        model = FlatModel(model.module, model.device)
+        model = LanguageModel(model.module, model.device)
         recipe.append(f"{options.zeros:.0%} of the values in each matrix are zero")
     return model, config, precision, recipe
 
@@ -236,7 +242,7 @@ def _read(source: str, parent: Parent, target: Path) -> Corpus:
         report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
 
     cache = token_cache(TrainSettings(), target.parent)
-    return load(local_data(source), parent.tokenizer, cache=cache, tell=on_progress)
+    return load(local_data(source), parent.tokenizer, cache=cache, progress=on_progress)
 
 
 def own_text(directory: Path, parent: Parent) -> str:

@@ -12,8 +12,8 @@ from shoal.node.models.gguf_file import source_of
 from shoal.node.models.gguf_writer import write_gguf
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.weights_file import write_weights
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
 
 def write_model(
     directory: Path,
-    model: FlatModel,
+    model: LanguageModel,
     config: Mapping[str, Any],
     tokenizer: Tokenizer,
     files: Mapping[str, bytes],

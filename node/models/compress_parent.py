@@ -14,8 +14,10 @@ from shoal.node.models.open_model import open_model, own_base
 from shoal.node.models.proofs import prove
 from shoal.node.storage.checkpoint_dirs import is_certified, reading
 from shoal.node.verify.verify import Proof
+from shoal.training.lm.build import build_model, load_model
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import (
     TOKENIZER_FILE,
     FileTokenizer,
@@ -23,10 +25,9 @@ from shoal.training.lm.tokenizer import (
     load_tokenizer,
     open_tokenizer,
 )
+from shoal.training.lm.tokenizer_files import model_files
 from shoal.training.models.adapters import merged_parameters
-from shoal.training.models.build import build_model, load_model
-from shoal.training.models.files import as_trained, model_files
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.config import as_trained
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +38,7 @@ class Parent:
     certificate.
     """
 
-    model: FlatModel
+    model: LanguageModel
     config: Mapping[str, Any]
     tokenizer: Tokenizer
     files: Mapping[str, bytes]
@@ -67,7 +68,7 @@ def open_parent(
         model, _ = open_model(checkpoint, own_base(directory, base))
         if proof.adapters is not None:
             model = copy_of(config, dict(merged_parameters(model.module)))
-        model = FlatModel(model.module, device)
+        model = LanguageModel(model.module, device)
         tokenizer = load_tokenizer(checkpoint, config)
         return Parent(model, config, tokenizer, model_files(checkpoint), 4 * model.size, proof)
 
@@ -76,13 +77,13 @@ def copy_of(
     config: Mapping[str, Any],
     tensors: Mapping[str, torch.Tensor],
     device: torch.device | None = None,
-) -> FlatModel:
+) -> LanguageModel:
     """Return a new model with this configuration and these parameters, by name."""
     module = build_model(config, seed=0)
     with torch.no_grad():
         for name, parameter in module.named_parameters():
             parameter.copy_(tensors[name])
-    return FlatModel(module, device)
+    return LanguageModel(module, device)
 
 
 def _plain(directory: Path, device: torch.device) -> Parent:
@@ -93,6 +94,6 @@ def _plain(directory: Path, device: torch.device) -> Parent:
         around = DocumentTokens.of(tokenizer, files, config)
         tokenizer.agree(around)
         config[DOCUMENT_TOKENS] = around.to_json()
-    model = FlatModel(load_model(config, directory), device)
+    model = LanguageModel(load_model(config, directory), device)
     size = sum(path.stat().st_size for path in directory.glob("*.safetensors"))
     return Parent(model, config, tokenizer, files, size, None)

@@ -14,8 +14,8 @@ from shoal.serving.errors import RequestError
 from shoal.serving.sampling import Sampling
 from shoal.serving.text_model import TextModel
 from shoal.training.lm.chat_template import open_template
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
-from shoal.training.models.flat_model import FlatModel
 
 NEW_TOKENS = 200
 # Temperature if neither the caller nor the model sets one.
@@ -23,7 +23,7 @@ TEMPERATURE = 0.8
 
 
 def text_model(
-    directory: Path, model: FlatModel, tokenizer: Tokenizer, device: torch.device | None = None
+    directory: Path, model: LanguageModel, tokenizer: Tokenizer, device: torch.device | None = None
 ) -> TextModel:
     """Return a generator of text, with the settings in a checkpoint's files.
 

@@ -38,9 +38,9 @@ from shoal.node.models.proofs import prove
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from shoal.node.verify.verify import Proof
 from shoal.training.lm.chat_template import open_template
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
 from shoal.training.models.adapters import merged_parameters
-from shoal.training.models.flat_model import FlatModel
 
 SAMPLES = (
     "Hello, world! It's 10:45, and we'll pay 1234567.89 €.",
@@ -154,7 +154,7 @@ def matches(file: Path, checkpoint: Path, *, base: Path | None, trust: bytes | N
 
 def write_gguf(
     file: Path,
-    model: FlatModel,
+    model: LanguageModel,
     tokenizer: Tokenizer,
     proof: Proof,
     precision: str,
@@ -170,7 +170,7 @@ def write_gguf(
 
 
 def source_of(
-    directory: Path, model: FlatModel, tokenizer: Tokenizer, ends: Collection[int]
+    directory: Path, model: LanguageModel, tokenizer: Tokenizer, ends: Collection[int]
 ) -> Source:
     """Return an open model as the source of a file; adapters are merged with their base."""
     module: Any = model.module

@@ -16,7 +16,7 @@ from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODEL_WEIGHTS
 from shoal.serving.generation_settings import GenerationSettings, read_generation_settings
 from shoal.training.lm.document_tokens import DocumentTokens
-from shoal.training.models.lora import INDEX
+from shoal.training.lora import INDEX
 
 NORM: Mapping[str, Any] = {"rms_norm_eps": 1e-6}
 # The defaults that transformers' classes use for settings missing from a configuration.

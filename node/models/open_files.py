@@ -22,7 +22,7 @@ from shoal.node.verify.verify import Proof
 from shoal.serving.text_format import TextFormat
 from shoal.training.lm.sandboxed_template import sandboxed_template
 from shoal.training.lm.tokenizer import load_tokenizer
-from shoal.training.models.lora import require_base
+from shoal.training.lora import require_base
 
 
 class FileOpener:

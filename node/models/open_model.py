@@ -4,7 +4,7 @@ import io
 from collections.abc import Mapping
 from contextlib import redirect_stderr
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 
@@ -16,74 +16,59 @@ from shoal.node.storage.checkpoints import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MODE
 from shoal.node.storage.genesis import parse_document
 from shoal.serving.generation_settings import GENERATION_CONFIG
 from shoal.training.compress import low_rank
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
-from shoal.training.models.adapters import adapted_model
-from shoal.training.models.build import build_model, load_model
-from shoal.training.models.config import KIND, is_by_programs
-from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.lora import Lora, require_base
-from shoal.training.models.weights_file import read_weights
-from shoal.training.tasks.base import Kind
-from shoal.training.tasks.model import KindModel, KindTask
-from shoal.training.tasks.modules import module_of
-from shoal.training.tasks.registry import task_of
-from shoal.training.user.task_name import TaskName
-from shoal.training.user.task_workload import open_task
+from shoal.training.lora import Lora, require_base
+from shoal.training.models.flat_model import shared_tensors
+from shoal.training.models.weights_file import load_weights
+from shoal.training.settings import WorkloadSettings
+from shoal.training.workload import Workload
+from shoal.training.workloads import describe, with_known_loss, workload_of
 
 
-def open_model(directory: Path, base: Path | None = None) -> tuple[FlatModel, Tokenizer]:
-    """Return the language model with the checkpoint's weights, on the CPU.
+def open_checkpoint(
+    directory: Path, base: Path | None, config: Mapping[str, Any] | None = None, **options: Any
+) -> tuple[Workload, Any]:
+    """Return a checkpoint's workload, and its module on the CPU in evaluation mode.
 
-    Opens what `shoal compress` and `shoal average` wrote too, and any model of transformers.
+    This also opens what `shoal compress` and `shoal average` wrote, and plain transformers models.
+    Raises DamagedError or TrainingError.
 
-    base: directory of the base model for a checkpoint of adapters.
-    Raises DamagedError or TrainingError for a directory that is not a checkpoint, or a base other
-    than the one in the genesis; UserError if the model does not produce text.
+    Args:
+        base: The directory of the base model, for a checkpoint of adapters.
+        config: Replaces the checkpoint's configuration.
+        options: Fields of TrainingOptions.
     """
-    config = read_configuration(directory)
-    if (task := TaskName.of(config)) is not None:
-        raise UserError(
-            f'{directory} is a checkpoint of the task "{task.name}", which does not generate '
-            "text; open it with shoal.load(DIR) in Python"
-        )
-    if KIND in config:
-        raise UserError(
-            f"{directory} is a model for {config[KIND]!s:.60}, not a language model; use `shoal "
-            "serve`, or load it with transformers"
-        )
-    lora = _adapters_of(directory)
+    config, lora = config or read_configuration(directory), adapters_of(directory)
+    options |= {"base": str(require_base(lora, base))} if lora else {}
+    settings = WorkloadSettings(model=dict(config), lora=lora, tokenizer=str(directory), **options)
+    workload = workload_of(settings)
     if (directory / GGUF_WEIGHTS).is_file():
-        return FlatModel(_read_gguf(directory)), load_tokenizer(directory)
-    if config.get("model_type") == low_rank.TYPE:
-        name, model = MODEL_WEIGHTS, FlatModel(low_rank.build(config))
-    elif not (directory / "genesis.json").is_file():
-        return FlatModel(load_model(config, directory)), load_tokenizer(directory)
-    elif lora is None:
-        name, model = MODEL_WEIGHTS, FlatModel(build_model(config, seed=0))
+        module = _read_gguf(directory)
+    elif config.get("model_type") == low_rank.TYPE:
+        module = low_rank.build(config)
+        load_weights(directory / MODEL_WEIGHTS, shared_tensors(module))
     else:
-        checked = require_base(lora, None if base is None else str(base))
-        name, model = ADAPTER_WEIGHTS, FlatModel(adapted_model(config, lora, checked, seed=0))
-    model.flat.copy_(read_weights(directory / name, model))
-    return model, load_tokenizer(directory)
+        module = workload.open(directory)
+    return workload, module.eval()
 
 
-def open_kind(directory: Path, base: Path | None) -> tuple[Kind, Any]:
-    """Return the built-in task of a checkpoint, such as classification, and its module on the CPU.
-
-    base: as in `open_model`. Raises DamagedError or TrainingError.
-    """
-    kind, lora = task_of(read_configuration(directory), directory), _adapters_of(directory)
-    if lora is None:
-        return kind, module_of(kind, directory, None).eval()
-    model = KindModel(
-        KindTask(kind, require_base(lora, None if base is None else str(base)), lora), seed=0
-    )
-    model.flat.copy_(read_weights(directory / ADAPTER_WEIGHTS, model))
-    return kind, model.module.eval()
+def open_model(directory: Path, base: Path | None = None) -> tuple[LanguageModel, Tokenizer]:
+    """Open a language model like `open_checkpoint`; raises UserError for any other model."""
+    config = with_known_loss(read_configuration(directory))
+    if (described := describe(config)).unit != "tokens":
+        task = f'the task "{described.task:.60}"' if described.task else "a user program"
+        serve = "use `shoal serve`, or " * described.predicts
+        raise UserError(
+            f"{directory} is a checkpoint of {task}, which does not generate text; {serve}open it "
+            "with shoal.load(DIR) in Python"
+        )
+    return LanguageModel(open_checkpoint(directory, base, config)[1]), load_tokenizer(directory)
 
 
-def _adapters_of(directory: Path) -> Lora | None:
-    if not (directory / ADAPTER_CONFIG).exists():
+def adapters_of(directory: Path) -> Lora | None:
+    """Return a checkpoint's LoRA settings, if it has adapters; raises DamagedError."""
+    if not any((directory / name).exists() for name in (ADAPTER_CONFIG, ADAPTER_WEIGHTS)):
         return None
     try:
         return parse_document((directory / "genesis.json").read_bytes()).lora
@@ -131,42 +116,10 @@ def load(directory: str | Path, task: str | None = None) -> torch.nn.Module:
             has another version.
     """
     with reading(Path(directory)) as place:
-        config = read_configuration(place)
-        if TaskName.of(config) is not None:
-            return open_task(place, config, task).module
-        if KIND in config:
-            return cast(torch.nn.Module, open_kind(place, own_base(place, None))[1])
-        if is_by_programs(config):
-            return _of_transformers(place, config)
-        model, _ = open_model(place, own_base(place, None))
-        module: Any = model.module.eval()
-        module.name_or_path = str(place)
-        if (place / GENERATION_CONFIG).is_file():
+        module: Any = open_checkpoint(place, own_base(place, None), task=task or "")[1]
+        if hasattr(module, "generation_config") and (place / GENERATION_CONFIG).is_file():
             module.generation_config = module.generation_config.from_pretrained(place)
-        return model.module
-
-
-def class_of(config: Mapping[str, Any]) -> Any:
-    """Return the class of transformers that a configuration names, or None."""
-    if "model_type" not in config or not config.get("architectures"):
-        return None
-    import transformers
-
-    kind = getattr(transformers, str(config["architectures"][0]), None)
-    is_model = isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)
-    return kind if is_model else None
-
-
-def _of_transformers(directory: Path, config: Mapping[str, Any]) -> torch.nn.Module:
-    """Return a model trained by user programs, if it is a Transformers model."""
-    if (kind := class_of(config)) is None:
-        named = "".join(f" of the module {name}" for name in config.get("architectures") or ())
-        raise UserError(
-            f"{directory} is a checkpoint{named} trained by a user program; build the model in "
-            f"that program and load {MODEL_WEIGHTS} with "
-            "load_state_dict(safetensors.torch.load_file(FILE), strict=False)"
-        )
-    module: torch.nn.Module = kind.from_pretrained(directory, local_files_only=True).eval()
+    assert isinstance(module, torch.nn.Module)
     return module
 
 

@@ -17,8 +17,8 @@ from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
 from shoal.node.verify.verify import Proof
 from shoal.training.lm.chat_template import open_template
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
-from shoal.training.models.flat_model import FlatModel
 
 log = structlog.get_logger()
 
@@ -66,7 +66,7 @@ class TextOpener:
     def _opened(
         self,
         directory: Path,
-        model: FlatModel,
+        model: LanguageModel,
         tokenizer: Tokenizer,
         label: Label,
         file: Path | None = None,

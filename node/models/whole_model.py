@@ -9,13 +9,11 @@ from safetensors.torch import save_file
 
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import report_progress
-from shoal.node.models.model_files import read_configuration
-from shoal.node.models.open_model import open_kind, open_model
+from shoal.node.models.open_model import open_checkpoint
 from shoal.node.models.proofs import prove
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS
 from shoal.node.verify.verify import Proof
 from shoal.training.models.adapters import merged_parameters
-from shoal.training.models.config import KIND
 
 
 def write_whole(
@@ -25,8 +23,7 @@ def write_whole(
     if directory.exists():
         raise UserError(f"{directory} already exists; choose a new output directory")
     (proof,) = prove([checkpoint], trust, report_progress)
-    is_kind = KIND in read_configuration(checkpoint)
-    module = open_kind(checkpoint, base)[1] if is_kind else open_model(checkpoint, base)[0].module
+    _, module = open_checkpoint(checkpoint, base)
     saved = module.state_dict().keys()
     tensors = [
         *merged_parameters(module),

@@ -23,7 +23,7 @@ from shoal.node.settings.hub_splits import as_patterns, training_files
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.source import FILES, OPTION_NAMES
 from shoal.training.errors import TrainingError
-from shoal.training.models.lora import INDEX, SHARDS, WHOLE
+from shoal.training.lora import INDEX, SHARDS, WHOLE
 
 PREFIX = "hub:"
 # Weights, configuration and tokenizer, but no pickles or code. Some repositories also have copies

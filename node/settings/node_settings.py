@@ -29,6 +29,7 @@ from shoal.node.common.addresses import (
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.settings.toml_file import line_of, merge, nested, read_toml, toml_value
+from shoal.training.settings import TrainingOptions
 
 OFF = "off"
 CONFIG_NAME = "node.toml"
@@ -60,15 +61,9 @@ def _comma_separated(value: object) -> object:
     return [value] if isinstance(value, int) else value
 
 
-def _number(value: object) -> object:
-    """Parse a number from an environment variable or flag, which is always a string."""
-    return int(value) if isinstance(value, str) and value.isdecimal() else value
-
-
 Address = Annotated[str, AfterValidator(_checked_address)]
 PeerAddress = Annotated[str, AfterValidator(_checked_peer)]
 Tracker = Literal["tensorboard", "wandb", "mlflow"]
-Count = Annotated[int, Field(ge=1, le=65536)]
 Height = Annotated[int, Field(ge=1, lt=1 << 62)]
 Seconds = Annotated[float, Field(gt=0, le=3600, allow_inf_nan=False)]
 
@@ -133,57 +128,21 @@ class NodeSettings(_Section):
         return self.metrics or port_above(self.listen, METRICS_PORT_ABOVE, host="127.0.0.1")
 
 
-class TrainSettings(_Section):
+class TrainSettings(TrainingOptions):
     enabled: bool = True
     """whether this node trains; if false, it only relays updates and validates checkpoints"""
     program: bool = False
     """whether your own training loop runs the steps (shoal.join_training)"""
-    device: Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:\d{1,3})?)$")] = "auto"
-    """device to train on: auto, cpu, cuda or cuda:N"""
-    data: Annotated[str, Field(min_length=1)] = "builtin:0/4"
-    """data path (relative to this file), hub:NAME, or builtin:I/N (part I of N of sample text)"""
-    base: str = ""
-    """directory of the base model if the mesh trains LoRA adapters, relative to this file"""
-    base_bits: Annotated[Literal[16, 8, 4], BeforeValidator(_number)] = 16
-    """bits per weight of the base model's linear layers in memory; 8 and 4 need bitsandbytes"""
-    token_cache: str = ""
-    """directory for large tokenized data, relative to this file; if empty, ~/.cache/shoal/tokens"""
-    task: Annotated[str, Field(pattern=r"^([A-Za-z0-9_.]+:[A-Za-z0-9_.]+)?$")] = ""
-    """module:Class of the mesh's custom task, if no installed package registers it"""
-    threads: Count = 1
-    """CPU threads for training"""
-    processes: Annotated[int, Field(ge=1, le=64)] = 1
-    """data-parallel processes, one per GPU if available; batch must be a multiple of this"""
-    shard_base: bool = False
-    """shard the base model across `processes`, for a model that does not fit on one GPU"""
-    nice: Annotated[int, Field(ge=0, le=19)] = 10
-    """nice value of the training process, 0 to 19"""
-    batch: Count = 8
-    """batch size: sequences or examples per step"""
-    sequence: Annotated[int, Field(ge=2, le=65536)] = 128
-    """tokens per sequence"""
-    micro_batch: Annotated[int, Field(ge=0)] = 0
-    """sequences per forward pass, with gradient accumulation to save memory; 0: the whole batch"""
-    rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.0
-    """fraction of sequences that replay the base chat model's answers, to reduce forgetting"""
-    activation_checkpointing: bool = False
-    """recompute activations in the backward pass, which saves memory but takes longer"""
-    attention: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = "auto"
-    """Transformers attention implementation; auto uses the model's default"""
-    compile: bool = False
-    """compile the model's layers with torch.compile at startup; needs a C++ compiler"""
     max_rounds: Annotated[int, Field(ge=0)] = 0
     """stop training after this many rounds; 0: no limit"""
-    snapshot_rounds: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = []
+    snapshot_rounds: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = Field(
+        default=[]
+    )
     """rounds after which to save this node's local weights and the shared model in snapshots/"""
     own_mean_rounds: Annotated[int, Field(ge=0, le=10_000)] = 0
     """number of rounds over which to average the local weights for `shoal own`; 0: disabled"""
-    seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
-    """seed for the order of this node's batches"""
     share_permille: Annotated[int, Field(ge=1, le=1000)] = 1000
     """fraction of the time that this node spends training, in thousandths"""
-    eval_batches: Count = 8
-    """batches of held-out data per evaluation"""
 
 
 class GossipSettings(_Section):
@@ -263,7 +222,7 @@ class Settings(BaseSettings):
         return (sources["init_settings"],)
 
 
-SECTIONS: dict[str, type[_Section]] = {
+SECTIONS: dict[str, type[BaseModel]] = {
     "node": NodeSettings,
     "train": TrainSettings,
     "gossip": GossipSettings,

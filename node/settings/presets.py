@@ -34,9 +34,9 @@ OWN = Path(shoal.__file__).parent / "configs"
 class Preset:
     """The contents of a preset file."""
 
-    mesh: Mapping[str, Any]
+    mesh: Mapping[str, Any] = field(default_factory=dict)
     # By dotted name, like {"gossip.degree": 6}.
-    settings: Mapping[str, Any]
+    settings: Mapping[str, Any] = field(default_factory=dict)
     lora: Mapping[str, Any] = field(default_factory=dict)
     privacy: Mapping[str, Any] = field(default_factory=dict)
 
@@ -47,7 +47,7 @@ def load_preset(path: Path | None) -> Preset:
     None gives an empty preset. Raises UserError.
     """
     if path is None:
-        return Preset(mesh={}, settings={})
+        return Preset()
     # A directory that happens to have a preset's name is ignored.
     if not path.exists() or path.is_dir():
         names = sorted(each.stem for each in OWN.glob("*.toml"))

@@ -30,10 +30,10 @@ from shoal.node.common.errors import DamagedError, PeerError
 from shoal.node.identity.identity import verify
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
-from shoal.training.models.config import KIND, is_by_epochs, is_by_programs, is_masked_lm
-from shoal.training.models.lora import Lora
+from shoal.training.lora import Lora
+from shoal.training.models.config import is_by_epochs
 from shoal.training.privacy.settings import Privacy
-from shoal.training.user.task_name import TaskName
+from shoal.training.workloads import Description, describe
 
 GENESIS_DOMAIN = b"SHOAL-GENESIS\x01"
 FORMAT = 2
@@ -82,8 +82,8 @@ class Genesis:
     lora: Lora | None
     # Whether gain and trust are measured on a part of a large model.
     sampled: bool
-    # The task, if the mesh does not train a language model; `model_config` names it too.
-    task: TaskName | None
+    # What the mesh trains, according to `model_config`.
+    workload: Description
     # The mesh's privacy settings, which protect each of its members' records.
     privacy: Privacy | None
     # Whether all initial members train on the built-in text; None in meshes of older versions.
@@ -100,16 +100,6 @@ class Genesis:
         return tuple(sorted(initial_member.node_id for initial_member in self.initial_members))
 
     @property
-    def kind(self) -> str:
-        """The built-in task that the mesh trains (training/tasks), or "" if there is none."""
-        return str(self.model_config.get(KIND, ""))
-
-    @property
-    def is_text(self) -> bool:
-        """Whether the mesh trains a language model with Shoal's own training loop."""
-        return self.task is None and not self.kind and not is_by_programs(self.model_config)
-
-    @property
     def budget(self) -> Privacy | None:
         """Each member's differential privacy budget."""
         return self.privacy if self.privacy is not None and self.privacy.has_budget else None
@@ -119,7 +109,7 @@ class Genesis:
         """The mesh's aggregation rule; raises PeerError if its parameters are incompatible with
         it."""
         if self.privacy is None or not self.privacy.masked_sums:
-            if self.kind and is_by_epochs(self.model_config):
+            if self.workload.has_dense_deltas:
                 return ClearRule(self.schema.trainable, verify, True, sample.DENSE_PARAMETERS)
             return ClearRule(self.schema.trainable, verify, self.sampled)
         if self.parameters.trust or self.parameters.staleness < 2:
@@ -143,7 +133,7 @@ class Genesis:
             "peft_type": "LORA",
             "r": self.lora.rank,
             "target_modules": self.lora.target_modules,
-            "task_type": None if self.kind or is_masked_lm(self.model_config) else "CAUSAL_LM",
+            "task_type": "CAUSAL_LM" if self.workload.generates_text else None,
         }
         if self.lora.layers is not None:
             content["layers_to_transform"] = self.lora.layers
@@ -257,7 +247,7 @@ def _format(
     possible."""
     if schema.frozen or is_by_epochs(model):
         return FORMAT_EPOCHS
-    if KIND in model:
+    if describe(model).predicts:
         return FORMAT_KINDS
     if parameters.version > FIRST_VERSION or (lora is not None and lora.layers is not None):
         return FORMAT_TUNING
@@ -304,7 +294,7 @@ def parse_document(document: bytes) -> Genesis:
             name=str(content["name"]),
             lora=Lora.from_json(content["lora"]) if "lora" in content else None,
             sampled=is_large if is_recent else content["format"] == FORMAT_SAMPLED,
-            task=TaskName.of(content["model"]),
+            workload=describe(content["model"]),
             privacy=Privacy.from_json(content["privacy"]) if is_private else None,
             builtin_text=content.get("builtin_text"),
         )
@@ -363,7 +353,7 @@ def _check_genesis(genesis: Genesis) -> None:
     if genesis.schema.layout.total > PARAMETERS_MAX:
         raise PeerError("genesis-size", f"the model has more than {PARAMETERS_MAX} parameters")
     check_tokenizer_names(genesis.tokenizer_hashes)
-    if genesis.task is not None and (genesis.lora is not None or genesis.tokenizer_hashes):
+    if genesis.workload.runs_user_code and (genesis.lora is not None or genesis.tokenizer_hashes):
         raise PeerError(
             "genesis-task", "a mesh with a custom task cannot have adapters or a tokenizer"
         )

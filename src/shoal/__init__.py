@@ -6,10 +6,16 @@
 custom data.
 """
 
+import sys
+from importlib import import_module
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from pkgutil import resolve_name
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from shoal.node.membership.own_model import create_mesh, found_mesh
+    from shoal.node.creation.api import create_mesh, found_mesh
     from shoal.node.models.open_model import load
     from shoal.node.telemetry.run_summary import loss_table as losses
     from shoal.training.client.join import join_training
@@ -31,34 +37,46 @@ __all__ = [
 ]
 
 
+# Where each public name is defined.
+_MODULES = {
+    "Cursor": "training.task:Cursor",
+    "LightningCallback": "training.client.lightning_callback:LightningCallback",
+    "MeshCallback": "training.client.trainer_callback:MeshCallback",
+    "Task": "training.task:Task",
+    "create_mesh": "node.creation.api:create_mesh",
+    "found_mesh": "node.creation.api:found_mesh",
+    "join_training": "training.client.join:join_training",
+    "load": "node.models.open_model:load",
+    "losses": "node.telemetry.run_summary:loss_table",
+}
+# Module paths of earlier releases, which still import.
+_MOVED = {
+    "shoal.node.membership.own_model": "shoal.node.creation.api",
+    "shoal.training.kinds": "shoal.training.tasks",
+    "shoal.training.kinds.media": "shoal.training.data.media",
+    "shoal.training.kinds.writers": "shoal.training.tasks.seq2seq",
+    "shoal.training.lightning_callback": "shoal.training.client.lightning_callback",
+    "shoal.training.own_module": "shoal.training.client.modules",
+    "shoal.training.own_program": "shoal.training.client.join",
+    "shoal.training.trainer_callback": "shoal.training.client.trainer_callback",
+}
+
+
 def __getattr__(name: str) -> Any:
     # Imported lazily, so that commands such as `shoal status` do not load torch.
-    if name in ("Cursor", "Task"):
-        from shoal.training import task
+    if name not in _MODULES:
+        raise AttributeError(f"module 'shoal' has no attribute {name!r}")
+    return resolve_name(f"shoal.{_MODULES[name]}")
 
-        return getattr(task, name)
-    if name in ("create_mesh", "found_mesh"):
-        from shoal.node.membership.own_model import create_mesh
 
-        return create_mesh
-    if name == "join_training":
-        from shoal.training.client.join import join_training
+class _MovedModules(Loader):
+    """Imports a moved module under its former name."""
 
-        return join_training
-    if name == "MeshCallback":
-        from shoal.training.client.trainer_callback import MeshCallback
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in _MOVED else None
 
-        return MeshCallback
-    if name == "LightningCallback":
-        from shoal.training.client.lightning_callback import LightningCallback
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(_MOVED[module.__name__])
 
-        return LightningCallback
-    if name == "load":
-        from shoal.node.models.open_model import load
 
-        return load
-    if name == "losses":
-        from shoal.node.telemetry.run_summary import loss_table
-
-        return loss_table
-    raise AttributeError(f"module 'shoal' has no attribute {name!r}")
+sys.meta_path.insert(0, _MovedModules())

@@ -34,7 +34,7 @@ LOADED = (
     "dp_accounting",
     "shoal.node.cli",
     "shoal.node.daemon.daemon",
-    "shoal.training.worker.session",
+    "shoal.training.session",
 )
 # Shoal sets these before it loads the libraries that read them.
 SETTINGS = {

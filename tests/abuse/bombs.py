@@ -43,7 +43,7 @@ from shoal.node.storage.genesis import parse_document
 from shoal.node.telemetry.status_client import STATUSES
 from shoal.node.verify.formats import parse_genesis
 from shoal.training.errors import TrainingError
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.model import LanguageModel
 from shoal.training.models.weights_file import read_weights
 from tests.gossip.builders import MESH, SCHEMA, epoch, hashed_delta, member
 
@@ -106,12 +106,12 @@ def _weights(data: bytes) -> None:
         read_weights(path, _model())
 
 
-_models: list[FlatModel] = []
+_models: list[LanguageModel] = []
 
 
-def _model() -> FlatModel:
+def _model() -> LanguageModel:
     if not _models:
-        _models.append(FlatModel(torch.nn.Linear(3, 2)))
+        _models.append(LanguageModel(torch.nn.Linear(3, 2)))
     return _models[0]
 
 

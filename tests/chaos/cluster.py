@@ -12,13 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.density import budget_for
 from shoal.node.commands.demo.processes import clean_environment
 from shoal.node.common.free_ports import free_ports
+from shoal.node.creation.create import create_mesh
+from shoal.node.creation.request import MeshRequest
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import KEY_NAME
-from shoal.node.membership.create_mesh import create_mesh
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset, apply_preset
 from testing.forks.python import pid_of, send_signal
@@ -61,24 +61,17 @@ def found_nodes(
     text.mkdir(parents=True)
     for number in range(40):
         (text / f"{number}.txt").write_text(f"Story {number}. " + TEXT * 20)
-    names = [f"node{index}" for index in range(nodes)]
-    create_mesh(
-        directory,
-        nodes=nodes,
-        host=host,
-        ports=ports,
-        data=str(text),
-        model_config=TINY_MODEL,
-        parameters=MeshParameters(
-            local_steps=steps,
-            learning_rate=LEARNING_RATE,
-            rounds_per_checkpoint=2,
-            budget=budget_for(256, nodes),
-        ),
-        seed=0,
-        names=names,
+    mesh = {
+        "local_steps": steps,
+        "learning_rate": LEARNING_RATE,
+        "rounds_per_checkpoint": 2,
+        "budget": budget_for(256, nodes),
+    }
+    request = MeshRequest(
+        directory, nodes, host, ports=ports, data=str(text), model=TINY_MODEL, preset=Preset(mesh)
     )
-    made = [directory / name for name in names]
+    create_mesh(request)
+    made = request.directories
     for index, node in enumerate(made):
         where = {"node.listen": listen[index]} if listen else {}
         apply_preset(Preset(mesh={}, settings={}), node, {**SETTINGS, **where})

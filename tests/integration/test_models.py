@@ -20,10 +20,10 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.lm.corpus import load
-from shoal.training.lm.evaluation import held_out_loss
-from shoal.training.models.build import load_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.build import load_model
+from shoal.training.lm.corpus import Corpus, load
+from shoal.training.lm.evaluation import validation_batches
+from shoal.training.lm.model import LanguageModel
 from testing.mesh import found_mesh
 from testing.processes import (
     Process,
@@ -91,7 +91,7 @@ def certified_by_two(tmp_path: Path, **mesh: Any) -> list[Process]:
     return processes
 
 
-def what_was_learned(node: Path) -> tuple[float, float, FlatModel, Path]:
+def what_was_learned(node: Path) -> tuple[float, float, LanguageModel, Path]:
     """Prove the newest checkpoint; returns the loss at first, its loss, its model, its place."""
     checkpoint = newest_checkpoint(node)
     genesis, first, _ = load_genesis(node / "genesis")
@@ -99,10 +99,13 @@ def what_was_learned(node: Path) -> tuple[float, float, FlatModel, Path]:
     settings = load_settings(node).train
     model, tokenizer = open_model(checkpoint, Path(settings.base))
     text = load(settings.data, tokenizer).held_out
-    before, after = (
-        held_out_loss(model, weights, text, batches=8, batch=8, sequence=16)
-        for weights in (first.to_weights(), model.flat.clone())
-    )
+    batches = [*validation_batches(Corpus("", text, text), batches=8, batch=8, sequence=16)]
+
+    def loss(weights: torch.Tensor) -> float:
+        with model.holding(weights):
+            return model.score(batches)["loss"]
+
+    before, after = loss(first.to_weights()), loss(model.flat.clone())
     return before, after, model, checkpoint
 
 
@@ -126,9 +129,9 @@ def test_a_mesh_trains_adapters_of_a_base_that_each_node_has(tmp_path: Path) -> 
     write_base(base)
     write_base(other, seed=6)
     targets = ["q_proj", "v_proj", "up_proj", "down_proj"]
-    processes = certified_by_two(
-        tmp_path, model=TINY_MODEL, base=base, lora=adapters_of(base, target_modules=targets)
-    )
+    lora = adapters_of(base, target_modules=targets).to_json()
+    del lora["base_files"]
+    processes = certified_by_two(tmp_path, base=base, lora=lora)
     node = processes[1].directory
     before, after, model, checkpoint = what_was_learned(node)
     assert after < before - 0.05

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from benchmarks.other_servers import compare
-from shoal.node.membership.create_mesh import first_anchor
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.node.creation.measure import first_anchor
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from tests.node.certified import CertifiedMesh
 from tests.node.chat_model import MODEL, chat_files
 
@@ -27,7 +27,7 @@ def certify_who_writes_letters(directory: Path) -> None:
         for token, number in json.loads(files["tokenizer.json"])["model"]["vocab"].items():
             if not token.removeprefix("Ġ").isalpha() or not token.removeprefix("Ġ").isascii():
                 module.lm_head.weight[number] = 0
-    anchor = first_anchor(FlatModel(module))
+    anchor = first_anchor(LanguageModel(module))
     CertifiedMesh("ABCD", anchor=anchor, height=5, model=MODEL, tokenizer=files).write(directory)
 
 

@@ -44,7 +44,7 @@ from shoal.node.storage.genesis import (
 )
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.models.lora import Lora
+from shoal.training.lora import Lora
 
 # Three chunks of the anchor; tensors whose order in the flat vector is not that of their names,
 # with edges inside chunks and two scales.

@@ -12,15 +12,15 @@ from typing import Any
 import openai
 import torch
 
-from shoal.node.membership.create_mesh import first_anchor
+from shoal.node.creation.measure import first_anchor
 from shoal.node.models.checkpoint_watcher import CheckpointWatcher
 from shoal.node.models.llama_engine import EngineSettings
 from shoal.node.models.open_model import own_base
 from shoal.node.models.open_text import TextOpener
 from shoal.node.models.serve import Serving, bind, serve
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
 from tests.node.certified import CertifiedMesh
 from tests.serving.models import SMALL
 
@@ -31,7 +31,7 @@ ENDLESS = {**SMALL, "eos_token_id": None}
 def certify(directory: Path, height: int, **mesh: Any) -> Path:
     """Write the checkpoint of a height, of a model of its own; returns checkpoints/<height>."""
     given: dict[str, Any] = {"tokenizer": ByteTokenizer().files(), "model": ENDLESS, **mesh}
-    anchor = first_anchor(FlatModel(build_model(given["model"], seed=height)))
+    anchor = first_anchor(LanguageModel(build_model(given["model"], seed=height)))
     return CertifiedMesh("ABCD", anchor=anchor, height=height, **given).write(directory)
 
 

@@ -13,18 +13,19 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.errors import DamagedError, PeerError, UserError
-from shoal.node.membership.create_mesh import first_anchor
-from shoal.node.membership.create_node import make_mesh
+from shoal.node.creation.measure import first_anchor
 from shoal.node.models.generate import continue_text
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.checkpoints import write_model
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
+from shoal.training.lora import Lora
 from shoal.training.models.config import default_config
-from shoal.training.models.lora import Lora
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
 from tests.node.certified import CertifiedMesh, refusal
+from tests.node.creation.test_create_mesh import make
 from tests.training.base_models import ADAPTERS, adapters_of, write_base
 from tests.training.worker_process import TINY_BERT, tiny_settings
 
@@ -41,17 +42,8 @@ def mesh() -> CertifiedMesh:
 def found(directory: Path, *, model: Path | None, preset: str) -> list[Path]:
     directory.mkdir()
     (directory / "preset.toml").write_text(preset)
-    return make_mesh(
-        directory / "mesh",
-        nodes=2,
-        host="127.0.0.1",
-        port=7400,
-        data="builtin",
-        model=model,
-        seed=0,
-        preset=directory / "preset.toml",
-        flags={},
-    ).directories
+    created = make(directory / "mesh", model=model, preset=directory / "preset.toml")
+    return [node.directory for node in created.plan.nodes]
 
 
 # --- founding -------------------------------------------------------------------------------------
@@ -99,7 +91,7 @@ def test_without_adapters_a_mesh_begins_with_the_weights_of_the_directory(tmp_pa
 @pytest.mark.parametrize(
     ("preset", "message"),
     [
-        ("[lora]\nrank = 0\n", r"\[lora\] rank must be a whole number from 1"),
+        ("[lora]\nrank = 0\n", r"\[lora\] rank = 0: .* greater than or equal to 1"),
         ("[lora]\nranks = 2\n", "did you mean rank"),
         ("lora = 3\n", r"lora must be a table; write \[lora\]"),
         (PRESET.replace("q_proj", "qkv"), "'qkv'.* not found in the base model"),

@@ -14,12 +14,13 @@ import transformers
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors, trainers
 
 from shoal.gossip.manifest import Manifest
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.errors import UserError
-from shoal.node.membership.create_mesh import create_mesh
+from shoal.node.creation.create import create_mesh
+from shoal.node.creation.request import MeshRequest
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import anchor_to_bytes, load_genesis
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
 from tests.node.architectures import CAUSAL, MASKED, TINY
 
 TEXT = "hello world, a shoal of fish "
@@ -94,20 +95,8 @@ def write_base(directory, kind, name, tokenizer, **changes):
 
 def found(directory, base, text):
     """Create a mesh of one node from a model's directory; returns the node's."""
-    config = json.loads((base / "config.json").read_text())
-    create_mesh(
-        directory,
-        nodes=1,
-        host="127.0.0.1",
-        ports=[1],
-        data=str(text),
-        model_config=config,
-        parameters=MeshParameters(),
-        seed=0,
-        names=["node"],
-        base=base,
-    )
-    return directory / "node"
+    create_mesh(MeshRequest(directory, host="127.0.0.1", data=str(text), model=base))
+    return directory / "node0"
 
 
 def checkpoint_of(node, text):

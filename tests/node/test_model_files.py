@@ -9,14 +9,13 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from shoal.node.common.terminal import printable
-from shoal.node.membership.create_mesh import first_anchor
+from shoal.node.creation.measure import first_anchor
 from shoal.node.models.average import average
 from shoal.node.models.export_local_average import own_model
 from shoal.node.models.generate import continue_text
 from shoal.node.models.local_average import OwnMean
-from shoal.training.models.adapters import adapted_model
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.build import adapted_model, build_model
+from shoal.training.lm.model import LanguageModel
 from tests.node.certified import CertifiedMesh
 from tests.node.chat_model import CHAT, MODEL, TEMPLATE, by_transformers, chat_files
 from tests.node.serving_fixtures import certify, loopback
@@ -64,7 +63,7 @@ def test_a_mean_and_a_nodes_own_model_hold_all_that_a_checkpoint_does(tmp_path: 
     files = chat_files(tmp_path / "files")
     for height in (5, 6):
         certify(tmp_path / "node", height, tokenizer=files, model=config)
-    own = FlatModel(build_model(MODEL, seed=7))
+    own = LanguageModel(build_model(MODEL, seed=7))
     OwnMean(tmp_path / "node", first_anchor(own).schema, 1).write(1, own.flat.detach())
     average(tmp_path / "node", tmp_path / "mean", last=2)
     own_model(tmp_path / "node", tmp_path / "own")
@@ -85,7 +84,7 @@ def test_adapters_write_as_the_files_of_their_base_say(tmp_path: Path) -> None:
     for name, data in files.items():
         (base / name).write_bytes(data)
     lora = adapters_of(base)
-    model = FlatModel(adapted_model(MODEL, lora, base, seed=0))
+    model = LanguageModel(adapted_model(MODEL, lora, base, seed=0))
     model.flat.normal_(generator=torch.Generator().manual_seed(0))
     mesh = CertifiedMesh("A", model=MODEL, lora=lora, anchor=first_anchor(model), tokenizer=files)
     checkpoint = mesh.write(tmp_path / "node")

@@ -18,15 +18,17 @@ from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.daemon.trainer import Evaluated
-from shoal.node.membership.create_node import make_mesh
 from shoal.node.models.evaluate import evaluate
 from shoal.node.models.generate import continue_text
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import Genesis, load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
+from shoal.training.task_name import TaskName
 from shoal.training.user.installed_tasks import installed_task
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
 from testing.mesh import MadeUpTraining, RunningNode, running, until_rebuilt
+from tests.node.creation.test_create_mesh import make
 from tests.training.example_tasks import DIGITS, DIGITS_TASK, offer
 
 HEIGHTS = 5
@@ -93,17 +95,9 @@ def found(
 ) -> list[Path]:
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "preset.toml").write_text(PRESET)
-    given = {"model": None, "preset": directory / "preset.toml", "data": "builtin", **further}
-    return make_mesh(
-        directory / "mesh",
-        task=task,
-        nodes=nodes,
-        host="127.0.0.1",
-        port=free_ports(nodes)[0],
-        seed=0,
-        flags={},
-        **given,
-    ).directories
+    given = {"preset": directory / "preset.toml", "port": free_ports(nodes)[0], **further}
+    created = make(directory / "mesh", task=task, nodes=nodes, **given)
+    return [node.directory for node in created.plan.nodes]
 
 
 def test_four_nodes_learn_to_read_digits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,7 +148,8 @@ def test_initial_members_of_an_installed_task_need_no_more_options(
     (tmp_path / "small.json").write_text('{"channels": 2}')
     node, _ = found(tmp_path, task="digits", nodes=2, model=tmp_path / "small.json")
     genesis = genesis_of(node)
-    assert genesis.task is not None and (genesis.task.name, genesis.task.version) == ("digits", "1")
+    task = TaskName.of(genesis.model_config)
+    assert (genesis.workload.task, task.name, task.version) == ("digits", "digits", "1")
     assert genesis.model_config["config"] == {"channels": 2}
     assert genesis.initial_members[0].shard_tokens + genesis.initial_members[1].shard_tokens == 1437
     assert genesis.parameters.muon_scale == 0

@@ -8,8 +8,8 @@ from shoal.serving.generation_settings import GenerationSettings
 from shoal.serving.sampling import Sampling
 from shoal.serving.text_format import Stream
 from shoal.serving.text_model import TextModel
+from shoal.training.lm.build import build_model
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model
 
 SMALL: dict[str, Any] = {
     "model_type": "llama",

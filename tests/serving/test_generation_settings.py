@@ -13,8 +13,8 @@ from shoal.serving.generation_settings import (
     read_generation_settings,
 )
 from shoal.serving.requests import ChatRequest, CompletionRequest, parse_request
+from shoal.training.lm.build import build_model
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model
 from tests.serving.models import SMALL, start, text_model, text_of
 
 PROMPT = "one fish two fish "

@@ -10,9 +10,9 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from shoal.serving.errors import RequestError
 from shoal.serving.prefix_cache import PrefixCache
 from shoal.serving.text_model import PREFILL_TOKENS, TextModel
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
 from tests.serving.models import SMALL, make_model, start, text_model, text_of
 
 LONG = "one fish two fish red fish blue fish " * 12
@@ -62,7 +62,7 @@ def test_streams_that_take_turns_write_what_each_writes_alone(model: TextModel) 
 
 
 def test_a_model_that_has_learned_a_line_says_it_and_stops() -> None:
-    flat = FlatModel(build_model(SMALL, seed=0))
+    flat = LanguageModel(build_model(SMALL, seed=0))
     line = torch.tensor([list(b"one fish two fish red fish\0")])
     optimizer = torch.optim.AdamW(flat.module.parameters(), lr=1e-2)
     for _ in range(120):

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.lora import Lora, base_files
+from shoal.training.lora import Lora, base_files
 from shoal.training.models.weights_file import write_weights
 from tests.training.worker_process import TINY_MODEL
 
@@ -17,11 +17,11 @@ ADAPTERS = {"rank": 2, "alpha": 4, "target_modules": ["q_proj", "v_proj"]}
 
 def write_base(
     directory: Path, config: Mapping[str, Any] = TINY_MODEL, *, seed: int = 5
-) -> FlatModel:
+) -> LanguageModel:
     """Write config.json, weights and tokenizer; returns the model."""
     ByteTokenizer().save(directory)
     (directory / "config.json").write_text(json.dumps(config))
-    model = FlatModel(build_model(config, seed))
+    model = LanguageModel(build_model(config, seed))
     write_weights(directory / "model.safetensors", model, model.flat)
     return model
 

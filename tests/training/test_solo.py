@@ -81,10 +81,10 @@ def test_what_is_not_runs_by_name_is_one_line(
     ("settings", "message"),
     [
         ({"weights": "/nowhere/w.bin"}, "/nowhere/w.bin: No such file"),
-        ({"steps": -1}, "steps must be 0 or more"),
-        ({"evaluate": "builtin:0/4"}, "`evaluate` must be a list"),
+        ({"steps": -1}, "steps = -1: Input should be greater than or equal to 0"),
+        ({"evaluate": "builtin:0/4"}, "evaluate = 'builtin:0/4': Input should be a valid list"),
         ({"data": "/nowhere"}, "/nowhere does not exist"),
-        ({"speed": 3}, "unknown training setting speed"),
+        ({"speed": 3}, "speed is not a known setting"),
     ],
 )
 def test_a_mistake_is_one_line_and_exit_code_2(

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from testing.forks.python import PYTHON
 
 SLOTS = 4
@@ -65,7 +65,7 @@ def tiny_settings(**changes: Any) -> dict[str, Any]:
 
 def tiny_weights(seed: int = 0) -> npt.NDArray[np.float32]:
     """Fresh weights of the tiny model."""
-    weights: npt.NDArray[np.float32] = FlatModel(build_model(TINY_MODEL, seed)).flat.numpy()
+    weights: npt.NDArray[np.float32] = LanguageModel(build_model(TINY_MODEL, seed)).flat.numpy()
     return weights
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
 from shoal.training.client.arrays import ArrayTraining, MeasureArrays
+from shoal.training.client.arrays import Diverged as Diverged
 
 if TYPE_CHECKING:
     from torch.nn import Module

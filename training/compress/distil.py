@@ -16,8 +16,8 @@ import torch
 from torch.nn import functional
 
 from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.packing import Packed
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import LocalTrainer, Schedule
 
 # The learning rate at this hidden size; twice the width gets a quarter of the rate.
@@ -42,25 +42,26 @@ class Distilled(NamedTuple):
 
 
 def divergence(
-    student: FlatModel,
-    teacher: FlatModel,
-    windows: torch.Tensor | Packed,
-    masks: np.random.Generator | None,
+    student: LanguageModel,
+    teacher: LanguageModel,
+    batch: torch.Tensor | Packed,
+    random: np.random.Generator | None,
     part: int,
     parts: int,
 ) -> torch.Tensor:
     """Return the mean divergence of a batch, with a gradient for the student; the other arguments
-    are those of FlatModel.loss."""
+    are those of LanguageModel.loss."""
     with torch.no_grad():
-        targets = _predictions(teacher, windows, masks, part, parts)
-    predictions = _predictions(student, windows, masks, part, parts)
+        targets = _predictions(teacher, batch, random, part, parts)
+    predictions = _predictions(student, batch, random, part, parts)
     return functional.kl_div(predictions, targets, log_target=True, reduction="batchmean")
 
 
-def _predictions(model: FlatModel, *batch: Any) -> torch.Tensor:
+def _predictions(model: LanguageModel, *batch: Any) -> torch.Tensor:
     """Return a model's log-probabilities, [tokens, vocabulary]."""
     logits: list[torch.Tensor] = []
-    # FlatModel.loss handles every batch format but returns a scalar, so a hook captures the logits.
+    # LanguageModel.loss handles every batch format but returns a scalar, so a hook captures the
+    # logits.
     hook = model.module.register_forward_hook(
         lambda module, inputs, output: logits.append(output.logits)
     )
@@ -73,8 +74,8 @@ def _predictions(model: FlatModel, *batch: Any) -> torch.Tensor:
 
 
 def distil(
-    student: FlatModel,
-    teacher: FlatModel,
+    student: LanguageModel,
+    teacher: LanguageModel,
     corpus: Corpus,
     *,
     steps: int | None,
@@ -101,10 +102,8 @@ def distil(
 
     trainer = LocalTrainer(
         student,
-        corpus,
+        corpus.sampler(batch, sequence),
         schedule(steps or 1000),
-        batch=batch,
-        sequence=sequence,
         weight_decay=0.0,
         seed=seed,
         muon_scale=MUON_SCALE,
@@ -116,9 +115,7 @@ def distil(
     try:
         while len(losses) < (steps or TIMED_STEPS + 1):
             step = len(losses)
-            losses.append(
-                float(trainer.step(round=0, step=step, tokens=step * trainer.step_tokens))
-            )
+            losses.append(float(trainer.step(round=0, step=step, tokens=step * batch * sequence)))
             now = time.monotonic()
             if step == 0:
                 timed = now

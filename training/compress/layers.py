@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.model import LanguageModel
 from shoal.training.optim.optimiser import hidden_matrices
 
 
@@ -19,7 +19,7 @@ def hidden_layers(module: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Linea
             yield name, each
 
 
-def input_moments(model: FlatModel, batches: Iterable[Any]) -> dict[str, torch.Tensor]:
+def input_moments(model: LanguageModel, batches: Iterable[Any]) -> dict[str, torch.Tensor]:
     """Return the second moments of each layer's input on some batches of text, [inputs, inputs]."""
     totals = {
         name: torch.zeros(layer.in_features, layer.in_features, device=model.device)

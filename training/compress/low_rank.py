@@ -20,8 +20,8 @@ import torch
 
 from shoal.training.compress.layers import hidden_layers, input_moments
 from shoal.training.errors import TrainingError
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 
 # The model_type of such a configuration, and the key that holds the original type and the ranks.
 TYPE, KEY = "shoal_low_rank", "low_rank"
@@ -29,10 +29,11 @@ TYPE, KEY = "shoal_low_rank", "low_rank"
 DAMPING = 1e-4
 
 
-def factorise(model: FlatModel, parameters: int, batches: Iterable[Any]) -> dict[str, int]:
+def factorise(model: LanguageModel, parameters: int, batches: Iterable[Any]) -> dict[str, int]:
     """Factorise matrices of `model.module` until about `parameters` remain.
 
-    `batches` is calibration text. Returns the ranks by layer. The FlatModel is invalid afterwards.
+    `batches` is calibration text. Returns the ranks by layer. The LanguageModel is invalid
+    afterwards.
     """
     moments = input_moments(model, batches)
     layers = dict(hidden_layers(model.module))

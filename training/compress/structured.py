@@ -18,7 +18,7 @@ import torch
 
 from shoal.training.compress.layers import input_moments
 from shoal.training.errors import TrainingError
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.model import LanguageModel
 
 # The Transformers model types with Llama's architecture.
 TYPES = ("llama", "mistral", "qwen2", "qwen3")
@@ -95,7 +95,7 @@ def is_supported(config: Mapping[str, Any]) -> bool:
     return config.get("model_type") in TYPES
 
 
-def choose_sizes(model: FlatModel, config: Mapping[str, Any], parameters: int) -> Sizes:
+def choose_sizes(model: LanguageModel, config: Mapping[str, Any], parameters: int) -> Sizes:
     """Return sizes with at most this many parameters, pruning all unit types most evenly.
 
     Raises TrainingError if there are none.
@@ -124,7 +124,7 @@ def choose_sizes(model: FlatModel, config: Mapping[str, Any], parameters: int) -
 
 
 def prune(
-    model: FlatModel, config: Mapping[str, Any], sizes: Sizes, batches: Sequence[Any]
+    model: LanguageModel, config: Mapping[str, Any], sizes: Sizes, batches: Sequence[Any]
 ) -> dict[str, torch.Tensor]:
     """Return the tensors of the pruned model, by name.
 
@@ -166,7 +166,7 @@ def _refit(matrix: torch.Tensor, kept: torch.Tensor, moments: torch.Tensor) -> t
 
 
 def importance(
-    model: FlatModel, sizes: Sizes, batches: Iterable[Any]
+    model: LanguageModel, sizes: Sizes, batches: Iterable[Any]
 ) -> dict[tuple[str, str], torch.Tensor]:
     """Return each unit's importance, by type and layer. Hidden dimensions span all layers."""
     total: dict[tuple[str, str], torch.Tensor] = {}

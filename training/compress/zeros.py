@@ -12,16 +12,17 @@ import torch
 from torch.nn.utils import prune
 
 from shoal.training.compress.layers import hidden_layers, input_moments
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.model import LanguageModel
 
 # Its functions have no type annotations.
 torch_prune: Any = prune
 
 
-def set_zeros(model: FlatModel, fraction: float, batches: Iterable[Any]) -> None:
+def set_zeros(model: LanguageModel, fraction: float, batches: Iterable[Any]) -> None:
     """Prune this fraction of the weights in each hidden matrix of `model.module`.
 
-    `batches` is calibration text. The FlatModel is invalid afterwards, as torch adds parameters.
+    `batches` is calibration text. The LanguageModel is invalid afterwards, as torch adds
+    parameters.
     """
     moments = input_moments(model, batches)
     for name, layer in list(hidden_layers(model.module)):

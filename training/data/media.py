@@ -11,20 +11,20 @@ from numpy.typing import NDArray
 
 from shoal.training.data.optional import library as library
 
-PICTURES = (".png", ".jpg", ".jpeg", ".webp", ".bmp", ".gif", ".tif", ".tiff")
-SOUNDS = (".wav", ".flac", ".mp3", ".m4a", ".ogg", ".opus", ".webm")
+IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".bmp", ".gif", ".tif", ".tiff")
+AUDIO_SUFFIXES = (".wav", ".flac", ".mp3", ".m4a", ".ogg", ".opus", ".webm")
 PIXELS_MAX = 64_000_000
 # Other formats can run programs (EPS) or refer to further files and URLs (playlists).
-_PICTURE_FORMATS = ("PNG", "JPEG", "WEBP", "BMP", "GIF", "TIFF")
+_IMAGE_FORMATS = ("PNG", "JPEG", "WEBP", "BMP", "GIF", "TIFF")
 _SOUND_FORMATS = "wav,flac,mp3,mov,ogg,matroska"
 Medium = Path | bytes
 
 
-def picture(medium: Medium) -> Any:
+def decode_image(medium: Medium) -> Any:
     """Decode an image to 8-bit RGB, with EXIF rotation applied and on a white background."""
     image = library("PIL.Image")
     try:
-        with _opened(medium) as file, image.open(file, formats=_PICTURE_FORMATS) as source:
+        with _opened(medium) as file, image.open(file, formats=_IMAGE_FORMATS) as source:
             if source.width * source.height > PIXELS_MAX:
                 raise ValueError(f"the image has more than {PIXELS_MAX:,} pixels")
             upright = library("PIL.ImageOps").exif_transpose(source)

@@ -87,7 +87,7 @@ class DataFile:
                 yield text
 
     def tables(self) -> Iterator[tuple[str, Rows]]:
-        """Yield the name and rows of each table. A file with an unknown extension is CSV."""
+        """Yield the name and rows of each table. If the extension is unknown, try CSV."""
         if self.path.is_dir():
             yield str(self.path), _dataset_rows(self)
         elif self.is_workbook():

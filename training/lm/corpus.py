@@ -1,22 +1,19 @@
 """A node's tokenised data, split into training and validation (held-out) data.
 
-A document is held out if its SHA-256 is in the lowest 5 % of the range. Because that depends only
-on its content, every node and every run holds out the same documents, duplicates fall on the same
-side, and adding files moves no document. With fewer than 160 conversations that would leave too few
-for validation, so those with the lowest hashes are held out, up to one in twelve.
+Documents are assigned by their hash (data/split.py). With fewer than 160 conversations that would
+leave too few for validation, so those with the lowest hashes are held out, up to one in twelve.
 
-`Corpus.batch` samples with replacement, as a function of (seed, round, step), so runs are
+`Corpus.batch` samples with replacement, as a function of the cursor, so runs are
 reproducible and a restarted node does not repeat its batches. shuffled_epochs.py samples without
 replacement.
 """
 
-import hashlib
 import re
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -24,36 +21,21 @@ import torch
 from shoal.training.data.builtin_text import builtin_documents
 from shoal.training.data.conversations import Conversation, Document, record_of, size_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
+from shoal.training.data.split import DOCUMENTS_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
-from shoal.training.lm.encoding import LEARNED, DocumentEncoder, Marks
-from shoal.training.lm.masking import IGNORE_INDEX
-from shoal.training.lm.packing import Packed, SoftLabels, draw, packed
+from shoal.training.lm.encoding import TARGET, DocumentEncoder, Marks
+from shoal.training.lm.packing import Packed, ReplaySpan, Windows, draw, packed
 from shoal.training.lm.summary import Summary
 from shoal.training.lm.token_files import MEMORY_BYTES, BuiltMeanwhile, Entry, Owners, Split, Spool
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
+from shoal.training.optim.local_steps import Sampler
+from shoal.training.task import Cursor
 
-if TYPE_CHECKING:
-    from shoal.training.lm.corpus_activations import CorpusActivations
-
-HELD_OUT_SHARE = 0.05
-# Documents with a lower hash are held out.
-THRESHOLD = int(HELD_OUT_SHARE * 2**64).to_bytes(8, "big")
 # At least LEAST_HELD_OUT conversations are held out, but no more than one in LEAST_OF.
 LEAST_HELD_OUT, LEAST_OF = 8, 12
 BATCH_BYTES = 1 << 20
 BATCH_DOCUMENTS = 1024
 NOTHING: Tokens = np.zeros(0, dtype=np.uint8)
-
-
-class Source(Protocol):
-    """Training data: a Corpus of text, or the Examples of a task (task_training.py)."""
-
-    @property
-    def train(self) -> Sized:
-        """The training split."""
-
-    def batch(self, *, seed: int, round: int, step: int, batch: int, sequence: int) -> Any:
-        """Return the data of one step, in the form that the model's loss takes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,16 +53,17 @@ class Corpus:
     # An id for each training document, which identifies its record or, in a shared dataset, its
     # content. None for other data.
     owners: Owners | None = None
-    # Whether members share it (shared_text.py).
+    # Whether members share it (shared_corpus.py).
     is_shared: bool = False
-    # The activation caches of both splits (remembered_text.py).
-    remembered: "tuple[CorpusActivations, CorpusActivations] | None" = None
-    rehearsed: "ReplaySpan | None" = None
+    # The fixed windows of both splits, if an activation cache is in use (activations.py).
+    windows: tuple[Windows, Windows] | None = None
+    replay: ReplaySpan | None = None
 
-    @property
-    def held_out_marks(self) -> Marks | None:
-        """The marks of the held-out tokens."""
-        return None if self.marks is None else self.marks[1]
+    def with_windows(self, sequence: int) -> "Corpus":
+        """Return the corpus with its long documents cut only at fixed windows."""
+        assert self.marks is not None, "one stream has no documents"
+        train, held_out = map(Windows, (self.train, self.held_out), self.marks, [sequence] * 2)
+        return replace(self, windows=(train, held_out))
 
     def require(self, *, sequence: int, vocabulary_size: int) -> None:
         """Raise TrainingError unless the tokens fill a sequence and can be embedded."""
@@ -100,49 +83,27 @@ class Corpus:
                 f"has only {vocabulary_size}; use the tokenizer that belongs to this model"
             )
 
-    def batch(
-        self, *, seed: int, round: int, step: int, batch: int, sequence: int
-    ) -> torch.Tensor | Packed:
+    def sampler(self, batch: int, sequence: int, micro_batch: int = 0) -> Sampler:
+        """Return batches drawn by `batch`, with `micro_batch` sequences per forward pass."""
+        draw = partial(self.batch, batch=batch, sequence=sequence)
+        return Sampler(draw, batch * sequence, -(-batch // (micro_batch or batch)))
+
+    def batch(self, cursor: Cursor, batch: int, sequence: int) -> torch.Tensor | Packed:
         """Sample a batch with replacement. A stream gives int64 [batch, sequence + 1]."""
-        draws = np.random.default_rng((seed, round, step))
-        if self.marks is not None:
-            text = None if self.remembered is None else self.remembered[0]
-            wanted = self._draw(self.marks[0], draws, batch)
-            found = packed(self.train, self.marks[0], wanted, sequence, text)
-            return found if self.rehearsed is None else self.rehearsed.asked_in(found)
-        starts = draws.integers(0, len(self.train) - sequence, size=batch)
-        return windows(self.train, starts, sequence)
-
-    def _draw(self, marks: Marks, draws: np.random.Generator, count: int) -> np.ndarray:
-        """Return the indices of random target tokens, some of them in the replay data."""
-        if self.rehearsed is None:
-            return draw(marks, draws, count)
-        end = self.rehearsed.begin
-        again = int(draws.binomial(count, self.rehearsed.share))
-        return np.append(
-            draw(marks[:end], draws, count - again), end + draw(marks[end:], draws, again)
-        )
+        random = np.random.default_rng((cursor.seed, cursor.round, cursor.step))
+        if self.marks is None:
+            starts = random.integers(0, len(self.train) - sequence, size=batch)
+            return stream_windows(self.train, starts, sequence)
+        marks, end, replayed = self.marks[0], len(self.train), 0
+        if self.replay is not None:
+            end, replayed = self.replay.begin, int(random.binomial(batch, self.replay.share))
+        own = draw(marks[:end], random, batch - replayed)
+        targets = np.append(own, end + draw(marks[end:], random, replayed))
+        rows = packed(self.train, marks, targets, sequence, self.windows and self.windows[0])
+        return rows._replace(replay=self.replay)
 
 
-class ReplaySpan(NamedTuple):
-    """The replay data (rehearsal.py), which is appended to the training split."""
-
-    # Its first index in `Corpus.train`.
-    begin: int
-    # The share of sequences that begin in it.
-    share: float
-    # The soft labels of its tokens.
-    likely: SoftLabels
-
-    def asked_in(self, batch: Packed) -> Packed:
-        """Replace the batch's labels in the replay data by references to soft labels."""
-        places = batch.places + 1 - self.begin
-        is_said = (batch.asked != IGNORE_INDEX) & (places >= 0)
-        asked = torch.where(is_said, IGNORE_INDEX - 1 - places, batch.asked)
-        return batch._replace(asked=asked, likely=self.likely)
-
-
-def windows(tokens: Tokens, starts: np.ndarray, sequence: int) -> torch.Tensor:
+def stream_windows(tokens: Tokens, starts: np.ndarray, sequence: int) -> torch.Tensor:
     """Return the `sequence` + 1 tokens from each start: int64 [len(starts), sequence + 1]."""
     positions = starts[:, np.newaxis] + np.arange(sequence + 1)
     return torch.from_numpy(tokens[positions].astype(np.int64))
@@ -154,46 +115,46 @@ def load(
     *,
     cache: Path | None = None,
     bound: int = MEMORY_BYTES,
-    tell: ReadProgress | None = None,
+    progress: ReadProgress | None = None,
     one_stream: bool = False,
     by_record: bool = False,
 ) -> Corpus:
     """Load and tokenise "builtin:I/N", a file or a directory.
 
     cache: the directory for tokens that exceed `bound` bytes, reused until the files change; None
-    keeps them in memory. tell: see FileDocuments. one_stream, by_record: see DocumentEncoder.
+    keeps them in memory. progress: see FileDocuments. one_stream, by_record: see DocumentEncoder.
     Raises TrainingError if the data cannot be used.
     """
-    documents = documents_of(source, tell)
+    documents = documents_of(source, progress)
     encoder = DocumentEncoder(tokenizer, one_stream=one_stream, by_record=by_record)
     try:
         if isinstance(documents, FileDocuments):
-            found = _split_files(documents, encoder, cache, bound)
+            split = _split_files(documents, encoder, cache, bound)
         else:
-            found = split_held_out(documents, encoder)
+            split = split_held_out(documents, encoder)
     except _TooFew as error:
         raise TrainingError(f"{source}: {error}") from None
-    if not len(found.train) or not len(found.held_out):
-        why = next(iter(found.summary.left_out.items()), None)
+    if not len(split.train) or not len(split.held_out):
+        why = next(iter(split.summary.left_out.items()), None)
         raise TrainingError(
             f"{source}: contains no usable text{f'; {why[0]}: {why[1]}' if why else ''}"
         )
     return Corpus(
         source,
-        found.train,
-        found.held_out,
-        found.largest,
-        found.marks,
-        found.summary,
-        found.owners,
+        split.train,
+        split.held_out,
+        split.largest,
+        split.marks,
+        split.summary,
+        split.owners,
         is_shared=_is_shared(documents),
     )
 
 
-def documents_of(source: str, tell: ReadProgress | None = None) -> Iterable[Document]:
+def documents_of(source: str, progress: ReadProgress | None = None) -> Iterable[Document]:
     """Return the documents of a source; raises TrainingError as `load`."""
     if not source.startswith("builtin"):
-        return FileDocuments.of(source, tell)
+        return FileDocuments.of(source, progress)
     shard = re.fullmatch(r"builtin:(\d{1,4})/(\d{1,4})", source)
     if shard is None:
         raise TrainingError(
@@ -202,7 +163,7 @@ def documents_of(source: str, tell: ReadProgress | None = None) -> Iterable[Docu
     return builtin_documents(index=int(shard[1]), shards=int(shard[2]))
 
 
-def describe(documents: Iterable[Document], encoder: DocumentEncoder) -> Summary:
+def summarise(documents: Iterable[Document], encoder: DocumentEncoder) -> Summary:
     """Summarise documents without keeping their tokens. Raises TrainingError."""
     return _collect(documents, encoder)[0]
 
@@ -221,10 +182,10 @@ def _split_files(
     if cache is None:
         return split_held_out(documents, encoder)
     entry = Entry.of(documents, encoder, cache)
-    while (found := entry.open()) is None:
+    while (split := entry.open()) is None:
         with suppress(BuiltMeanwhile):
             return split_held_out(documents, encoder, Spool(entry, bound))
-    return found
+    return split
 
 
 def split_held_out(
@@ -240,16 +201,17 @@ def split_held_out(
         separates = encoder.by_record or encoder.tokenizer.separates
         marked = _is_shared(documents) or (separates and not encoder.one_stream)
         spool.restart(marked=marked)
+        by_hash = partial(is_held_out, share=DOCUMENTS_SHARE)
         try:
-            summary, lowest = _collect(documents, encoder, spool, lambda it: it < THRESHOLD)
+            summary, lowest = _collect(documents, encoder, spool, by_hash)
         except _MarksNeeded:
             spool.restart(marked=True)
-            summary, lowest = _collect(documents, encoder, spool, lambda it: it < THRESHOLD)
+            summary, lowest = _collect(documents, encoder, spool, by_hash)
         if summary.documents == 1:
             return _cut(documents, encoder, spool, summary)
         least = 1 if encoder.by_record else max(1, summary.conversations // LEAST_OF)
         last = lowest[:least][-1:]
-        if not all(spool.counts) or last > [THRESHOLD]:
+        if not all(spool.counts) or not all(map(by_hash, last)):
             spool.restart(marked=spool.marked)
             summary, _ = _collect(documents, encoder, spool, lambda it: [it] <= last)
         if not all(spool.counts):
@@ -270,7 +232,7 @@ def _cut(
         raise _TooFew("there is only one conversation, which leaves none for validation; add more")
     encoded = (each for batch in batches(documents) for each in encoder.encode(batch))
     ((tokens, marks),) = encoded
-    cut = len(tokens) - max(1, round(HELD_OUT_SHARE * len(tokens)))
+    cut = len(tokens) - max(1, round(DOCUMENTS_SHARE * len(tokens)))
     of_both = (marks[:cut], marks[cut:]) if spool.marked else None
     return Split(tokens[:cut], tokens[cut:], int(tokens.max(initial=0)), of_both, summary)
 
@@ -283,7 +245,7 @@ def _collect(
     documents: Iterable[Document],
     encoder: DocumentEncoder,
     spool: Spool | None = None,
-    is_held_out: Callable[[bytes], bool] = lambda digest: False,
+    holds_out: Callable[[bytes], bool] = lambda digest: False,
 ) -> tuple[Summary, list[bytes]]:
     """Add the documents' tokens to the spool, if any. Return a summary and the lowest hashes."""
     summary, lowest = Summary(), list[bytes]()
@@ -304,12 +266,12 @@ def _collect(
                 if len(lowest) < LEAST_HELD_OUT or digest < lowest[-1]:
                     lowest = sorted({*lowest, digest})[:LEAST_HELD_OUT]
                 owner = int.from_bytes(digest[-8:]) if is_numbered else None
-                spool.add(tokens, marks, held_out=is_held_out(digest), owner=owner)
-                if is_held_out(digest) and isinstance(document, Conversation):
+                spool.add(tokens, marks, held_out=holds_out(digest), owner=owner)
+                if holds_out(digest) and isinstance(document, Conversation):
                     summary.ask(document)
-            learned = int(np.count_nonzero(marks & LEARNED))
+            targets = int(np.count_nonzero(marks & TARGET))
             is_conversation = isinstance(document, Conversation)
-            summary.add(len(tokens), learned, is_conversation=is_conversation)
+            summary.add(len(tokens), targets, is_conversation=is_conversation)
     summary.left_out = {f"{n} conversations": why for why, n in encoder.refused.items()}
     if isinstance(documents, FileDocuments):
         summary.note(documents.report)
@@ -318,10 +280,8 @@ def _collect(
 
 def _digest(document: Document, *, by_record: bool) -> bytes:
     if by_record and (record := record_of(document)):
-        return hashlib.sha256(b"record " + record.encode(errors="surrogatepass")).digest()
-    if isinstance(document, str):
-        return hashlib.sha256(document.encode(errors="surrogatepass")).digest()
-    return hashlib.sha256(document.to_bytes()).digest()
+        return content_hash(f"record {record}")
+    return content_hash(document if isinstance(document, str) else document.to_bytes())
 
 
 def batches(documents: Iterable[Document]) -> Iterator[list[Document]]:

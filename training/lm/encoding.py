@@ -16,7 +16,7 @@ from shoal.training.lm.chat_template import Span, TemplateRefusal, plain_chat, r
 from shoal.training.lm.tokenizer import Tokenizer, TokenOffsets, Tokens
 
 # Bits of a mark.
-LEARNED = 1
+TARGET = 1
 FIRST = 2
 
 _SURROGATES = re.compile("[\ud800-\udfff]")
@@ -94,6 +94,6 @@ def _without_surrogates(text: str) -> str:
 
 
 def _marked(tokens: Tokens, is_target: npt.NDArray[np.bool_] | np.bool_) -> Encoded:
-    marks = np.full(len(tokens), is_target * LEARNED, np.uint8)
+    marks = np.full(len(tokens), is_target * TARGET, np.uint8)
     marks[:1] |= FIRST
     return Encoded(tokens, marks)

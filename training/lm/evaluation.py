@@ -1,93 +1,104 @@
-"""Evaluate a language model: the mean cross-entropy on validation data.
-
-The windows are spaced evenly over the validation tokens, so the result depends only on the data,
-the weights and the number of batches. A masked model gets the same masks every time.
-"""
+"""Batches for evaluating a language model: an evenly spaced sample, or every token once."""
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import torch
 
-from shoal.training.errors import TrainingError
-from shoal.training.lm.corpus import windows
-from shoal.training.lm.encoding import Marks
-from shoal.training.lm.packing import Packed, packed, spread
+from shoal.training.data.conversations import Conversation, Document
+from shoal.training.lm.corpus import Corpus, batches, stream_windows
+from shoal.training.lm.encoding import DocumentEncoder, Marks
+from shoal.training.lm.model import Batch
+from shoal.training.lm.packing import (
+    Window,
+    Windows,
+    has_targets,
+    packed,
+    packed_windows,
+    spread,
+    with_full_context,
+)
 from shoal.training.lm.tokenizer import Tokens
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.scores import batched
 
-if TYPE_CHECKING:
-    from shoal.training.lm.corpus_activations import CorpusActivations
+# A full evaluation of more validation data than this uses an evenly spaced sample of this size.
+FULL_TOKENS_MAX = 1 << 18
+TOKENS_PER_BATCH = 1024
 
-MASK_SEED = 0
+
+def validation_batches(
+    corpus: Corpus, *, batches: int, batch: int, sequence: int, full: bool = False
+) -> Iterator[Batch]:
+    """Yield at most `batches` batches of evenly spaced validation data, or with `full` all."""
+    tokens, marks = corpus.held_out, corpus.marks and corpus.marks[1]
+    windows = corpus.windows and corpus.windows[1]
+    if full and len(tokens) <= FULL_TOKENS_MAX:
+        yield from every_token(tokens, marks, batch=batch, sequence=sequence, windows=windows)
+        return
+    limit = batch * max(batches, FULL_TOKENS_MAX // (batch * sequence) if full else 0)
+    if marks is None:
+        count = max(1, min(limit, len(tokens) // (sequence + 1)))
+        starts = np.linspace(0, len(tokens) - sequence - 1, count).astype(np.int64)
+        for part in batched(starts, batch):
+            yield stream_windows(tokens, np.array(part), sequence)
+        return
+    count = max(1, min(limit, -(-len(tokens) // (sequence + 1))))
+    for part in batched(spread(marks, count), batch):
+        yield packed(tokens, marks, np.array(part), sequence, windows)
 
 
-def held_out_loss(
-    model: FlatModel,
-    weights: torch.Tensor,
-    held_out: Tokens,
+def every_token(
+    tokens: Tokens,
+    marks: Marks | None,
     *,
-    batches: int,
     batch: int,
     sequence: int,
-    marks: Marks | None = None,
-    text: "CorpusActivations | None" = None,
-) -> float:
-    """Return the loss of `weights` [P] in nats per token, over at most `batches` batches.
+    windows: Windows | None = None,
+) -> Iterator[Batch]:
+    """Yield batches in which each target token is predicted exactly once.
 
-    held_out, marks, text: as in `held_out_batches`. The model keeps its own parameters. Raises
-    TrainingError if the loss is not finite.
-    """
-    total, count = torch.zeros((), dtype=torch.float64), 0
-    parts = held_out_batches(
-        held_out, batches=batches, batch=batch, sequence=sequence, marks=marks, text=text
-    )
-    masks = np.random.default_rng(MASK_SEED)
-    with model.holding(weights), torch.no_grad():
-        for part in parts:
-            weight = part.learned if isinstance(part, Packed) else len(part)
-            total += model.loss(part, masks).double().cpu() * weight
-            count += weight
-    mean = float(total) / max(1, count)
-    if not np.isfinite(mean):
-        raise TrainingError("the validation loss is not finite; the evaluated weights are invalid")
-    return mean
-
-
-def held_out_batches(
-    held_out: Tokens,
-    *,
-    batches: int,
-    batch: int,
-    sequence: int,
-    marks: Marks | None = None,
-    text: "CorpusActivations | None" = None,
-) -> Iterator[torch.Tensor | Packed]:
-    """Yield at most `batches` batches of evenly spread text.
-
-    held_out: with marks, documents that are kept apart; without, at least `sequence` + 1 tokens of
-    one stream, whose windows are int64 [batch or fewer, sequence + 1]. text: as in `packed`.
+    `marks` is None for one stream of text. `windows` is as in `Packed`.
     """
     if marks is not None:
-        count = max(1, min(batches * batch, -(-len(held_out) // (sequence + 1))))
-        places = spread(marks, count)
-        for first in range(0, count, batch):
-            yield packed(held_out, marks, places[first : first + batch], sequence, text)
+        for rows in batched(_document_rows(tokens, marks, sequence, windows), batch):
+            yield packed_windows(tokens, marks, rows, sequence, windows)
         return
-    last_start = len(held_out) - sequence - 1
-    assert last_start >= 0, "the length of a source is checked when it is loaded"
-    count = max(1, min(batches * batch, len(held_out) // (sequence + 1)))
-    starts = np.linspace(0, last_start, count).astype(np.int64)
-    for first in range(0, count, batch):
-        yield windows(held_out, starts[first : first + batch], sequence)
+    whole, rest = divmod(len(tokens) - 1, sequence)
+    for starts in batched(range(0, whole * sequence, sequence), batch):
+        yield stream_windows(tokens, np.array(starts), sequence)
+    if rest:
+        yield stream_windows(tokens, np.array([whole * sequence]), rest)
 
 
-def batch_losses(model: FlatModel, weights: torch.Tensor, batches: Iterable[Any]) -> list[float]:
-    """Return the loss of `weights` [P] on each batch, to compare weights in pairs.
+def document_batches(
+    documents: Iterable[Document], encoder: DocumentEncoder, sequence: int
+) -> Iterator[Batch]:
+    """Apply `every_token` to a few documents at a time, so a large file need not fit in memory."""
+    size = max(1, TOKENS_PER_BATCH // sequence)
+    for group in batches(documents):
+        tokens, marks = map(np.concatenate, zip(*encoder.encode(group), strict=True))
+        has_conversations = any(isinstance(each, Conversation) for each in group)
+        # As in training, plain text is one stream unless the tokenizer marks where documents end.
+        is_stream = encoder.one_stream or not (encoder.tokenizer.separates or has_conversations)
+        if len(tokens):
+            yield from every_token(
+                tokens, None if is_stream else marks, batch=size, sequence=sequence
+            )
 
-    May contain NaN, since the weights may be malicious.
-    """
-    masks = np.random.default_rng(MASK_SEED)
-    with model.holding(weights), torch.no_grad():
-        return [float(model.loss(batch, masks)) for batch in batches]
+
+def _document_rows(
+    tokens: Tokens, marks: Marks, sequence: int, cached: Windows | None
+) -> Iterator[list[Window]]:
+    """Pack the documents in order into sequences. Long ones are split, as they are in training."""
+    row, free, windows = list[Window](), sequence, cached or Windows(tokens, marks, sequence)
+    for window in map(Window, windows.begins.tolist(), windows.ends.tolist()):
+        if not has_targets(marks, window):
+            continue
+        if cached is None:
+            window = with_full_context(marks, window, sequence)
+        if window.length > free:
+            yield row
+            row, free = [], sequence
+        row.append(window)
+        free -= window.length
+    if row:
+        yield row

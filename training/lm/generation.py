@@ -1,6 +1,7 @@
-"""Generate sample answers to validation questions, so that users can watch the training."""
+"""Text generation during training, for sample answers, replay and the solo baseline."""
 
 import logging
+import sys
 from collections.abc import Sequence
 from contextlib import nullcontext
 from itertools import accumulate
@@ -9,19 +10,22 @@ from typing import Any
 import torch
 
 from shoal.training.data.conversations import Message, Question
+from shoal.training.errors import TrainingError
 from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, TemplateRefusal, plain_chat
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.inspection import evaluating
 
 log = logging.getLogger("shoal")
 
 ANSWER_TOKENS = 32
 PROMPT_TOKENS = 512
+SAMPLE_TOKENS = 200
 # A placeholder that locates the message in a rendered template.
 MESSAGE = "MESSAGE"
 
 
-def answers(model: FlatModel, tokenizer: Tokenizer, questions: Sequence[Question]) -> list[str]:
+def answers(model: LanguageModel, tokenizer: Tokenizer, questions: Sequence[Question]) -> list[str]:
     """Return the greedy answer to each question, with the model's current weights.
 
     An answer is "" if the template rejects the question or the model cannot generate text.
@@ -29,6 +33,26 @@ def answers(model: FlatModel, tokenizer: Tokenizer, questions: Sequence[Question
     prompts = [prompt(tokenizer, messages) for messages, _ in questions]
     texts = map(tokenizer.decode, continued(model, tokenizer, prompts, ANSWER_TOKENS))
     return [text.partition(PLAIN_CHAT_STOP)[0].strip() for text in texts]
+
+
+def sample(
+    model: LanguageModel, tokenizer: Tokenizer, text: str, tokens: int | None, temperature: float
+) -> str:
+    """Continue a text by `tokens` tokens, or by default as many as fit; raises TrainingError."""
+    if model.mask_token is not None:
+        raise TrainingError("this is a masked language model, which cannot generate text")
+    context = [*tokenizer.begin, *map(int, tokenizer.encode(text))]
+    if not context:
+        raise TrainingError("the prompt is empty; add text to continue")
+    limit = model.context_length or sys.maxsize
+    tokens = tokens or max(1, min(SAMPLE_TOKENS, limit - len(context)))
+    if len(context) + tokens > limit:
+        raise TrainingError(
+            f"the prompt's {len(context)} tokens and {tokens} new tokens exceed the model's "
+            f"context length of {limit}; shorten the prompt or generate fewer tokens"
+        )
+    (new,) = continued(model, tokenizer, [context], tokens, temperature=temperature)
+    return tokenizer.decode([token for token in new if token not in tokenizer.document_end])
 
 
 def affordable(tokenizer: Tokenizer, questions: Sequence[Question]) -> list[Question]:
@@ -41,81 +65,80 @@ def affordable(tokenizer: Tokenizer, questions: Sequence[Question]) -> list[Ques
 
 
 def continued(
-    model: FlatModel,
+    model: LanguageModel,
     tokenizer: Tokenizer,
     prompts: Sequence[list[int]],
-    most: int,
+    limit: int,
     *,
-    sampled: bool = False,
+    temperature: float = 0,
 ) -> list[list[int]]:
-    """Return up to `most` generated tokens for each prompt, including the stop token.
+    """Return up to `limit` generated tokens for each prompt, including the stop token.
 
-    The result is [] for an empty prompt, and for all prompts if the model cannot generate text. If
-    `sampled` is set, tokens are sampled with torch's global random state instead of greedily.
+    The result is [] for an empty prompt, and for all prompts if the model cannot generate text.
+    Tokens are sampled with torch's global random state, or chosen greedily if `temperature` is 0.
     """
     length = max(map(len, prompts), default=0)
     nothing: list[list[int]] = [[] for _ in prompts]
     if not length:
         return nothing
-    beginning = _shared_beginning([each for each in prompts if each])
+    prefix = _common_prefix([each for each in prompts if each])
     ends = sorted({*tokenizer.special, *tokenizer.document_end})
     padding = next(iter(tokenizer.document_end), 0)
-    shown = torch.full((len(prompts), length), padding)
-    seen = torch.zeros((len(prompts), length), dtype=torch.long)
+    input_ids = torch.full((len(prompts), length), padding)
+    mask = torch.zeros((len(prompts), length), dtype=torch.long)
     for row, each in enumerate(prompts):
         if each:
             # The padding goes after the common prefix.
-            places = torch.arange(len(each))
-            places[len(beginning) :] += length - len(each)
-            shown[row, places] = torch.tensor(each)
-            seen[row, places] = 1
-    how: dict[str, Any] = (
-        {"temperature": 1.0, "top_k": 0, "top_p": 1.0} if sampled else {"temperature": None}
+            columns = torch.arange(len(each))
+            columns[len(prefix) :] += length - len(each)
+            input_ids[row, columns] = torch.tensor(each)
+            mask[row, columns] = 1
+    options: dict[str, Any] = (
+        {"temperature": temperature, "top_k": 0, "top_p": 1.0}
+        if temperature > 0
+        else {"temperature": None}
     )
     module: Any = model.module
-    module.eval()
     try:
         # On a GPU, generation keeps the types in which the model is stored.
-        with torch.no_grad(), model.autocast() if model.device.type == "cpu" else nullcontext():
-            if beginning:
-                shared = torch.tensor([beginning], device=model.device)
-                how |= _state_after(module, shared, len(prompts))
-            written = module.generate(
-                input_ids=shown.to(model.device),
-                attention_mask=seen.to(model.device),
-                max_new_tokens=most,
-                do_sample=sampled,
+        with evaluating(module), model.autocast() if model.device.type == "cpu" else nullcontext():
+            if prefix:
+                shared = torch.tensor([prefix], device=model.device)
+                options |= _state_after(module, shared, len(prompts))
+            output = module.generate(
+                input_ids=input_ids.to(model.device),
+                attention_mask=mask.to(model.device),
+                max_new_tokens=limit,
+                do_sample=temperature > 0,
                 num_beams=1,
                 eos_token_id=ends,
                 pad_token_id=padding,
-                **how,
+                **options,
             )
     except (AttributeError, RuntimeError, TypeError, ValueError) as error:
         # Some trainable models do not support generation.
         log.warning("%s cannot generate sample answers: %r", type(module).__name__, error)
         return nothing
-    finally:
-        module.train()
-    found = []
-    for each, tokens in zip(prompts, written[:, length:].tolist(), strict=True):
-        last = next((place for place, token in enumerate(tokens) if token in ends), most)
-        found.append(tokens[: last + 1] if each else [])
-    return found
+    results = []
+    for each, tokens in zip(prompts, output[:, length:].tolist(), strict=True):
+        last = next((index for index, token in enumerate(tokens) if token in ends), limit)
+        results.append(tokens[: last + 1] if each else [])
+    return results
 
 
-def _shared_beginning(prompts: Sequence[list[int]]) -> list[int]:
+def _common_prefix(prompts: Sequence[list[int]]) -> list[int]:
     """Return the prompts' common prefix, such as the system message, excluding any last token."""
     first, last = min(prompts), max(prompts)
-    most = min(map(len, prompts)) - 1
-    return first[: next((place for place in range(most) if first[place] != last[place]), most)]
+    limit = min(map(len, prompts)) - 1
+    return first[: next((index for index in range(limit) if first[index] != last[index]), limit)]
 
 
-def _state_after(module: Any, beginning: torch.Tensor, count: int) -> dict[str, Any]:
+def _state_after(module: Any, prefix: torch.Tensor, count: int) -> dict[str, Any]:
     """Return the arguments with which `generate` reuses the KV cache of a prefix [1, length] in
     `count` rows, or {} if the model has no such cache."""
     from transformers import DynamicCache
 
-    state = getattr(module(input_ids=beginning), "past_key_values", None)
+    state = getattr(module(input_ids=prefix), "past_key_values", None)
     if not isinstance(state, DynamicCache):
         return {}
     state.batch_repeat_interleave(count)
@@ -141,5 +164,5 @@ def before_question(tokenizer: Tokenizer) -> list[int]:
         text = tokenizer.template([{"role": "user", "content": MESSAGE}], None, False)
     except TemplateRefusal:
         return []
-    before, found, _ = text.partition(MESSAGE)
-    return [*map(int, tokenizer.encode(before))] if found else []
+    before, separator, _ = text.partition(MESSAGE)
+    return [*map(int, tokenizer.encode(before))] if separator else []

@@ -11,27 +11,29 @@ masks depend on how the windows are batched.
 import numpy as np
 import torch
 
-ASKED_SHARE = 0.15
-HIDDEN_SHARE = 0.8
+from shoal.training.models.config import IGNORE_INDEX
+
+TARGET_SHARE = 0.15
+MASKED_SHARE = 0.8
 REPLACED_SHARE = 0.1
-# The label of a token that is excluded from the loss.
-IGNORE_INDEX = -100
 
 
 def mask(
-    tokens: torch.Tensor, masks: np.random.Generator, *, mask_token: int, vocabulary_size: int
+    tokens: torch.Tensor, random: np.random.Generator, mask_token: int, vocabulary_size: int
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the model's input and its targets, both int64 [n, T].
 
-    tokens: int64 [n, T]. masks: used for one window after the other, so the result does not depend
+    tokens: int64 [n, T]. random: used for one window after the other, so the result does not depend
     on the batching. The target is IGNORE_INDEX for tokens that are not predicted.
     """
     windows, length = tokens.shape
-    place, kind, other = torch.from_numpy(masks.random((windows, 3, length))).unbind(1)
-    count = max(1, round(ASKED_SHARE * length))
-    asked = torch.zeros_like(tokens, dtype=torch.bool).scatter_(1, place.topk(count).indices, True)
-    hidden = asked & (kind < HIDDEN_SHARE)
-    replaced = asked & (kind >= 1 - REPLACED_SHARE)
-    shown = tokens.masked_fill(hidden, mask_token)
-    shown = torch.where(replaced, (other * vocabulary_size).long(), shown)
-    return shown, tokens.masked_fill(~asked, IGNORE_INDEX)
+    rank, action, other = torch.from_numpy(random.random((windows, 3, length))).unbind(1)
+    count = max(1, round(TARGET_SHARE * length))
+    is_target = torch.zeros_like(tokens, dtype=torch.bool).scatter_(
+        1, rank.topk(count).indices, True
+    )
+    masked = is_target & (action < MASKED_SHARE)
+    replaced = is_target & (action >= 1 - REPLACED_SHARE)
+    input_ids = tokens.masked_fill(masked, mask_token)
+    input_ids = torch.where(replaced, (other * vocabulary_size).long(), input_ids)
+    return input_ids, tokens.masked_fill(~is_target, IGNORE_INDEX)

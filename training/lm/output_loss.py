@@ -8,42 +8,21 @@ The layer's weight is often the largest tensor, a third of GPT-2. For short sequ
 gradient of it would be the largest allocation of a step, so it is accumulated in place.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
 from torch.nn import functional
 
-from shoal.training.lm.masking import IGNORE_INDEX
 from shoal.training.lm.packing import SoftLabels
+from shoal.training.models.config import IGNORE_INDEX
+from shoal.training.models.inspection import replacing_forward
 
 # The number of logits that are computed at a time, 64 MiB in float32.
 AT_ONCE = 1 << 24
 # A trained output layer needs two extra weight gradients for chunking, which pays off only for more
 # tokens.
 TRAINED_TIMES = 4
-
-
-def output_layer(module: torch.nn.Module) -> torch.nn.Module | None:
-    """Return the layer that produces the logits, if transformers exposes it."""
-    head: torch.nn.Module | None = getattr(module, "get_output_embeddings", lambda: None)()
-    return head
-
-
-@contextmanager
-def replacing_forward(module: torch.nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
-    """Temporarily replace a module's `forward`."""
-    module.forward = forward
-    try:
-        yield
-    finally:
-        del module.forward
-
-
-def without_output(head: torch.nn.Module) -> AbstractContextManager[None]:
-    """Temporarily make an output layer return its input."""
-    return replacing_forward(head, lambda hidden: hidden)
 
 
 def adding_gradient(head: torch.nn.Module | None) -> AbstractContextManager[None]:
@@ -56,11 +35,11 @@ def adding_gradient(head: torch.nn.Module | None) -> AbstractContextManager[None
         if not hidden.requires_grad:
             return functional.linear(hidden, weight, bias)
         logits = functional.linear(hidden, weight.detach(), bias)
-        shown = hidden.detach().flatten(0, -2)
+        inputs = hidden.detach().flatten(0, -2)
 
         def add(gradient: torch.Tensor) -> None:
             assert weight.grad is not None, "a part of the model's gradient"
-            weight.grad.addmm_(gradient.flatten(0, -2).T, shown)
+            weight.grad.addmm_(gradient.flatten(0, -2).T, inputs)
 
         logits.register_hook(add)  # type: ignore[no-untyped-call]
         return logits
@@ -74,31 +53,15 @@ def tokens_at_once(head: torch.nn.Module, vocabulary_size: int) -> int:
     return max(1, AT_ONCE * (TRAINED_TIMES if trained else 1) // vocabulary_size)
 
 
-def cross_entropy(
-    logits: torch.Tensor, asked: torch.Tensor, likely: SoftLabels | None
-) -> torch.Tensor:
-    """Return the summed cross-entropy of `logits` [N, vocabulary].
-
-    The labels `asked` (int64 [N]) and the soft labels `likely` are as in `Packed`.
-    """
-    if likely is None:
-        return functional.cross_entropy(logits, asked, ignore_index=IGNORE_INDEX, reduction="sum")
-    said = logits.log_softmax(-1)
-    places = IGNORE_INDEX - 1 - asked
-    is_one = places < 0
-    one = functional.nll_loss(
-        said, asked.where(is_one, IGNORE_INDEX), ignore_index=IGNORE_INDEX, reduction="sum"
-    )
-    tokens, shares = (each[places.clamp(min=0)] for each in likely)
-    return one - (said.gather(1, tokens) * shares.masked_fill(is_one[:, None], 0)).sum()
+def cross_entropy(logits: torch.Tensor, labels: torch.Tensor | SoftLabels) -> torch.Tensor:
+    """Return the summed cross-entropy of `logits` [N, vocabulary] with N labels."""
+    if isinstance(labels, SoftLabels):
+        return -(logits.log_softmax(-1).gather(1, labels.tokens) * labels.probabilities).sum()
+    return functional.cross_entropy(logits, labels, ignore_index=IGNORE_INDEX, reduction="sum")
 
 
 def summed_loss(
-    head: torch.nn.Module,
-    hidden: torch.Tensor,
-    asked: torch.Tensor,
-    rows: int,
-    likely: SoftLabels | None = None,
+    head: torch.nn.Module, hidden: torch.Tensor, labels: torch.Tensor | SoftLabels, rows: int
 ) -> torch.Tensor:
     """Return the summed cross-entropy of `head(hidden)`, in chunks of `rows` tokens.
 
@@ -106,9 +69,9 @@ def summed_loss(
     """
     trained = [each for each in head.parameters() if each.requires_grad]
     # Check this here, because gradients are always disabled inside an autograd function.
-    learns = torch.is_grad_enabled() and (hidden.requires_grad or bool(trained))
+    needs_gradient = torch.is_grad_enabled() and (hidden.requires_grad or bool(trained))
     total: torch.Tensor = _SummedLoss.apply(  # type: ignore[no-untyped-call]
-        head, asked, likely, rows, learns, hidden, *trained
+        head, labels, rows, needs_gradient, hidden, *trained
     )
     return total
 
@@ -118,31 +81,31 @@ class _SummedLoss(torch.autograd.Function):
     def forward(
         ctx: Any,
         head: torch.nn.Module,
-        asked: torch.Tensor,
-        likely: SoftLabels | None,
+        labels: torch.Tensor | SoftLabels,
         rows: int,
-        learns: bool,
+        needs_gradient: bool,
         hidden: torch.Tensor,
         *trained: torch.Tensor,
     ) -> torch.Tensor:
         total = torch.zeros((), device=hidden.device)
-        towards = torch.empty_like(hidden) if learns else None
+        hidden_gradient = torch.empty_like(hidden) if needs_gradient else None
         sums: list[torch.Tensor] = []
         for start in range(0, len(hidden), rows):
             piece = slice(start, start + rows)
-            with torch.set_grad_enabled(learns):
-                shown = hidden[piece].detach().requires_grad_(learns)
-                loss = cross_entropy(head(shown).float(), asked[piece], likely)
+            with torch.set_grad_enabled(needs_gradient):
+                inputs = hidden[piece].detach().requires_grad_(needs_gradient)
+                chunk = labels.rows(piece) if isinstance(labels, SoftLabels) else labels[piece]
+                loss = cross_entropy(head(inputs).float(), chunk)
             total += loss.detach()
-            if towards is not None:
-                towards[piece], *found = torch.autograd.grad(loss, (shown, *trained))
-                for so_far, new in zip(sums, found, strict=False):
-                    so_far.add_(new)
-                sums = sums or found
-        ctx.gradients = (towards, *sums)
+            if hidden_gradient is not None:
+                hidden_gradient[piece], *gradients = torch.autograd.grad(loss, (inputs, *trained))
+                for accumulated, new in zip(sums, gradients, strict=False):
+                    accumulated.add_(new)
+                sums = sums or gradients
+        ctx.gradients = (hidden_gradient, *sums)
         return total
 
     @staticmethod
-    def backward(ctx: Any, *along: torch.Tensor) -> Any:
+    def backward(ctx: Any, *upstream: torch.Tensor) -> Any:
         gradients, ctx.gradients = ctx.gradients, ()
-        return (None, None, None, None, None, *(each.mul_(along[0]) for each in gradients))
+        return (None, None, None, None, *(each.mul_(upstream[0]) for each in gradients))

@@ -3,24 +3,21 @@
 `packed_windows` packs given windows (shuffled_epochs.py). `packed` samples with replacement: a
 uniformly random target token selects a document, and the following documents fill the sequence. If
 the document is longer than a sequence, the window that ends with that token is used, or with an
-activation cache the cached window that contains it (remembered_text.py).
+activation cache the cached window that contains it.
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
-from shoal.training.lm.encoding import FIRST, LEARNED, Marks
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.encoding import FIRST, TARGET, Marks
 from shoal.training.lm.tokenizer import Tokens
+from shoal.training.models.config import IGNORE_INDEX
 
-if TYPE_CHECKING:
-    from shoal.training.lm.corpus_activations import CorpusActivations
-
+Indices = npt.NDArray[np.int64]
 # Attempts to draw a target token. If they all fail, the last token drawn is used.
 DRAWS_MAX = 200
 # How far to search for the next target token.
@@ -41,106 +38,149 @@ class Window(NamedTuple):
         return self.end - self.begin
 
 
+class Windows:
+    """The fixed division of each document into windows of at most `sequence` tokens."""
+
+    def __init__(self, tokens: Tokens, marks: Marks, sequence: int) -> None:
+        documents = np.union1d(0, document_begins(marks))
+        counts = -(-np.diff(documents, append=len(marks)) // sequence)
+        before = np.repeat(np.cumsum(counts) - counts, counts)
+        self.tokens = tokens
+        self.begins = np.repeat(documents, counts) + sequence * (np.arange(len(before)) - before)
+        self.ends = np.append(self.begins[1:], len(marks))
+
+    def starts(self, targets: Indices) -> Indices:
+        """Return the starts of the windows in which these tokens are predicted."""
+        starts: Indices = self.begins[np.maximum(0, np.searchsorted(self.begins, targets) - 1)]
+        return starts
+
+
 class SoftLabels(NamedTuple):
-    """Soft labels: the top k tokens at each position and their probabilities, both [n, k]."""
+    """The top k tokens at each position and their probabilities, both [n, k]."""
 
     tokens: torch.Tensor
-    shares: torch.Tensor
+    probabilities: torch.Tensor
+
+    def rows(self, which: slice | torch.Tensor) -> "SoftLabels":
+        """Select positions."""
+        return SoftLabels(self.tokens[which], self.probabilities[which])
+
+
+class ReplaySpan(NamedTuple):
+    """The replay data (replay.py), which ends the training split from the index `begin` on."""
+
+    begin: int
+    # The share of sequences that begin in it.
+    share: float
+    labels: SoftLabels
+
+    def soften(self, labels: torch.Tensor, indices: torch.Tensor) -> SoftLabels:
+        """Return the soft labels of replayed input tokens, and one-hot labels for the others."""
+        rows, has_label = (indices + 1 - self.begin), (labels != IGNORE_INDEX)[:, None]
+        soft = self.labels.rows(rows.clamp(0, len(self.labels.tokens) - 1))
+        is_replayed, one_hot = (rows >= 0)[:, None], torch.eye(1, soft.tokens.shape[1])
+        return SoftLabels(
+            soft.tokens.where(is_replayed, labels.clamp(min=0)[:, None]),
+            soft.probabilities.where(is_replayed, one_hot) * has_label,
+        )
 
 
 class Packed(NamedTuple):
-    """A packed batch. `shown` has the input ids. All tensors are int64 [n, sequence]."""
+    """A batch of packed documents. All tensors are int64 [n, sequence]."""
 
-    shown: torch.Tensor
-    # The labels: the next token, or IGNORE_INDEX where there is no loss. Lower values refer to soft
-    # labels, starting with IGNORE_INDEX - 1 for the first row of `likely`.
-    asked: torch.Tensor
+    input_ids: torch.Tensor
+    # The next token, or IGNORE_INDEX where there is no loss.
+    labels: torch.Tensor
     # The position of each token in its document, from 0.
     positions: torch.Tensor
     # The index of each token in the corpus.
-    places: torch.Tensor
-    # Makes the frozen lower layers return their cached activations for the given indices.
-    remembered: Callable[[torch.Tensor], AbstractContextManager[None]] | None = None
-    likely: SoftLabels | None = None
+    indices: torch.Tensor
+    # Set if the documents are cut only at these windows, which the activation cache needs.
+    windows: Windows | None = None
+    replay: ReplaySpan | None = None
 
-    def each(self, change: Callable[[torch.Tensor], torch.Tensor]) -> "Packed":
+    def map(self, change: Callable[[torch.Tensor], torch.Tensor]) -> "Packed":
         """Return the batch with a function applied to each tensor."""
-        shown, asked, positions, places = map(change, self[:4])
-        return self._replace(shown=shown, asked=asked, positions=positions, places=places)
+        input_ids, labels, positions, indices = map(change, self[:4])
+        return Packed(input_ids, labels, positions, indices, self.windows, self.replay)
 
     @property
-    def learned(self) -> int:
+    def targets(self) -> int:
         """The number of tokens to predict."""
-        return int((self.asked != IGNORE_INDEX).sum())
+        return int((self.labels != IGNORE_INDEX).sum())
 
 
-def draw(marks: Marks, draws: np.random.Generator, count: int) -> npt.NDArray[np.int64]:
+def has_targets(marks: Marks, window: Window) -> bool:
+    """Whether any token of a window predicts a target."""
+    return bool((marks[window.begin + 1 : window.end + 1] == TARGET).any())
+
+
+def with_full_context(marks: Marks, window: Window, sequence: int) -> Window:
+    """If the prompt of a long conversation continues in this window, extend it backwards."""
+    longer = Window(max(0, window.end - sequence), window.end)
+    is_continued = not marks[window.begin]
+    return (
+        longer
+        if is_continued and not has_targets(marks, Window(longer.begin, window.begin))
+        else window
+    )
+
+
+def draw(marks: Marks, random: np.random.Generator, count: int) -> Indices:
     """Return the indices of `count` random target tokens."""
-    found = np.empty(count, np.int64)
+    indices = np.empty(count, np.int64)
     for row in range(count):
         for _ in range(DRAWS_MAX):
-            found[row] = draws.integers(len(marks))
-            if marks[found[row]] == LEARNED:
+            indices[row] = random.integers(len(marks))
+            if marks[indices[row]] == TARGET:
                 break
-    return found
+    return indices
 
 
-def spread(marks: Marks, count: int) -> npt.NDArray[np.int64]:
+def spread(marks: Marks, count: int) -> Indices:
     """Return the indices of `count` evenly spaced target tokens."""
-    found = np.linspace(0, len(marks) - 1, count).astype(np.int64)
-    for row, place in enumerate(found):
-        near = np.flatnonzero(marks[place : place + SEARCH_TOKENS] == LEARNED)
-        found[row] = place + near[0] if len(near) else place
-    return found
+    indices = np.linspace(0, len(marks) - 1, count).astype(np.int64)
+    for row, index in enumerate(indices):
+        near = np.flatnonzero(marks[index : index + SEARCH_TOKENS] == TARGET)
+        indices[row] = index + near[0] if len(near) else index
+    return indices
 
 
 def packed(
     tokens: Tokens,
     marks: Marks,
-    wanted: npt.NDArray[np.int64],
+    targets: Indices,
     sequence: int,
-    text: "CorpusActivations | None" = None,
+    windows: Windows | None = None,
 ) -> Packed:
-    """Return one sequence for each index in `wanted`. `text` is the activation cache."""
+    """Return one sequence for each index in `targets`."""
     length = sequence + 1
     # A sequence that reaches the end of the corpus is padded with tokens that have no loss.
-    rows = np.zeros((len(wanted), length), np.int64)
-    of_rows = np.full((len(wanted), length), FIRST, np.uint8)
-    starts = _starts(marks, wanted, sequence) if text is None else text.starts(wanted)
+    rows = np.zeros((len(targets), length), np.int64)
+    row_marks = np.full((len(targets), length), FIRST, np.uint8)
+    starts = _starts(marks, targets, sequence) if windows is None else windows.starts(targets)
     for row, start in enumerate(starts.tolist()):
         part = tokens[start : start + length]
         rows[row, : len(part)] = part
-        of_rows[row, : len(part)] = marks[start : start + length]
-    places = np.arange(length)
-    begun = np.maximum.accumulate(np.where(of_rows & FIRST, places, 0), axis=1)
+        row_marks[row, : len(part)] = marks[start : start + length]
+    columns = np.arange(length)
+    begun = np.maximum.accumulate(np.where(row_marks & FIRST, columns, 0), axis=1)
     # The first token of a document is not predicted from the previous document.
-    asked = np.where(of_rows == LEARNED, rows, IGNORE_INDEX)
+    labels = np.where(row_marks == TARGET, rows, IGNORE_INDEX)
     return Packed(
         torch.from_numpy(rows[:, :-1]),
-        torch.from_numpy(asked[:, 1:]),
-        torch.from_numpy((places - begun)[:, :-1]),
-        torch.from_numpy(starts[:, None] + places[:-1]),
-        None if text is None else text.giving,
+        torch.from_numpy(labels[:, 1:]),
+        torch.from_numpy((columns - begun)[:, :-1]),
+        torch.from_numpy(starts[:, None] + columns[:-1]),
+        windows,
     )
 
 
-def document_begins(marks: Marks) -> npt.NDArray[np.int64]:
+def document_begins(marks: Marks) -> Indices:
     """Return the index of the first token of each document."""
     blocks = range(0, len(marks), BLOCK_TOKENS)
-    found = [at + np.flatnonzero(marks[at : at + BLOCK_TOKENS] & FIRST) for at in blocks]
-    return np.concatenate(found)
-
-
-def split_into_windows(
-    marks: Marks, sequence: int
-) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Split each document into windows of at most `sequence` tokens; return their begins and
-    ends."""
-    documents = np.union1d(0, document_begins(marks))
-    windows = -(-np.diff(documents, append=len(marks)) // sequence)
-    before = np.repeat(np.cumsum(windows) - windows, windows)
-    begins = np.repeat(documents, windows) + sequence * (np.arange(len(before)) - before)
-    return begins, np.append(begins[1:], len(marks))
+    indices = [at + np.flatnonzero(marks[at : at + BLOCK_TOKENS] & FIRST) for at in blocks]
+    return np.concatenate(indices)
 
 
 def packed_windows(
@@ -148,19 +188,19 @@ def packed_windows(
     marks: Marks,
     rows: Sequence[Sequence[Window]],
     sequence: int,
-    text: "CorpusActivations | None" = None,
+    windows: Windows | None = None,
 ) -> Packed:
-    """Return one padded sequence for each row of windows. `text` is the activation cache."""
+    """Return one padded sequence for each row of windows."""
     input_ids, labels, positions, indices = np.zeros((4, len(rows), sequence), np.int64)
     labels[:] = IGNORE_INDEX
-    for row, windows in enumerate(rows):
+    for row, spans in enumerate(rows):
         at = 0
-        for begin, end in windows:
+        for begin, end in spans:
             # The padding continues the last window, so it needs no attention mask of its own.
             positions[row, at:] = np.arange(sequence - at)
             indices[row, at:] = np.minimum(np.arange(begin, begin + sequence - at), end - 1)
             input_ids[row, at : at + end - begin] = tokens[begin:end]
-            targets = np.flatnonzero(marks[begin + 1 : end + 1] == LEARNED)
+            targets = np.flatnonzero(marks[begin + 1 : end + 1] == TARGET)
             labels[row, at + targets] = tokens[begin + 1 + targets]
             at += end - begin
     return Packed(
@@ -168,14 +208,14 @@ def packed_windows(
         torch.from_numpy(labels),
         torch.from_numpy(positions),
         torch.from_numpy(indices),
-        None if text is None else text.giving,
+        windows,
     )
 
 
-def _starts(marks: Marks, wanted: npt.NDArray[np.int64], sequence: int) -> npt.NDArray[np.int64]:
+def _starts(marks: Marks, targets: Indices, sequence: int) -> Indices:
     """Return the start of each token's document, at most one sequence before the token."""
-    starts = np.maximum(0, wanted - sequence)
-    for row, (earliest, place) in enumerate(zip(starts, wanted, strict=True)):
-        begins = np.flatnonzero(marks[earliest : place + 1] & FIRST)
+    starts = np.maximum(0, targets - sequence)
+    for row, (earliest, index) in enumerate(zip(starts, targets, strict=True)):
+        begins = np.flatnonzero(marks[earliest : index + 1] & FIRST)
         starts[row] += begins[-1] if len(begins) else 0
     return starts

@@ -21,27 +21,27 @@ from typing import NamedTuple, Self
 import numpy as np
 import torch
 
-from shoal.training.lm.corpus import Corpus, ReplaySpan
-from shoal.training.lm.encoding import FIRST, LEARNED, Marks
+from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.encoding import FIRST, TARGET, Marks
 from shoal.training.lm.generation import before_question, continued, prompt
-from shoal.training.lm.packing import SoftLabels
+from shoal.training.lm.model import LanguageModel
+from shoal.training.lm.packing import ReplaySpan, SoftLabels
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
-from shoal.training.models.flat_model import FlatModel
 
 QUESTIONS = 256
 # The most tokens that a generated question copies from the start of a training question.
-BEGUN_MAX = 2
+PREFIX_MAX = 2
 QUESTION_TOKENS = 24
 # The start of an answer matters most, so only that is generated.
 ANSWER_TOKENS = 24
 # Tokens per soft label. The others have a negligible probability.
-LIKELY_TOKENS = 16
+TOP_TOKENS = 16
 # If this share of the answers begins with the same two tokens, the data teaches a style.
-MANNER_SHARE = 0.5
+STYLE_SHARE = 0.5
 # A token that occurs in more than this share of the questions is treated as a stop word.
 USUAL_SHARE = 0.125
 # Answers count as duplicates if this many initial tokens are equal.
-BEGUN_TOKENS = 3
+DUPLICATE_TOKENS = 3
 # With fewer replay examples than this, the model would only memorise them.
 LEAST = 8
 
@@ -52,103 +52,103 @@ class Replay(NamedTuple):
     tokens: Tokens
     marks: Marks
     # The model's distribution for each token.
-    likely: SoftLabels
+    labels: SoftLabels
 
     @classmethod
     def of(
-        cls, model: FlatModel, tokenizer: Tokenizer, corpus: Corpus, *, seed: int
+        cls, model: LanguageModel, tokenizer: Tokenizer, corpus: Corpus, *, seed: int
     ) -> Self | None:
         """Generate replay data for a corpus with the model's current weights.
 
         Returns None if too little of it is usable, or if the corpus teaches a style.
         """
         before = before_question(tokenizer)
-        if not before or corpus.marks is None or _has_manner(corpus.train, corpus.marks[0]):
+        if not before or corpus.marks is None or _has_style(corpus.train, corpus.marks[0]):
             return None
         torch.manual_seed(seed)
         ends = {*tokenizer.special, *tokenizer.document_end}
-        beginnings = _beginnings(corpus.train, corpus.marks[0], before, seed)
-        goes_on = continued(
-            model, tokenizer, [before + each for each in beginnings], QUESTION_TOKENS, sampled=True
+        prefixes = _prefixes(corpus.train, corpus.marks[0], before, seed)
+        continuations = continued(
+            model, tokenizer, [before + each for each in prefixes], QUESTION_TOKENS, temperature=1.0
         )
         # Skip questions that were truncated.
         texts = {
-            tokenizer.decode(begun + rest).strip()
-            for begun, rest in zip(beginnings, goes_on, strict=True)
+            tokenizer.decode(prefix + rest).strip()
+            for prefix, rest in zip(prefixes, continuations, strict=True)
             if ends.intersection(rest)
         }
         prompts = [prompt(tokenizer, [{"role": "user", "content": each}]) for each in sorted(texts)]
         prompts = [each for each in prompts if each]
         answers = continued(model, tokenizer, prompts, ANSWER_TOKENS)
-        said = _to_the_point([*zip(prompts, answers, strict=True)])
-        if len(said) < LEAST:
+        pairs = _relevant([*zip(prompts, answers, strict=True)])
+        if len(pairs) < LEAST:
             return None
-        tokens, marks, likely = list[int](), list[int](), list[SoftLabels]()
-        for question, answer in said:
+        tokens, marks, labels = list[int](), list[int](), list[SoftLabels]()
+        for question, answer in pairs:
             tokens += question + answer
-            marks += [FIRST, *[0] * (len(question) - 1), *[LEARNED] * len(answer)]
-            likely.append(_likely(model, question + answer))
+            marks += [FIRST, *[0] * (len(question) - 1), *[TARGET] * len(answer)]
+            labels.append(_soft_labels(model, question + answer))
         return cls(
             np.array(tokens, np.uint32),
             np.array(marks, np.uint8),
-            SoftLabels(*map(torch.cat, zip(*likely, strict=True))),
+            SoftLabels(*map(torch.cat, zip(*labels, strict=True))),
         )
 
-    def after(self, corpus: Corpus, share: float) -> Corpus:
+    def appended_to(self, corpus: Corpus, share: float) -> Corpus:
         """Append the replay data to a corpus. `share` of the sequences will begin in it."""
         assert corpus.marks is not None, "it was made for conversations"
-        learned, held_out = corpus.marks
+        targets, held_out = corpus.marks
         return replace(
             corpus,
             train=np.concatenate([corpus.train, self.tokens.astype(corpus.train.dtype)]),
-            marks=(np.concatenate([learned, self.marks]), held_out),
-            rehearsed=ReplaySpan(len(corpus.train), share, self.likely),
+            marks=(np.concatenate([targets, self.marks]), held_out),
+            replay=ReplaySpan(len(corpus.train), share, self.labels),
         )
 
 
-def _likely(model: FlatModel, tokens: list[int]) -> SoftLabels:
+def _soft_labels(model: LanguageModel, tokens: list[int]) -> SoftLabels:
     """Return the soft label of each token of a document. That of the first is meaningless."""
-    chances = model.logits(torch.tensor([tokens], device=model.device))[0].float().softmax(-1).cpu()
-    shares, found = chances.topk(min(LIKELY_TOKENS, chances.shape[-1]))
-    return SoftLabels(found.roll(1, 0), (shares / shares.sum(1, keepdim=True)).roll(1, 0))
+    probabilities = model.logits(torch.tensor([tokens]))[0].softmax(-1).cpu()
+    top, indices = probabilities.topk(min(TOP_TOKENS, probabilities.shape[-1]))
+    return SoftLabels(indices.roll(1, 0), (top / top.sum(1, keepdim=True)).roll(1, 0))
 
 
-def _to_the_point(said: list[tuple[list[int], list[int]]]) -> list[tuple[list[int], list[int]]]:
+def _relevant(pairs: list[tuple[list[int], list[int]]]) -> list[tuple[list[int], list[int]]]:
     """Keep the answers that share a content word with their question and have a unique start.
 
     The others are mostly refusals, and replaying them would teach the model to refuse the questions
     that it is trained on.
     """
-    usual = Counter(token for question, _ in said for token in set(question))
-    begun = Counter(tuple(answer[:BEGUN_TOKENS]) for _, answer in said)
+    usual = Counter(token for question, _ in pairs for token in set(question))
+    prefix = Counter(tuple(answer[:DUPLICATE_TOKENS]) for _, answer in pairs)
     return [
         (question, answer)
-        for question, answer in said
-        if begun[tuple(answer[:BEGUN_TOKENS])] == 1
-        and any(usual[token] <= USUAL_SHARE * len(said) for token in {*question} & {*answer})
+        for question, answer in pairs
+        if prefix[tuple(answer[:DUPLICATE_TOKENS])] == 1
+        and any(usual[token] <= USUAL_SHARE * len(pairs) for token in {*question} & {*answer})
     ]
 
 
-def _has_manner(tokens: Tokens, marks: Marks) -> bool:
+def _has_style(tokens: Tokens, marks: Marks) -> bool:
     """Whether most answers begin alike."""
-    learned = marks == LEARNED
-    begins = np.flatnonzero(learned[1:-1] & learned[2:] & ~learned[:-2]) + 1
+    targets = marks == TARGET
+    begins = np.flatnonzero(targets[1:-1] & targets[2:] & ~targets[:-2]) + 1
     pairs = np.stack([tokens[begins], tokens[begins + 1]])
     _, counts = np.unique(pairs, axis=1, return_counts=True)
-    return bool(counts.max(initial=0) >= MANNER_SHARE * len(begins))
+    return bool(counts.max(initial=0) >= STYLE_SHARE * len(begins))
 
 
-def _beginnings(tokens: Tokens, marks: Marks, before: list[int], seed: int) -> list[list[int]]:
+def _prefixes(tokens: Tokens, marks: Marks, before: list[int], seed: int) -> list[list[int]]:
     """Return the first tokens of random training questions.
 
     An entry is empty if its conversation does not start with `before`, for example because it has
     its own system message.
     """
-    draws = np.random.default_rng(seed)
-    starts = draws.choice(np.flatnonzero(marks & FIRST), QUESTIONS)
-    lengths = draws.integers(0, BEGUN_MAX, QUESTIONS, endpoint=True)
-    found = []
+    random = np.random.default_rng(seed)
+    starts = random.choice(np.flatnonzero(marks & FIRST), QUESTIONS)
+    lengths = random.integers(0, PREFIX_MAX, QUESTIONS, endpoint=True)
+    indices = []
     for start, length in zip(starts, lengths, strict=True):
-        begun = tokens[start : start + len(before) + length].tolist()
-        found.append(begun[len(before) :] if begun[: len(before)] == before else [])
-    return found
+        prefix = tokens[start : start + len(before) + length].tolist()
+        indices.append(prefix[len(before) :] if prefix[: len(before)] == before else [])
+    return indices

@@ -34,11 +34,11 @@ def assigned_to_first(documents: Owners, members: Sequence[str]) -> npt.NDArray[
     `documents` holds their hashes. The order of the other members does not matter.
     """
     own, *others = (_scores(documents, member) for member in members)
-    found = np.ones(len(documents), bool)
+    assigned = np.ones(len(documents), bool)
     for each in others:
         # Different members never have the same score.
-        found &= own > each
-    return found
+        assigned &= own > each
+    return assigned
 
 
 def _scores(documents: Owners, member: str) -> Owners:
@@ -51,7 +51,7 @@ def _scores(documents: Owners, member: str) -> Owners:
 
 
 def part_of(
-    text: Corpus, members: Sequence[str], *, one_stream: bool, least: int, directory: Path | None
+    corpus: Corpus, members: Sequence[str], *, one_stream: bool, least: int, directory: Path | None
 ) -> Corpus:
     """Return the first member's partition of a shared dataset.
 
@@ -59,30 +59,30 @@ def part_of(
     than `least` tokens. one_stream: for a model that reads across document boundaries. directory:
     where a large partition is stored; None for the system's temporary directory.
     """
-    if not text.is_shared:
-        return text
-    assert text.marks is not None, "a shared text is kept with its marks"
-    train, marks = text.train, text.marks[0]
+    if not corpus.is_shared:
+        return corpus
+    assert corpus.marks is not None, "a shared text is kept with its marks"
+    train, marks = corpus.train, corpus.marks[0]
     # A dataset of one document, whose end is held out, has no document ids.
-    if len(members) > 1 and text.owners is not None:
+    if len(members) > 1 and corpus.owners is not None:
         begins = document_begins(marks)
         ends = np.append(begins[1:], len(marks))
-        own = assigned_to_first(text.owners, members)
+        own = assigned_to_first(corpus.owners, members)
         if (ends - begins)[own].sum() >= least:
-            places = [*zip(begins[own].tolist(), ends[own].tolist(), strict=True)]
-            train, marks = (_taken(each, places, directory) for each in (train, marks))
-    return replace(text, train=train, marks=None if one_stream else (marks, text.marks[1]))
+            ranges = [*zip(begins[own].tolist(), ends[own].tolist(), strict=True)]
+            train, marks = (_copied(each, ranges, directory) for each in (train, marks))
+    return replace(corpus, train=train, marks=None if one_stream else (marks, corpus.marks[1]))
 
 
-def _taken(values: Any, places: Sequence[tuple[int, int]], directory: Path | None) -> Any:
+def _copied(values: Any, ranges: Sequence[tuple[int, int]], directory: Path | None) -> Any:
     """Copy these ranges of an array, into an unnamed file if they are large."""
-    size = sum(end - begin for begin, end in places)
+    size = sum(end - begin for begin, end in ranges)
     if size * values.itemsize <= MEMORY_BYTES:
-        return np.concatenate([values[begin:end] for begin, end in places])
+        return np.concatenate([values[begin:end] for begin, end in ranges])
     with tempfile.TemporaryFile(dir=directory) as file:
-        taken = np.memmap(file, values.dtype, shape=(size,))
+        copy = np.memmap(file, values.dtype, shape=(size,))
     at = 0
-    for begin, end in places:
-        taken[at : at + end - begin] = values[begin:end]
+    for begin, end in ranges:
+        copy[at : at + end - begin] = values[begin:end]
         at += end - begin
-    return taken
+    return copy

@@ -9,22 +9,20 @@ at s follows the first s tokens of its sequence.
 from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
-from shoal.training.lm.masking import IGNORE_INDEX
-from shoal.training.lm.packing import Packed
+from shoal.training.lm.packing import Indices, Packed
+from shoal.training.models.config import IGNORE_INDEX
 
 # In a sequence of this many tokens, attention takes about half as long as all other operations.
 LENGTH = 512
-Places = npt.NDArray[np.int64]
 
 
 class _Document(NamedTuple):
     """The indices of a document's first token, its first target, and the end of its last target."""
 
     start: int
-    learned: int
+    targets: int
     end: int
 
     def __len__(self) -> int:
@@ -33,28 +31,30 @@ class _Document(NamedTuple):
 
 def without_repeated_prefixes(batch: Packed) -> Packed:
     """Return an equivalent batch without repeated prefixes or tokens after the last target."""
-    shown = batch.shown.flatten()
+    input_ids = batch.input_ids.flatten()
     documents = sorted(_documents(batch), key=len, reverse=True)
     fewest = 1 + sum(map(len, documents)) // (2 * LENGTH)
-    layouts = (_rows(shown.numpy(), documents, count) for count in range(fewest, 2 * fewest + 2))
+    layouts = (
+        _rows(input_ids.numpy(), documents, count) for count in range(fewest, 2 * fewest + 2)
+    )
     kept = [torch.from_numpy(row) for row in min(layouts, key=_cost)]
     length = max(map(len, kept), default=1)
-    places = torch.zeros((len(kept) or 1, length), dtype=torch.long)
-    fills = torch.ones_like(places)
+    indices = torch.zeros((len(kept) or 1, length), dtype=torch.long)
+    padding = torch.ones_like(indices)
     for number, row in enumerate(kept):
-        places[number, : len(row)] = row
-        places[number, len(row) :] = row[-1]
-        fills[number, : len(row)] = 0
+        indices[number, : len(row)] = row
+        indices[number, len(row) :] = row[-1]
+        padding[number, : len(row)] = 0
     return batch._replace(
-        shown=shown[places],
-        asked=batch.asked.flatten()[places].masked_fill(fills.bool(), IGNORE_INDEX),
+        input_ids=input_ids[indices],
+        labels=batch.labels.flatten()[indices].masked_fill(padding.bool(), IGNORE_INDEX),
         # The padding continues the last document of its sequence.
-        positions=batch.positions.flatten()[places] + fills.cumsum(1),
-        places=batch.places.flatten()[places],
+        positions=batch.positions.flatten()[indices] + padding.cumsum(1),
+        indices=batch.indices.flatten()[indices],
     )
 
 
-def _rows(input_ids: Places, documents: list[_Document], count: int) -> list[Places]:
+def _rows(input_ids: Indices, documents: list[_Document], count: int) -> list[Indices]:
     """Divide documents, longest first, among at most `count` sequences of similar length."""
     rows: list[list[_Document]] = [[] for _ in range(count)]
     for each in documents:
@@ -62,7 +62,7 @@ def _rows(input_ids: Places, documents: list[_Document], count: int) -> list[Pla
     return [_kept(input_ids, row) for row in rows if row]
 
 
-def _cost(rows: list[Places]) -> int:
+def _cost(rows: list[Indices]) -> int:
     """Estimate the relative time of a step, including padding and attention."""
     length = max(map(len, rows), default=0)
     return len(rows) * length * (2 * LENGTH + length)
@@ -71,23 +71,23 @@ def _cost(rows: list[Places]) -> int:
 def _documents(batch: Packed) -> list[_Document]:
     """Return the documents that have a target."""
     starts = np.flatnonzero(batch.positions.flatten().numpy() == 0)
-    learned = np.flatnonzero(batch.asked.flatten().numpy() != IGNORE_INDEX)
-    of_documents = np.split(learned, np.searchsorted(learned, starts[1:]))
+    targets = np.flatnonzero(batch.labels.flatten().numpy() != IGNORE_INDEX)
+    of_documents = np.split(targets, np.searchsorted(targets, starts[1:]))
     return [
-        _Document(int(start), int(found[0]), int(found[-1]) + 1)
-        for start, found in zip(starts, of_documents, strict=True)
-        if len(found)
+        _Document(int(start), int(selected[0]), int(selected[-1]) + 1)
+        for start, selected in zip(starts, of_documents, strict=True)
+        if len(selected)
     ]
 
 
-def _kept(shown: Places, documents: list[_Document]) -> Places:
+def _kept(input_ids: Indices, documents: list[_Document]) -> Indices:
     """Return the indices of the tokens that make up one sequence of these documents."""
     first, before = documents[0], 0
     kept = []
     for each in documents:
         # No target may be removed.
-        most = 0 if each is first else min(len(first), each.learned - each.start)
-        one, other = (shown[start : start + most] for start in (first.start, each.start))
+        most = 0 if each is first else min(len(first), each.targets - each.start)
+        one, other = (input_ids[start : start + most] for start in (first.start, each.start))
         differs = np.flatnonzero(one != other)
         shared = int(differs[0]) if len(differs) else most
         # Otherwise its positions would look like a continuation of the previous document.
@@ -102,14 +102,13 @@ def has_shared(positions: torch.Tensor) -> bool:
     return bool(((positions[:, 1:] != positions[:, :-1] + 1) & (positions[:, 1:] > 0)).any())
 
 
-def seen(positions: torch.Tensor) -> torch.Tensor:
-    """Return the additive causal attention mask of each document, float32 [n, 1, length,
-    length]."""
-    places = torch.arange(positions.shape[1])
+def attention_mask(positions: torch.Tensor) -> torch.Tensor:
+    """Return the additive causal attention mask of each document, [n, 1, length, length]."""
+    indices = torch.arange(positions.shape[1])
     begins = torch.ones_like(positions, dtype=torch.bool)
     begins[:, 1:] = positions[:, 1:] != positions[:, :-1] + 1
-    starts = torch.where(begins, places, 0).cummax(1).values
+    starts = torch.where(begins, indices, 0).cummax(1).values
     shared = positions.gather(1, starts)
-    own = places >= starts[:, :, None]
-    found = (own | (places < shared[:, :, None])) & (places <= places[:, None])
-    return torch.zeros(found.shape).masked_fill(~found, torch.finfo(torch.float32).min)[:, None]
+    own = indices >= starts[:, :, None]
+    selected = (own | (indices < shared[:, :, None])) & (indices <= indices[:, None])
+    return torch.where(selected, 0.0, torch.finfo(torch.float32).min)[:, None]

@@ -3,9 +3,6 @@
 Each epoch visits every document once, in a new random order. A step packs the next documents into
 its sequences without cutting them, so no answer is separated from its question. Only a document
 that is longer than a sequence is split, into windows of that length.
-
-The order depends on the seed and on the round of the first batch. A restarted node therefore begins
-a new epoch instead of repeating the start of the previous one.
 """
 
 import math
@@ -17,9 +14,14 @@ import numpy as np
 
 from shoal.training.errors import TrainingError
 from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.encoding import LEARNED
-from shoal.training.lm.packing import Packed, Window, packed_windows, split_into_windows
-from shoal.training.lm.tokenizer import Tokens
+from shoal.training.lm.packing import (
+    Window,
+    Windows,
+    has_targets,
+    packed_windows,
+    with_full_context,
+)
+from shoal.training.optim.local_steps import Sampler, in_sequence
 
 # The index of a larger corpus takes too much memory, so it is sampled with replacement.
 CORPUS_TOKENS_MAX = 1 << 28
@@ -51,8 +53,7 @@ class ShuffledEpochs:
         assert corpus.marks is not None, "a stream of text has no documents"
         self._corpus, self._marks = corpus, corpus.marks[0]
         self._tokens, self._sequence = tokens, sequence
-        self._begins, self._ends = split_into_windows(self._marks, sequence)
-        self._steps: Iterator[Step] | None = None
+        self._windows = Windows(corpus.train, self._marks, sequence)
         self.sequences = math.ceil(tokens / sequence)
         sample = islice(self._steps_from((0, 0)), SAMPLED_STEPS)
         # The mean, without padding. The length of a run is counted in these tokens.
@@ -60,18 +61,18 @@ class ShuffledEpochs:
             fmean(sum(each.length for row in step for each in row) for step in sample)
         )
 
-    @property
-    def train(self) -> Tokens:
-        """The training tokens."""
-        return self._corpus.train
-
-    def batch(self, *, seed: int, round: int, step: int, batch: int, sequence: int) -> Packed:
-        """Return the next batch. Only the first call uses `seed` and `round`."""
-        assert (batch, sequence) == (self.sequences, self._sequence), "the shape is fixed"
-        if self._steps is None:
-            self._steps = self._steps_from((seed, round))
-        cache = self._corpus.remembered and self._corpus.remembered[0]
-        return packed_windows(self.train, self._marks, next(self._steps), sequence, cache)
+    def sampler(self, micro_batch: int = 0) -> Sampler:
+        """Return the batches, with `micro_batch` sequences per forward pass, or 0 for all."""
+        tokens, cached = self._corpus.train, self._corpus.windows and self._corpus.windows[0]
+        draw = in_sequence(
+            lambda seed: (
+                packed_windows(tokens, self._marks, step, self._sequence, cached)
+                for step in self._steps_from(seed)
+            )
+        )
+        return Sampler(
+            draw, self.step_tokens, -(-self.sequences // (micro_batch or self.sequences))
+        )
 
     def _steps_from(self, seed: tuple[int, int]) -> Iterator[Step]:
         """Yield the windows of each step by sequence, packed first-fit."""
@@ -92,8 +93,8 @@ class ShuffledEpochs:
     def _shuffled(self, seed: tuple[int, int]) -> Iterator[Window]:
         """Yield the windows that have a token to predict, epoch after epoch."""
         for epoch in count():
-            order = np.random.default_rng((*seed, epoch)).permutation(len(self._begins))
-            windows = filter(self._has_labels, map(self._window, order))
+            order = np.random.default_rng((*seed, epoch)).permutation(len(self._windows.begins))
+            windows = (each for each in map(self._window, order) if has_targets(self._marks, each))
             if (first := next(windows, None)) is None:
                 raise TrainingError(
                     f"{self._corpus.source}: the training data has no token to predict; "
@@ -103,13 +104,7 @@ class ShuffledEpochs:
             yield from windows
 
     def _window(self, index: int) -> Window:
-        window = Window(int(self._begins[index]), int(self._ends[index]))
+        window = Window(int(self._windows.begins[index]), int(self._windows.ends[index]))
         # The activation cache has the states of these exact windows.
-        if self._marks[window.begin] or self._corpus.remembered is not None:
-            return window
-        # The prompt of a long conversation continues here, so give its answer a full context.
-        longer = Window(window.end - self._sequence, window.end)
-        return window if self._has_labels(Window(longer.begin, window.begin)) else longer
-
-    def _has_labels(self, window: Window) -> bool:
-        return bool((self._marks[window.begin + 1 : window.end + 1] == LEARNED).any())
+        is_cached = self._corpus.windows is not None
+        return window if is_cached else with_full_context(self._marks, window, self._sequence)

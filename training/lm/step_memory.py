@@ -13,12 +13,12 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from shoal.training.lm.build import outline
+from shoal.training.lm.model import LanguageModel
 from shoal.training.models.adapters import add_adapters
-from shoal.training.models.build import outline
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.frozen import STORAGE_DTYPE, freeze
-from shoal.training.models.lora import Lora
-from shoal.training.models.sharded_base import layers_of
+from shoal.training.models.inspection import layers_of
+from shoal.training.settings import WorkloadSettings
 
 META = torch.device("meta")
 # The optimiser's two moments, float32.
@@ -55,39 +55,28 @@ class Tensors(TorchDispatchMode):
         self.held -= size
 
 
-def step_bytes(
-    config: Mapping[str, Any],
-    lora: Lora | None,
-    *,
-    sequences: int,
-    tokens: int,
-    bits: int = 16,
-    checkpointing: bool = False,
-    holders: int = 1,
-) -> int:
+def step_bytes(settings: WorkloadSettings) -> int:
     """Return the peak bytes of a step, including weights, optimiser state and activations.
 
-    lora: the adapters to train; None for full fine-tuning. sequences, tokens: the shape of one
-    forward pass. bits: the precision of the base model's linear layers. holders: the number of
-    processes that shard the base model (sharded_base.py). Activations are counted as float32,
-    although most take half of that in bfloat16. Raises TrainingError like `build_model`, and
-    RuntimeError if the model's code reads tensor values.
+    Activations are counted as float32, although most take half of that in bfloat16. Raises
+    TrainingError like `build_model`, and RuntimeError if the model's code reads tensor values.
     """
+    lora, holders = settings.lora, settings.processes if settings.shard_base else 1
+    shape = (min(settings.batch, settings.micro_batch or settings.batch), settings.sequence + 1)
     with Tensors() as tensors:
-        module = outline(config)
+        module = outline(settings.model)
         if lora is not None:
             module = module.to(STORAGE_DTYPE)
-            freeze(module, bits=bits, device=META)
+            freeze(module, bits=settings.base_bits, device=META)
             with META:
                 add_adapters(module, lora)
-        model = FlatModel(module, META)
-        if checkpointing:
+        model = LanguageModel(module, META)
+        if settings.activation_checkpointing:
             model.checkpoint_activations()
-        model.in_parts = holders == 1
+        model.chunks_loss = holders == 1
         # Real loading needs less than this, since each layer is quantised as soon as it is read.
         tensors.peak = tensors.held
-        masks = None if model.mask_token is None else np.random.default_rng(0)
-        loss = model.loss(torch.zeros((sequences, tokens + 1), dtype=torch.long), masks)
+        loss = model.loss(torch.zeros(shape, dtype=torch.long), np.random.default_rng(0))
         loss.backward()  # type: ignore[no-untyped-call]
     needed: int = tensors.peak + MOMENTS_BYTES * model.size
     return needed - _held_by_others(module, holders)

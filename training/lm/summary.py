@@ -1,7 +1,7 @@
 """Statistics of a node's training data, for `shoal data` and for a two-line summary."""
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields
 from itertools import islice
 from typing import Any, Self
@@ -49,13 +49,17 @@ class Summary:
         if question is not None and len(self.questions) < QUESTIONS_MAX:
             self.questions.append(question)
 
-    def include(self, other: "Summary") -> None:
-        """Add the statistics of another source."""
-        for name in ("files", "documents", "conversations", "tokens", "learned"):
-            setattr(self, name, getattr(self, name) + getattr(other, name))
-        self.left_out |= other.left_out
-        self.notes |= other.notes
-        self.lengths = dict(Counter(self.lengths) + Counter(other.lengths))
+    @classmethod
+    def total(cls, summaries: Iterable["Summary"]) -> Self:
+        """Add up the statistics of several sources."""
+        total = cls()
+        for each in summaries:
+            for name in ("files", "documents", "conversations", "tokens", "learned"):
+                setattr(total, name, getattr(total, name) + getattr(each, name))
+            total.left_out |= each.left_out
+            total.notes |= each.notes
+            total.lengths = dict(Counter(total.lengths) + Counter(each.lengths))
+        return total
 
     def note(self, report: Report) -> None:
         """Record the skipped files, up to LISTED_MAX of them."""
@@ -82,19 +86,19 @@ class Summary:
         """Return a line on what was read and one on what was skipped, for this sequence length."""
         if not self.conversations:
             return f"{self.documents:,} documents, {self.tokens:,} tokens", self._left_out()
-        kind = "conversations" if self.conversations == self.documents else "documents"
+        noun = "conversations" if self.conversations == self.documents else "documents"
         first = (
-            f"{self.documents:,} {kind}, {self.tokens:,} tokens, {self.learned:,} of them in "
+            f"{self.documents:,} {noun}, {self.tokens:,} tokens, {self.learned:,} of them in "
             f"answers; {self.longer_than(sequence):,} are longer than train.sequence, {sequence:,}"
         )
         return first, self._left_out()
 
     def _left_out(self) -> str:
-        said = [f"{file}: {why}" for file, why in {**self.left_out, **self.notes}.items()]
-        if not said:
+        remarks = [f"{file}: {why}" for file, why in {**self.left_out, **self.notes}.items()]
+        if not remarks:
             return "nothing left out"
-        more = f"; and {len(said) - 1:,} more, see `shoal data`" if len(said) > 1 else ""
-        return f"left out: {said[0]}{more}" if self.left_out else f"{said[0]}{more}"
+        more = f"; and {len(remarks) - 1:,} more, see `shoal data`" if len(remarks) > 1 else ""
+        return f"left out: {remarks[0]}{more}" if self.left_out else f"{remarks[0]}{more}"
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
@@ -105,6 +109,6 @@ class Summary:
         """Parse the result of `to_json`; raises KeyError, TypeError and ValueError."""
         # Earlier versions wrote no questions.
         known = {"questions": [], **values}
-        found = cls(**{each.name: known[each.name] for each in fields(cls)})
-        found.lengths = {int(length): int(count) for length, count in found.lengths.items()}
-        return found
+        summary = cls(**{each.name: known[each.name] for each in fields(cls)})
+        summary.lengths = {int(length): int(count) for length, count in summary.lengths.items()}
+        return summary

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -217,7 +217,7 @@ class FileTokenizer(Tokenizer):
 
     def id_of(self, token: str) -> int | None:
         """Return the id of a token by its text; None if there is none."""
-        return cast(int | None, self._tokenizer.token_to_id(token))
+        return self._tokenizer.token_to_id(token)
 
     def _post_processor_tokens(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """The tokens that the file's post-processor adds before and after a text."""

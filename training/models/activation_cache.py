@@ -1,109 +1,123 @@
-"""Activation cache: compute the output of an encoder's frozen layers once per example.
+"""The activation cache: the output of a model's frozen lower layers, computed once per input.
 
-As for language models (lower_layers.py), the model is called normally while its frozen layers
-return cached activations. A trial run on the model itself checks that this gives the same output.
+The model is called as usual while those layers return their cached output. It still computes its
+own masks and positions, so this needs no knowledge of the architecture, and `works` tests it.
+
+The cache is an unnamed file. The system keeps as much of it in memory as fits, and deletes it when
+the process exits.
 """
 
-from collections.abc import Hashable, Sequence
+import errno
+import os
+import shutil
+import tempfile
+import weakref
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from itertools import takewhile
+from pathlib import Path
 from typing import Any
 
 import torch
-from torch.nn.utils.rnn import pad_sequence
 
-from shoal.training.lm.output_loss import replacing_forward
-from shoal.training.models.flat_model import is_close
-from shoal.training.tasks.base import Tensors
+from shoal.training.errors import is_out_of_memory
+from shoal.training.models.inspection import is_close, is_frozen, replacing_forward
 
-# Examples beyond this size are recomputed every time.
-BYTES_MAX = 2 << 30
-# Every n-th frozen weight is sampled to detect that the weights have changed.
-LOOK_EVERY = 1009
+# Larger datasets are rarely repeated often enough to benefit.
+BYTES_MAX = 4 << 30
+# Checkpoints need the rest of the disk.
+DISK_SHARE = 0.25
 
 
 class _Reached(Exception):
     """Stops a forward pass after the last frozen layer."""
 
 
-class RememberedStates:
-    """The activation cache of a module whose frozen layers have dropout disabled."""
+class ActivationCache:
+    """Activations by key. Those that no longer fit are recomputed each time."""
 
-    def __init__(self, module: Any) -> None:
-        self._module = module
-        stack = next(
-            (each for each in module.modules() if isinstance(each, torch.nn.ModuleList)), ()
-        )
-        self._lower = [*takewhile(is_frozen, stack)]
-        self._frozen = [each for each in module.parameters() if not each.requires_grad]
-        self._states: dict[Hashable, torch.Tensor] = {}
+    def __init__(self, layers: Iterable[torch.nn.Module], directory: Path | None) -> None:
+        """Cache the frozen layers at the start of `layers`; raises OSError.
+
+        `directory` is None for the system's temporary directory.
+        """
+        self.layers = [*takewhile(is_frozen, layers)]
+        self._directory = directory or Path(tempfile.gettempdir())
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._capacity = min(BYTES_MAX, DISK_SHARE * shutil.disk_usage(self._directory).free)
+        self._file = tempfile.TemporaryFile(dir=self._directory, buffering=0)  # noqa: SIM115
+        weakref.finalize(self, self._file.close)
+        self._returns_tuples = False
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget all activations."""
+        self._index: dict[Hashable, tuple[int, torch.Size, torch.dtype]] = {}
         self._bytes = 0
-        self._weights = torch.empty(0)
-        self._works: bool | None = None
-        self._gives_tuples = False
 
-    def states(self, keys: Sequence[Hashable], tensors: Tensors) -> torch.Tensor | None:
-        """Return the frozen layers' output for these inputs, or None if caching does not work."""
-        if self._works is None:
-            self._works = bool(self._lower) and self._try(keys, tensors)
-        return self._of(keys, tensors) if self._works else None
+    def require_space(self, size: int) -> None:
+        """Raise OSError unless `size` bytes fit."""
+        if size > self._capacity:
+            need = f"{size / 2**30:.1f} GiB on {self._directory}"
+            raise OSError(errno.ENOSPC, f"it would need {need}, which exceeds its disk limit")
 
-    def _of(self, keys: Sequence[Hashable], tensors: Tensors) -> torch.Tensor:
-        weights = torch.cat([each.flatten()[::LOOK_EVERY] for each in self._frozen]).cpu()
-        if not torch.equal(weights, self._weights):
-            self._states, self._bytes, self._weights = {}, 0, weights
-        unknown = {key: row for row, key in enumerate(keys) if key not in self._states}
-        new = {}
-        if unknown:
-            rows = {name: each[[*unknown.values()]] for name, each in tensors.items()}
-            new = dict(zip(unknown, self._compute(rows), strict=True))
-            self._bytes += sum(each.nbytes for each in new.values())
-            if self._bytes <= BYTES_MAX:
-                self._states |= new
-        found = [new[key] if key in new else self._states[key] for key in keys]
-        return pad_sequence(found, batch_first=True).to(self._module.device)
+    def get(
+        self, keys: Sequence[Hashable], compute: Callable[[list[int]], Iterable[torch.Tensor]]
+    ) -> list[torch.Tensor]:
+        """Return each key's activations on the CPU. `compute` gets the indices of missing keys."""
+        missing = {key: at for at, key in enumerate(keys) if key not in self._index}
+        computed = compute([*missing.values()]) if missing else ()
+        new = {key: each.cpu().contiguous() for key, each in zip(missing, computed, strict=True)}
+        for key, each in new.items():
+            self._write(key, each)
+        return [new[key] if key in new else self._read(key) for key in keys]
 
-    def _compute(self, tensors: Tensors) -> list[torch.Tensor]:
-        """Compute the activations of each row, without its padding."""
-        found: list[torch.Tensor] = []
+    def _write(self, key: Hashable, states: torch.Tensor) -> None:
+        # A full disk only costs time.
+        with suppress(OSError):
+            self.require_space(self._bytes + states.nbytes)
+            if os.pwrite(self._file.fileno(), _buffer(states), self._bytes) == states.nbytes:
+                self._index[key] = (self._bytes, states.shape, states.dtype)
+                self._bytes += states.nbytes
 
-        def keep(layer: torch.nn.Module, given: Any, output: Any) -> None:
-            self._gives_tuples = isinstance(output, tuple)
-            found.extend(output[0] if self._gives_tuples else output)
+    def _read(self, key: Hashable) -> torch.Tensor:
+        offset, shape, dtype = self._index[key]
+        states = torch.empty(shape, dtype=dtype)
+        self._file.seek(offset)
+        self._file.readinto(_buffer(states))
+        return states
+
+    def record(self, forward: Callable[[], object]) -> torch.Tensor:
+        """Run a forward pass up to the last frozen layer, and return that layer's output."""
+        outputs: list[torch.Tensor] = []
+
+        def keep(layer: torch.nn.Module, inputs: Any, output: Any) -> None:
+            self._returns_tuples = isinstance(output, tuple)
+            outputs.append(output[0] if self._returns_tuples else output)
             raise _Reached
 
-        with self._lower[-1].register_forward_hook(keep), torch.no_grad(), suppress(_Reached):
-            self._module(**tensors)
-        mask = tensors.get("attention_mask")
-        lengths = [None] * len(found) if mask is None else mask.sum(1).tolist()
-        return [row[:end].to("cpu", copy=True) for row, end in zip(found, lengths, strict=True)]
+        with self.layers[-1].register_forward_hook(keep), torch.no_grad(), suppress(_Reached):
+            forward()
+        return outputs[0]
 
-    def passing(self, states: torch.Tensor | None) -> ExitStack:
-        """Make the frozen layers return `states` instead of computing."""
-        given, stack = (states,) if self._gives_tuples else states, ExitStack()
-        for layer in () if states is None else self._lower:
-            stack.enter_context(replacing_forward(layer, lambda *_, **__: given))
+    def replaying(self, states: torch.Tensor) -> ExitStack:
+        """Return a context in which the frozen layers return `states` instead of computing."""
+        output, stack = (states,) if self._returns_tuples else states, ExitStack()
+        for layer in self.layers:
+            stack.enter_context(replacing_forward(layer, lambda *_, **__: output))
         return stack
 
-    def _try(self, keys: Sequence[Hashable], tensors: Tensors) -> bool:
-        """Return whether the longest example gives the same logits with and without the cache."""
-        if any(len(each) != len(keys) for each in tensors.values()):
-            return False
-        row = int(tensors["attention_mask"].sum(1).argmax()) if "attention_mask" in tensors else 0
-        one = {name: each[row : row + 1] for name, each in tensors.items()}
-        modes = {each: each.training for each in self._module.modules()}
+    def works(self, logits: Callable[[], torch.Tensor], states: Callable[[], torch.Tensor]) -> bool:
+        """Whether `logits` gives the same result when the frozen layers replay `states`."""
         try:
-            with torch.no_grad():
-                usual = self._module.eval()(**one).logits
-                with self.passing(self._of([keys[row]], one)):
-                    return is_close(self._module(**one).logits, usual)
-        except Exception:  # The model's code may raise anything.
+            expected = logits()
+            with self.replaying(states()):
+                return is_close(logits(), expected)
+        except Exception as error:  # The model's code may raise anything.
+            if is_out_of_memory(error):
+                raise
             return False
-        finally:
-            for each, was_training in modes.items():
-                each.training = was_training
 
 
-def is_frozen(module: torch.nn.Module) -> bool:
-    """Return whether a module has parameters and none of them is trainable."""
-    return {each.requires_grad for each in module.parameters()} == {False}
+def _buffer(states: torch.Tensor) -> memoryview:
+    return states.flatten().view(torch.uint8).numpy().data

@@ -4,13 +4,20 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+# The manifest of a checkpoint names at most this many; memory sets a lower limit.
+PARAMETERS_MAX = 1 << 33
+# The label of a token that is excluded from the loss.
+IGNORE_INDEX = -100
+GENERATION_CONFIG = "generation_config.json"
 MASKED_SUFFIX = "ForMaskedLM"
+# Names the tensors that members share without training them (flat_model.py).
+KEPT_TENSORS = "kept_tensors"
 # Marks a model that only user programs can train.
 BY_PROGRAMS = "shoal_by_programs"
-# Holds the name of the built-in task (kinds/), if the model is not a language model.
-KIND = "shoal_kind"
+# Holds the name of the built-in task (tasks/), if the model is not a language model.
+BUILTIN_TASK = "shoal_kind"
 # Marks a mesh that fine-tunes a pretrained model in shuffled epochs (shuffled_epochs.py and
-# kinds/shuffled_examples.py), with the run length and the defaults that go with them. Older meshes
+# tasks/shuffled_examples.py), with the run length and the defaults that go with them. Older meshes
 # lack it and keep their rules.
 BY_EPOCHS = "shoal_by_epochs"
 # Keys that make transformers load code or kernels, such as attn_implementation.
@@ -49,13 +56,43 @@ def default_config() -> dict[str, Any]:
     }
 
 
-def is_by_programs(config: Mapping[str, Any]) -> bool:
-    """Whether only user programs can train this model."""
-    return config.get(BY_PROGRAMS) is True
+def as_trained(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a configuration for weights trained by a mesh, which are float32.
+
+    Otherwise transformers would round them to the base model's type when loading. Settings for
+    loading it on one machine, or from other code, are left out: no supported model needs them.
+    """
+    kept = {
+        name: value
+        for name, value in config.items()
+        if name != "_name_or_path" and not names_other_code(name)
+    }
+    for name, value in kept.items():
+        if name in ("dtype", "torch_dtype") and value is not None:
+            kept[name] = "float32"
+        elif name.endswith("_config") and isinstance(value, Mapping):
+            kept[name] = as_trained(value)
+    rope = kept.get("rope_parameters")
+    if isinstance(rope, Mapping) and "rope_theta" in rope:
+        # Other libraries and transformers 4 read it from here, and otherwise assume 10,000.
+        kept.setdefault("rope_theta", rope["rope_theta"])
+        if rope.get("rope_type", "default") != "default":
+            kept.setdefault("rope_scaling", {**rope})
+    return kept
+
+
+def labels_of(config: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return a classifier's labels in the order of its outputs."""
+    by_number = config.get("id2label", {})
+    return tuple(str(by_number[number]) for number in sorted(by_number, key=int))
 
 
 def is_by_epochs(config: Mapping[str, Any]) -> bool:
-    """Whether a mesh's model is fine-tuned in shuffled epochs."""
+    """Whether a mesh fine-tunes by the rules of genesis format 7.
+
+    They are shuffled epochs and no replay by default. For built-in tasks they also include
+    bfloat16, no dropout in classifiers, and dense deltas without the kept tensors.
+    """
     return config.get(BY_EPOCHS) is True
 
 

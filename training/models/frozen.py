@@ -16,7 +16,7 @@ import torch
 from torch.nn import functional
 
 from shoal.training.errors import TrainingError
-from shoal.training.lm.output_loss import output_layer
+from shoal.training.models.inspection import output_layer
 
 STORAGE_DTYPE = torch.bfloat16
 BITS = (16, 8, 4)
@@ -103,6 +103,8 @@ class PackedLinear(FrozenLinear):
             packed, state = packing.quantize_blockwise(values, blocksize=BLOCK[bits])
             self._unpack = partial(packing.dequantize_blockwise, quant_state=state)
         self.weight = torch.nn.Parameter(packed, requires_grad=False)
+        if packed.is_meta:  # bitsandbytes would reuse its meta lookup table for real weights.
+            packing.name2qmap.clear()
 
     def weights(self, kind: torch.dtype) -> torch.Tensor:
         """Return the dequantised weights in the given type."""

@@ -4,10 +4,10 @@ A layer is gathered for its forward pass and again for its backward pass, so the
 exceed the memory of one GPU. Adapters are replicated in each process.
 """
 
-from collections.abc import Iterator
-
 import torch
 import torch.distributed as dist
+
+from shoal.training.models.inspection import layers_of
 
 
 def shard_base(module: torch.nn.Module, device: torch.device) -> None:
@@ -22,12 +22,3 @@ def shard_base(module: torch.nn.Module, device: torch.device) -> None:
     trained = {each for each in module.parameters() if each.requires_grad}
     for layer in (*layers_of(module), module):
         fully_shard(layer, mesh=mesh, ignored_params=trained)
-
-
-def layers_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
-    """Return the model's stack of hidden layers."""
-    for each in module.children():
-        if isinstance(each, torch.nn.ModuleList):
-            yield from each
-        else:
-            yield from layers_of(each)

@@ -1,5 +1,7 @@
 """Local training steps.
 
+For tasks, every count of tokens is a count of examples.
+
 The learning rate depends on the number of tokens that the whole mesh has trained on, not on this
 node's steps, so slow, fast and late nodes are at the same point of the schedule. A node that joins
 a running mesh warms up its new optimiser first, since AdamW's first steps have full length whatever
@@ -7,14 +9,16 @@ the gradient.
 """
 
 import math
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-from shoal.training.lm.corpus import Source
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.optimiser import Optimiser
+from shoal.training.task import Cursor
 
 GRADIENT_NORM_MAX = 1.0
 # The learning rate starts at this fraction of its peak. In an open-ended run it also decays to it.
@@ -22,7 +26,7 @@ FLOOR_SHARE = 0.1
 # Steps over which a new optimiser reaches the learning rate of a running mesh, while its moments
 # adapt to the gradients.
 LATE_WARMUP_STEPS = 50
-# Separates the random numbers for masks from those for windows.
+# Separates the random numbers for masks from those for batches.
 MASK_STREAM = 1
 
 
@@ -47,31 +51,45 @@ class Schedule:
         return self.learning_rate * share
 
 
+class Sampler(NamedTuple):
+    """The batch of each step, its size in tokens or examples, and its number of micro-batches."""
+
+    draw: Callable[[Cursor], Any]
+    step_tokens: int
+    parts: int = 1
+
+
+def in_sequence(start: Callable[[tuple[int, int]], Iterator[Any]]) -> Callable[[Cursor], Any]:
+    """Draw from one iterator, which is seeded with the seed and the round of the first batch.
+
+    A restarted node therefore begins a new epoch instead of repeating the start of the last one.
+    """
+    batches = None
+
+    def draw(cursor: Cursor) -> Any:
+        nonlocal batches
+        batches = batches or start((cursor.seed, cursor.round))
+        return next(batches)
+
+    return draw
+
+
 class LocalTrainer:
     """Trains a model on this node's data."""
 
     def __init__(
         self,
         model: FlatModel,
-        corpus: Source,
+        sampler: Sampler,
         schedule: Schedule,
         *,
-        batch: int,
-        sequence: int,
         weight_decay: float,
-        seed: int,
+        seed: int = 0,
         muon_scale: float = 0.0,
-        micro_batch: int = 0,
     ) -> None:
-        """For `muon_scale`, see Optimiser. `micro_batch` is sequences per pass, or 0 for all."""
-        self._model = model
-        # Replaced when the members that share this dataset change (shared_text.py).
-        self.corpus = corpus
-        self.schedule = schedule
-        self._batch = batch
-        self._parts = -(-batch // micro_batch) if micro_batch else 1
-        self._sequence = sequence
-        self._seed = seed
+        """For `muon_scale`, see Optimiser."""
+        self._model, self._seed = model, seed
+        self.sampler, self.schedule = sampler, schedule
         self.optimiser = Optimiser(model, weight_decay=weight_decay, muon_scale=muon_scale)
         # All gradients as one parameter, to clip them in one pass.
         self._parameter = torch.nn.Parameter(model.trained_flat)
@@ -81,15 +99,10 @@ class LocalTrainer:
         self._steps_done = 0
         self._late = False
 
-    @property
-    def step_tokens(self) -> int:
-        """Number of tokens per step."""
-        return self._batch * self._sequence
-
     def step(self, *, round: int, step: int, tokens: int) -> torch.Tensor:
         """Run step `step` of round `round`, after the whole mesh has trained on `tokens` tokens.
 
-        Returns the batch's loss before the step (nats per token) as a detached scalar, which the
+        Returns the batch's loss before the step as a detached scalar, which the
         GPU may still be computing.
         """
         if self._steps_done == 0:
@@ -102,16 +115,12 @@ class LocalTrainer:
 
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Accumulate one step's gradient in the model and return the batch's loss."""
-        windows = self.corpus.batch(
-            seed=self._seed, round=round, step=step, batch=self._batch, sequence=self._sequence
-        )
+        batch, parts = self.sampler.draw(Cursor(self._seed, round, step)), self.sampler.parts
         total = torch.zeros((), device=self._model.device)
-        for part in range(self._parts):
-            masks = None
-            if self._model.mask_token is not None:
-                # Every micro-batch masks the whole batch, so the split does not affect the masks.
-                masks = np.random.default_rng((self._seed, round, step, MASK_STREAM))
-            loss = self.loss(windows, masks, part, self._parts) / self._parts
+        for part in range(parts):
+            # Every micro-batch masks the whole batch, so the split does not affect the masks.
+            random = np.random.default_rng((self._seed, round, step, MASK_STREAM))
+            loss = self.loss(batch, random, part, parts) / parts
             loss.backward()  # type: ignore[no-untyped-call]
             total += loss.detach()
         torch.nn.utils.clip_grad_norm_([self._parameter], GRADIENT_NORM_MAX)

@@ -7,8 +7,8 @@ that `muon_scale` is the only setting.
 
 import torch
 
-from shoal.training.lm.output_loss import output_layer
 from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.inspection import output_layer
 from shoal.training.optim.muon import Muon
 
 BETAS = (0.9, 0.95)
@@ -24,13 +24,13 @@ class Optimiser:
         self.adamw: torch.optim.Optimizer | None = None
         matrices = hidden_matrices(model.module) if muon_scale else []
         # As a single parameter, so that AdamW's step is one fused pass.
-        rest = [torch.nn.Parameter(model.trained_flat)]
+        rest: list[torch.Tensor] = [torch.nn.Parameter(model.trained_flat)]
         rest[0].grad = model.gradient
         if matrices:
             # Muon multiplies the decay by its own rate; compensate, to match AdamW's.
             self.muon = Muon(matrices, weight_decay=weight_decay / muon_scale)
             taken = {id(matrix) for matrix in matrices}
-            rest = [each for each in model.trained() if id(each) not in taken]
+            rest = [each for each in model.trained if id(each) not in taken]
         # Nothing may be left for AdamW: all adapters are hidden matrices.
         if rest:
             self.adamw = torch.optim.AdamW(rest, betas=BETAS, weight_decay=weight_decay, fused=True)

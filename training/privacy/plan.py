@@ -26,6 +26,10 @@ PASSES, SECONDS = (4, 8, 16), 240
 LEARNED_FROM = 60
 # A factor on the default learning rate of adapters.
 RATE_TIMES = 3
+# Every trainable parameter receives noise, so adapters are small and cover only this top fraction
+# of a language model's layers.
+ADAPTERS = {"rank": 4, "alpha": 8}
+LAST_SHARE = 0.1
 
 
 class Spending(NamedTuple):
@@ -61,51 +65,51 @@ class Spending(NamedTuple):
     @property
     def gain(self) -> str:
         """The expected utility, as a sentence."""
-        given = f"with about {self.records:,} records and epsilon {self.privacy.epsilon:g}"
+        conditions = f"with about {self.records:,} records and epsilon {self.privacy.epsilon:g}"
         if self.teaches:
             return (
-                f"{given}, the model can at best learn patterns shared by {self.pattern:,} or "
+                f"{conditions}, the model can at best learn patterns shared by {self.pattern:,} or "
                 "more records, not individual facts"
             )
         return (
-            f"{given}, the model cannot learn anything: the noise hides any pattern that "
+            f"{conditions}, the model cannot learn anything: the noise hides any pattern that "
             f"fewer than {self.pattern:,} records share"
         )
 
 
-def is_planned(said: Collection[str]) -> bool:
+def is_planned(explicit: Collection[str]) -> bool:
     """Return whether these explicit settings mean that the user has planned the budget."""
-    return "lot" in said or "steps" in said
+    return "lot" in explicit or "steps" in explicit
 
 
 def plan_spending(
-    privacy: Privacy, said: Collection[str], counts: Sequence[int], record_s: float
+    privacy: Privacy, explicit: Collection[str], counts: Sequence[int], record_s: float
 ) -> Spending:
-    """Choose the settings that are not in `said`, the explicit ones; raises TrainingError.
+    """Choose the settings that are not in `explicit`, the explicit ones; raises TrainingError.
 
     `counts` has the record count of each member; only the rounded counts that members disclose
     affect the plan. `record_s` is the time to compute one record's gradient.
     """
-    told = [*map(coarse, counts)]
-    fewest = min(told)
-    if "delta" not in said:
-        below = float(f"1e-{len(str(max(told)))}")
+    disclosed = [*map(coarse, counts)]
+    fewest = min(disclosed)
+    if "delta" not in explicit:
+        below = float(f"1e-{len(str(max(disclosed)))}")
         privacy = replace(privacy, delta=min(privacy.delta, below))
-    if "steps" not in said:
+    if "steps" not in explicit:
         steps = STEPS * math.sqrt(max(1, fewest / RECORDS))
         privacy = replace(privacy, steps=ROUNDS * int(steps / ROUNDS))
-    if "lot" not in said:
+    if "lot" not in explicit:
         passes = max((n for n in PASSES if n * fewest * record_s <= SECONDS), default=PASSES[0])
         lot = min(passes * fewest // privacy.steps, fewest // 2)
         privacy = replace(privacy, lot=max(1, lot))
     for count in counts:
         require_records(privacy, count)
     rate = privacy.lot / fewest
-    of_record = rate * math.sqrt(privacy.steps / len(told)) / noise_for(privacy, rate)
-    found = Spending(privacy, sum(told), int(float(f"{LEARNED_FROM / of_record:.2g}")))
-    if not found.teaches and not is_planned(said):
+    of_record = rate * math.sqrt(privacy.steps / len(disclosed)) / noise_for(privacy, rate)
+    spending = Spending(privacy, sum(disclosed), int(float(f"{LEARNED_FROM / of_record:.2g}")))
+    if not spending.teaches and not is_planned(explicit):
         raise TrainingError(
-            f"{found.gain}; add records or members, or raise privacy.epsilon. If more members "
+            f"{spending.gain}; add records or members, or raise privacy.epsilon. If more members "
             "will join, set privacy.lot and privacy.steps yourself"
         )
-    return found
+    return spending

@@ -8,13 +8,13 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import torch
 
-from shoal.training.lm.corpus import Source
 from shoal.training.models.flat_model import FlatModel
-from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.local_steps import LocalTrainer, Sampler, Schedule
 from shoal.training.privacy.budget import Budget, Spent, Steps
-from shoal.training.privacy.record_gradients import record_gradients
+from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.secure_random import SecureRandom
 from shoal.training.privacy.settings import Privacy
+from shoal.training.task import Cursor
 
 # The final fraction of the steps, over which the learning rate decays to zero.
 DECAY_SHARE = 0.5
@@ -29,38 +29,23 @@ class PrivateTrainer(LocalTrainer):
     def __init__(
         self,
         model: FlatModel,
-        corpus: Source,
+        gradients: RecordGradients,
         schedule: Schedule,
         *,
         privacy: Privacy,
         spent: list[Steps],
-        sequence: int,
         weight_decay: float,
         muon_scale: float = 0.0,
-        at_once: int = 0,
     ) -> None:
-        """Set up DP-SGD; raises TrainingError.
-
-        `spent` holds the steps of all previous runs, and `sequence` is the number of tokens per
-        record in a step. For `at_once`, see RecordGradients.
-        """
-        super().__init__(
-            model,
-            corpus,
-            schedule,
-            batch=privacy.lot,
-            sequence=sequence,
-            weight_decay=weight_decay,
-            muon_scale=muon_scale,
-            # Private training uses no seeded randomness.
-            seed=0,
+        """`spent` holds the steps of all previous runs. Raises TrainingError."""
+        self._privacy, self._gradients, self._random = privacy, gradients, SecureRandom()
+        # The records are drawn from secret random numbers, never from the seed.
+        sampler = Sampler(
+            lambda _: self._random.draw(gradients.count, self.budget.rate),
+            privacy.lot * gradients.record_tokens,
         )
+        super().__init__(model, sampler, schedule, weight_decay=weight_decay, muon_scale=muon_scale)
         self.optimiser.shorten_momentum(max(2, MOMENTUM_SHARE * privacy.steps))
-        self._privacy = privacy
-        self._numbers = SecureRandom()
-        self._gradients = record_gradients(
-            model, corpus, privacy.clip, sequence=sequence, at_once=at_once
-        )
         self.budget = Budget.of(privacy, self._gradients.count, spent)
         self._steps_allowed = self.budget.steps_left
         self._accountant = ThreadPoolExecutor(1, "privacy")
@@ -81,13 +66,12 @@ class PrivateTrainer(LocalTrainer):
 
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Store the noisy mean gradient in the model and return the records' mean loss."""
-        del round, step
-        drawn = self._numbers.draw(self._gradients.count, self.budget.rate)
+        drawn = self.sampler.draw(Cursor(0, round, step))
         total = torch.zeros((), device=self._model.device)
         for group in self._gradients.groups(drawn):
             total += self._gradients.add(group)
         gradient = self._model.gradient
-        noise = torch.from_numpy(self._numbers.normal(len(gradient))).to(gradient.device)
+        noise = torch.from_numpy(self._random.normal(len(gradient))).to(gradient.device)
         gradient.add_(noise, alpha=self.budget.noise * self._privacy.clip)
         # Divide by the expected batch size, because the actual size is private.
         gradient.div_(self._privacy.lot)

@@ -9,14 +9,10 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import KIND, is_masked_lm
-from shoal.training.user.task_name import TaskName
 
 EXAMPLES, NONE = "examples", "none"
 CLEAR, MASKED = "clear", "masked"
 CHOICES = {"mode": (EXAMPLES, NONE), "aggregation": (CLEAR, MASKED)}
-# The built-in tasks that support DP-SGD: they have a per-example loss and few trainable parameters.
-KINDS = ("text-classification", "image-classification")
 # The data size that every member reports, because the real size depends on its records. All members
 # therefore have the same weight.
 SHARD_TOKENS = 1 << 20
@@ -64,26 +60,26 @@ class Privacy:
             raise TrainingError(
                 f"unknown setting privacy.{unknown[0]:.60}; the settings are {', '.join(known)}"
             )
-        found = cls(**content)
+        privacy = cls(**content)
         for name, words in CHOICES.items():
-            if getattr(found, name) not in words:
+            if (word := getattr(privacy, name)) not in words:
                 raise TrainingError(
-                    f'{name} must be "{words[0]}" or "{words[1]}", not {getattr(found, name)!r:.60}'
+                    f'{name} must be "{words[0]}" or "{words[1]}", not {word!r:.60}'
                 )
-        if (found.mode, found.aggregation) == (NONE, CLEAR):
+        if (privacy.mode, privacy.aggregation) == (NONE, CLEAR):
             raise TrainingError(
                 'mode "none" without secure aggregation protects nothing; set '
                 "privacy.secure_aggregation = true, or remove [privacy]"
             )
         for name, (low, high) in RANGES.items():
-            value = getattr(found, name)
-            kind = int if isinstance(low, int) and isinstance(high, int) else (int, float)
-            if isinstance(value, bool) or not isinstance(value, kind) or not low <= value <= high:
-                whole = "an integer " if kind is int else ""
+            value = getattr(privacy, name)
+            types = int if isinstance(low, int) and isinstance(high, int) else (int, float)
+            if isinstance(value, bool) or not isinstance(value, types) or not low <= value <= high:
+                whole = "an integer " if types is int else ""
                 raise TrainingError(
                     f"{name} must be {whole}from {low:g} to {high:g}, not {value!r:.60}"
                 )
-        return found
+        return privacy
 
     @property
     def has_budget(self) -> bool:
@@ -91,7 +87,7 @@ class Privacy:
         return self.mode == EXAMPLES
 
     @property
-    def promise(self) -> str:
+    def guarantee(self) -> str:
         """The mesh's privacy guarantees, as a sentence."""
         sums = "members see only sums of three or more updates" if self.masked_sums else ""
         if not self.has_budget:
@@ -110,26 +106,6 @@ class Privacy:
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
         return asdict(self)
-
-
-def require_private(model: Mapping[str, Any], settings: Mapping[str, Any]) -> None:
-    """Raise TrainingError if the model or a setting rules out per-record gradients.
-
-    `model` is the model configuration; `settings` holds a node's settings by dotted name.
-    """
-    for is_set, what in (
-        (TaskName.of(model) is not None, "a custom task"),
-        (model.get(KIND) not in (None, *KINDS), model.get(KIND)),
-        (KIND not in model and is_masked_lm(model), "a masked language model"),
-        (settings.get("train.processes", 1) != 1, "train.processes"),
-        (settings.get("train.activation_checkpointing"), "train.activation_checkpointing"),
-        (settings.get("train.compile"), "train.compile"),
-    ):
-        if is_set:
-            raise TrainingError(
-                f"{what} cannot be combined with differential privacy, which needs per-record "
-                "gradients"
-            )
 
 
 def coarse(count: int) -> int:

@@ -9,7 +9,8 @@ from typing import Any, ClassVar
 import torch
 
 from shoal.training.data.conversations import as_seen
-from shoal.training.data.examples import Columns
+from shoal.training.data.examples import Columns, Example
+from shoal.training.models.config import labels_of
 from shoal.training.scores import Score
 
 # Longer texts are truncated, because attention memory grows quadratically.
@@ -17,7 +18,7 @@ TOKENS_MAX = 512
 Tensors = dict[str, torch.Tensor]
 
 
-class Kind(ABC):
+class BuiltinTask(ABC):
     """A built-in task, together with a model's processor and labels."""
 
     # The task's name on the Hugging Face Hub and in `pipeline`.
@@ -27,7 +28,7 @@ class Kind(ABC):
     auto_processor: ClassVar[str] = "AutoTokenizer"
     columns: ClassVar[Columns]
     # The default fraction of layers to fine-tune, counted from the top.
-    learning_share: ClassVar[float] = 1 / 3
+    trained_share: ClassVar[float] = 1 / 3
     # A factor on the default learning rate.
     rate_share: ClassVar[float] = 1.0
     # Examples per step.
@@ -35,14 +36,15 @@ class Kind(ABC):
     # The bounds of the batch size that a new mesh derives from the size of its data.
     batch_range: ClassVar[tuple[int, int]] = (4, 32)
     # The number of held-out examples to compute metrics on; None means all evaluated examples.
-    answered: ClassVar[int | None] = None
+    predicted_max: ClassVar[int | None] = None
+    # Whether DP-SGD works: the loss is a mean over examples, and few parameters are trained.
+    supports_privacy: ClassVar[bool] = False
 
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:
         """`files` is the directory that contains the processor's files."""
         self.config, self.files = config, files
-        named = {int(number): name for number, name in config.get("id2label", {}).items()}
-        self.labels: list[str] = [named[number] for number in sorted(named)]
-        self.label_numbers = {label: number for number, label in named.items()}
+        self.labels = [*labels_of(config)]
+        self.label_numbers = {label: number for number, label in enumerate(self.labels)}
 
     @cached_property
     def processor(self) -> Any:
@@ -53,11 +55,17 @@ class Kind(ABC):
             self.files, local_files_only=True, trust_remote_code=False
         )
 
-    def checked(self, given: Any, wanted: Any) -> tuple[Any, Any]:
-        """Validate and normalise an example; raises ValueError if it is unusable."""
-        return text_of(given), text_of(wanted)
+    def configure(
+        self, module: Any, examples: Sequence[Example], files: dict[str, bytes], language: str
+    ) -> tuple[dict[str, Any], str]:
+        """Return further configuration for a new mesh, and a remark on it. May change `files`."""
+        return {}, ""
 
-    def labels_in(self, wanted: Any) -> Sequence[str]:
+    def validated(self, inputs: Any, target: Any) -> tuple[Any, Any]:
+        """Validate and normalise an example; raises ValueError if it is unusable."""
+        return text_of(inputs), text_of(target)
+
+    def labels_in(self, target: Any) -> Sequence[str]:
         """Return the labels that occur in an example."""
         return ()
 
@@ -66,7 +74,7 @@ class Kind(ABC):
         return [*labels]
 
     @abstractmethod
-    def encode(self, given: Sequence[Any], wanted: Sequence[Any]) -> Tensors:
+    def encode(self, inputs: Sequence[Any], targets: Sequence[Any]) -> Tensors:
         """Return the model inputs for a batch of examples, padded on the right."""
 
     def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
@@ -75,26 +83,26 @@ class Kind(ABC):
         return loss
 
     @abstractmethod
-    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
+    def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
         """Return the prediction and the reference for each example.
 
         A reference of None stands for the example's target as it is in the data.
         """
 
     @abstractmethod
-    def metrics(self, said: Sequence[Any], right: Sequence[Any]) -> Score:
+    def metrics(self, predictions: Sequence[Any], references: Sequence[Any]) -> Score:
         """Compute the task's standard metrics from predictions and references."""
 
     @abstractmethod
-    def answer(self, module: Any, given: Any) -> Any:
+    def predict(self, module: Any, inputs: Any) -> Any:
         """Return what `pipeline` returns for one input; raises ValueError for invalid input.
 
         The server offers any keyword-only arguments of an implementation as options.
         """
 
-    def tokenized(self, texts: Sequence[Any] | None = None, **how: Any) -> Any:
+    def tokenized(self, texts: Sequence[Any] | None = None, **options: Any) -> Any:
         """Tokenize texts into a padded batch."""
-        most = min(
+        limit = min(
             TOKENS_MAX,
             self.processor.model_max_length,
             self.config.get("max_position_embeddings", TOKENS_MAX),
@@ -104,9 +112,9 @@ class Kind(ABC):
             padding=True,
             padding_side="right",
             truncation=True,
-            max_length=most,
+            max_length=limit,
             return_tensors="pt",
-            **how,
+            **options,
         )
 
 

@@ -8,38 +8,41 @@ import torch
 
 from shoal.training.data.column_names import LABEL, NAMES, TEXT
 from shoal.training.data.examples import Columns
-from shoal.training.data.media import PICTURES, picture
+from shoal.training.data.media import IMAGE_SUFFIXES, decode_image
+from shoal.training.device import to_device
 from shoal.training.scores import Score, count_labels
-from shoal.training.tasks.base import Kind, Tensors, text_of
-from shoal.training.user.task_workload import moved
+from shoal.training.tasks.base import BuiltinTask, Tensors, text_of
 
 
-class Classifier(Kind):
+class Classifier(BuiltinTask):
     """Predicts one label per example."""
 
+    supports_privacy = True
+
     @abstractmethod
-    def inputs(self, given: Sequence[Any]) -> Tensors:
+    def features(self, inputs: Sequence[Any]) -> Tensors:
         """Return the model inputs, without labels."""
 
-    def labels_in(self, wanted: str) -> Sequence[str]:
-        return (wanted,)
+    def labels_in(self, target: str) -> Sequence[str]:
+        return (target,)
 
-    def encode(self, given: Sequence[Any], wanted: Sequence[str]) -> Tensors:
-        return self.inputs(given) | {
-            "labels": torch.tensor([self.label_numbers[each] for each in wanted])
+    def encode(self, inputs: Sequence[Any], targets: Sequence[str]) -> Tensors:
+        return self.features(inputs) | {
+            "labels": torch.tensor([self.label_numbers[each] for each in targets])
         }
 
-    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
+    def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
         return [*zip(output.logits.argmax(-1).tolist(), tensors["labels"].tolist(), strict=True)]
 
-    def metrics(self, said: Sequence[int], right: Sequence[int]) -> Score:
+    def metrics(self, predictions: Sequence[int], references: Sequence[int]) -> Score:
         found, true = (
-            {(self.labels[n], at) for at, n in enumerate(each)} for each in (said, right)
+            {(self.labels[n], at) for at, n in enumerate(each)}
+            for each in (predictions, references)
         )
         return Score({"accuracy": len(found & true) / len(true)}, labels=count_labels(found, true))
 
-    def answer(self, module: Any, given: Any) -> list[dict[str, Any]]:
-        scores = module(**moved(self.inputs([given]), module.device)).logits[0].softmax(-1)
+    def predict(self, module: Any, inputs: Any) -> list[dict[str, Any]]:
+        scores = module(**to_device(self.features([inputs]), module.device)).logits[0].softmax(-1)
         ranked = sorted(zip(scores.tolist(), self.labels, strict=True), reverse=True)
         return [{"label": label, "score": score} for score, label in ranked]
 
@@ -51,8 +54,8 @@ class TextClassifier(Classifier):
     auto_model = "AutoModelForSequenceClassification"
     columns = Columns(NAMES[TEXT], NAMES[LABEL])
 
-    def inputs(self, given: Sequence[str]) -> Tensors:
-        return dict(self.tokenized(given))
+    def features(self, inputs: Sequence[str]) -> Tensors:
+        return dict(self.tokenized(inputs))
 
 
 class ImageClassifier(Classifier):
@@ -61,15 +64,15 @@ class ImageClassifier(Classifier):
     name = "image-classification"
     auto_model, auto_processor = "AutoModelForImageClassification", "AutoImageProcessor"
     columns = Columns(
-        ("image", "img", "file name", "filename", "file", "path"), NAMES[LABEL], PICTURES
+        ("image", "img", "file name", "filename", "file", "path"), NAMES[LABEL], IMAGE_SUFFIXES
     )
     # An image is hundreds of tokens long, so fewer layers and examples are affordable.
-    learning_share, batch = 1 / 12, 8
+    trained_share, batch = 1 / 12, 8
     batch_range = (4, 8)
 
-    def checked(self, given: Any, wanted: Any) -> tuple[Any, str]:
-        picture(given or b"")
-        return given, text_of(wanted)
+    def validated(self, inputs: Any, target: Any) -> tuple[Any, str]:
+        decode_image(inputs or b"")
+        return inputs, text_of(target)
 
-    def inputs(self, given: Sequence[Any]) -> Tensors:
-        return dict(self.processor([*map(picture, given)], return_tensors="pt"))
+    def features(self, inputs: Sequence[Any]) -> Tensors:
+        return dict(self.processor([*map(decode_image, inputs)], return_tensors="pt"))

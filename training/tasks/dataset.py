@@ -1,76 +1,81 @@
 """Validate and count a member's examples, and split them into training and held-out sets."""
 
-import hashlib
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 from shoal.training.data.examples import Example, ExampleReader
 from shoal.training.data.report import Report
+from shoal.training.data.split import EXAMPLES_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
-from shoal.training.tasks.base import Kind
+from shoal.training.tasks.base import BuiltinTask
+from shoal.training.workload import Preview
 
-HELD_OUT_SHARE = 0.1
 # All examples are kept in memory, except images and audio that are stored in separate files.
 EXAMPLES_MAX = 5_000_000
 LABELS_SHOWN = 20
 
 
-@dataclass(slots=True)
-class Read:
+@dataclass
+class Dataset:
     """The examples of a data source, their label counts, and a report of what was skipped."""
 
     report: Report
-    pairs: list[Example] = field(default_factory=list)
+    examples: list[Example] = field(default_factory=list)
     labels: Counter[str] = field(default_factory=Counter)
+    is_shared = False
 
-    def divided(self) -> tuple[list[Example], list[Example]]:
-        """Return the training and held-out examples.
+    @cached_property
+    def held_out(self) -> list[Example]:
+        """The validation examples: those with a low hash, or else the last one."""
+        low = [*filter(_has_low_hash, self.examples)]
+        return low if 0 < len(low) < len(self.examples) else self.examples[-1:]
 
-        An example is assigned by a hash of its content, so duplicates stay together and adding data
-        moves no existing example.
-        """
-        train, held_out = list[Example](), list[Example]()
-        for each in self.pairs:
-            (held_out if _chance(each) < HELD_OUT_SHARE else train).append(each)
-        return (train, held_out) if train and held_out else (self.pairs[:-1], self.pairs[-1:])
+    @cached_property
+    def train(self) -> list[Example]:
+        """The other examples."""
+        held_out = {*map(id, self.held_out)}
+        return [each for each in self.examples if id(each) not in held_out]
 
 
-def read_examples(kind: Kind, source: str) -> Read:
+def read_examples(task: BuiltinTask, source: str) -> Dataset:
     """Read a source. If the model already has labels, examples with other labels are skipped.
 
     Raises TrainingError if the source is unreadable or has fewer than two usable examples.
     """
-    pairs = ExampleReader(source, kind.columns)
-    found, refused, first = Read(pairs.report), Counter[Path](), dict[Path, str]()
-    for pair in pairs:
+    reader = ExampleReader(source, task.columns)
+    dataset, refused, first = Dataset(reader.report), Counter[Path](), dict[Path, str]()
+    for example in reader:
         try:
-            given, wanted = kind.checked(pair.inputs, pair.target)
-            _require_known(kind, kind.labels_in(wanted))
+            inputs, target = task.validated(example.inputs, example.target)
+            _require_known(task, task.labels_in(target))
         except TrainingError:
             raise
         except ValueError as error:
-            refused[pair.file] += 1
-            first.setdefault(pair.file, f"{error} (row {pair.row})" if pair.row else str(error))
+            refused[example.file] += 1
+            first.setdefault(
+                example.file, f"{error} (row {example.row})" if example.row else str(error)
+            )
             continue
-        found.pairs.append(pair._replace(inputs=given, target=wanted))
-        found.labels.update(kind.labels_in(wanted))
-        if len(found.pairs) > EXAMPLES_MAX:
+        dataset.examples.append(example._replace(inputs=inputs, target=target))
+        dataset.labels.update(task.labels_in(target))
+        if len(dataset.examples) > EXAMPLES_MAX:
             raise TrainingError(
                 f"{source} has more than {EXAMPLES_MAX:,} examples; split it across several nodes"
             )
     for file, count in refused.items():
-        found.report.left_out[str(file)] = (
+        dataset.report.left_out[str(file)] = (
             f"{count} rows: {first[file]}" if count > 1 else first[file]
         )
-    if len(found.pairs) < 2:
-        why = next(iter(found.report.left_out.values()), "at least two are needed")
-        raise TrainingError(f"{source} has too few usable examples for {kind.name}: {why}")
-    return found
+    if len(dataset.examples) < 2:
+        why = next(iter(dataset.report.left_out.values()), "at least two are needed")
+        raise TrainingError(f"{source} has too few usable examples for {task.name}: {why}")
+    return dataset
 
 
-def described(sources: Sequence[Read]) -> tuple[str, ...]:
+def describe(sources: Sequence[Dataset]) -> tuple[str, ...]:
     """Summarise in a few lines what the sources contain and what was skipped."""
     labels = sum((each.labels for each in sources), Counter[str]())
     counted = ", ".join(f"{label} {count:,}" for label, count in labels.most_common(LABELS_SHOWN))
@@ -78,23 +83,43 @@ def described(sources: Sequence[Read]) -> tuple[str, ...]:
     notes = [f"{file}: {note}" for each in sources for file, note in each.report.notes.items()]
     more = f" (and data in {len(left_out) - 1} more files)" if len(left_out) > 1 else ""
     return (
-        f"{sum(len(each.pairs) for each in sources):,} examples"
+        f"{sum(len(each.examples) for each in sources):,} examples"
         + (f"; {len(labels)} labels: {counted}" if labels else ""),
         f"skipped in {left_out[0]}{more}" if left_out else "nothing skipped",
         *notes[:1],
     )
 
 
-def _require_known(kind: Kind, labels: Iterable[str]) -> None:
-    for label in labels if kind.labels else ():
-        if kind.outputs_for([label])[-1] not in kind.label_numbers:
+def preview(task: BuiltinTask, source: str, count: int) -> Preview:
+    """Return the statistics of a source and its first `count` examples, for `shoal data`."""
+    data = read_examples(task, source)
+    lines = [
+        f"task:      {task.name}",
+        f"examples:  {len(data.examples):,}, of which {len(data.held_out):,} are held out",
+        *(f"label:     {label}: {number:,}" for label, number in data.labels.most_common()),
+    ]
+    facts = {"task": task.name, "documents": len(data.examples), "labels": dict(data.labels)}
+    return Preview(lines, facts, data.report, [*map(_segments, data.examples[:count])])
+
+
+def _segments(example: Example) -> list[tuple[str, bool]]:
+    inputs, target = example.inputs, example.target
+    text = f"{example.file}, row {example.row}" if isinstance(inputs, bytes) else str(inputs)
+    if isinstance(target, list):
+        target = "; ".join(f"{label}: {text[start:end]}" for label, start, end in target)
+    return [(f"{text}\n", False), (target, True)]
+
+
+def _require_known(task: BuiltinTask, labels: Iterable[str]) -> None:
+    for label in labels if task.labels else ():
+        if task.outputs_for([label])[-1] not in task.label_numbers:
             raise ValueError(f'the mesh has no label "{label:.60}"')
 
 
-def _chance(pair: Example) -> float:
-    """Hash an example to a number in [0, 1) that does not depend on the dataset's location."""
-    content = pair.record or pair.inputs
+def _has_low_hash(example: Example) -> bool:
+    content = example.record or example.inputs
     if isinstance(content, Path):
+        # The split must not depend on the dataset's location.
         content = f"{content.parent.name}/{content.name}"
     data = content if isinstance(content, bytes) else content.encode(errors="replace")
-    return int.from_bytes(hashlib.sha256(data).digest()[:4]) / 2**32
+    return is_held_out(content_hash(data), EXAMPLES_SHARE)

@@ -13,14 +13,14 @@ from torch.nn import functional
 
 from shoal.training.data.column_names import COMPLETION, NAMES, PROMPT
 from shoal.training.data.examples import Columns
+from shoal.training.device import to_device
 from shoal.training.scores import Score
-from shoal.training.tasks.base import Kind, Tensors
-from shoal.training.user.task_workload import moved
+from shoal.training.tasks.base import BuiltinTask, Tensors
 
 TEMPERATURE = 0.05
 
 
-class Embedder(Kind):
+class Embedder(BuiltinTask):
     """Trains on pairs of a query and the passage that answers it."""
 
     name = "feature-extraction"
@@ -31,24 +31,30 @@ class Embedder(Kind):
     # The other examples of a batch are the negatives, so small batches train poorly.
     batch_range = (16, 32)
 
-    def encode(self, given: Sequence[str], wanted: Sequence[str]) -> Tensors:
-        return dict(self.tokenized([*given, *wanted]))
+    def encode(self, inputs: Sequence[str], targets: Sequence[str]) -> Tensors:
+        return dict(self.tokenized([*inputs, *targets]))
 
     def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
-        near = _similarities(output, tensors) / TEMPERATURE
-        return functional.cross_entropy(near, torch.arange(len(near), device=near.device))
+        similarities = _similarities(output, tensors) / TEMPERATURE
+        return functional.cross_entropy(
+            similarities, torch.arange(len(similarities), device=similarities.device)
+        )
 
-    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
+    def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
         nearest = _similarities(output, tensors).argmax(-1).tolist()
         return [(found, own) for own, found in enumerate(nearest)]
 
-    def metrics(self, said: Sequence[int], right: Sequence[int]) -> Score:
+    def metrics(self, predictions: Sequence[int], references: Sequence[int]) -> Score:
         return Score(
-            {"accuracy": fmean(one == other for one, other in zip(said, right, strict=True))}
+            {
+                "accuracy": fmean(
+                    one == other for one, other in zip(predictions, references, strict=True)
+                )
+            }
         )
 
-    def answer(self, module: Any, given: str) -> list[float]:
-        tensors = moved(self.tokenized([given]), module.device)
+    def predict(self, module: Any, inputs: str) -> list[float]:
+        tensors = to_device(self.tokenized([inputs]), module.device)
         return _vectors(module(**tensors), tensors)[0].tolist()
 
 
@@ -60,7 +66,7 @@ def _vectors(output: Any, tensors: Tensors) -> torch.Tensor:
 
 def _similarities(output: Any, tensors: Tensors) -> torch.Tensor:
     """Return the query-passage similarities. Duplicates of a query's positive are masked out."""
-    asked, passages = _vectors(output, tensors).chunk(2)
-    tokens = tensors["input_ids"][len(asked) :]
+    queries, passages = _vectors(output, tensors).chunk(2)
+    tokens = tensors["input_ids"][len(queries) :]
     is_copy = (tokens[:, None] == tokens).all(-1).fill_diagonal_(False)
-    return (asked @ passages.T).masked_fill(is_copy, -torch.inf)
+    return (queries @ passages.T).masked_fill(is_copy, -torch.inf)

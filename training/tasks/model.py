@@ -1,149 +1,149 @@
-"""Adapt a built-in task to the Task interface, so that a mesh trains it like any other."""
+"""The model of a built-in task with its loss. A batch is a list of examples."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
+import numpy as np
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.utils.rnn import pad_sequence
 
 from shoal.training.data.examples import Example
-from shoal.training.models.activation_cache import RememberedStates, is_frozen
-from shoal.training.models.config import ADAPTER_PREFIX, is_by_epochs
-from shoal.training.models.flat_model import KEPT_TENSORS
-from shoal.training.models.lora import Lora
-from shoal.training.scores import Score
-from shoal.training.task import Task
-from shoal.training.tasks.base import Kind, Tensors
-from shoal.training.tasks.dataset import Read, read_examples
-from shoal.training.tasks.fixed_head import initialise
-from shoal.training.tasks.modules import module_of
-from shoal.training.user.task_workload import TaskModel
+from shoal.training.device import to_device
+from shoal.training.errors import task_errors
+from shoal.training.models.activation_cache import ActivationCache
+from shoal.training.models.config import ADAPTER_PREFIX, KEPT_TENSORS, is_by_epochs
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.inspection import evaluating, is_frozen
+from shoal.training.scores import Score, finite
+from shoal.training.tasks.base import BuiltinTask, Tensors
 
 EAGER_TOKENS_MAX = 128
+# Every n-th frozen weight is sampled to detect that the weights have changed.
+SAMPLE_EVERY = 1009
 
 
-class Batch(NamedTuple):
-    """The raw inputs of a batch, its encoded tensors and its raw targets."""
+class BuiltinModel(FlatModel):
+    """The module of a built-in task, as one flat parameter vector."""
 
-    inputs: Sequence[Any]
-    tensors: Tensors
-    targets: Sequence[Any]
+    module: Any
 
-
-class KindTask(Task):
-    """`weights` is the directory of the initial weights, or None if the mesh supplies them all."""
-
-    def __init__(self, kind: Kind, weights: Path | None = None, lora: Lora | None = None) -> None:
-        super().__init__(kind.config)
-        self.kind, self._weights, self.lora = kind, weights, lora
-        # The name of the layer to initialise. It is set only while a mesh is being created.
-        self.new_output_layer: str | None = None
-        # Keyed by data source.
-        self.sources: dict[str, Read] = {}
-        self._remembered: RememberedStates | None = None
-        self._frozen_modules: list[torch.nn.Module] = []
-        self.in_bfloat16 = False
+    def __init__(
+        self, task: BuiltinTask, module: Any, device: torch.device | None, *, has_adapters: bool
+    ) -> None:
+        super().__init__(
+            module,
+            device,
+            kept=task.config.get(KEPT_TENSORS, ()),
+            # peft saves the head under the same prefix as the adapters.
+            prefix=ADAPTER_PREFIX if has_adapters else "",
+            sends_kept=not is_by_epochs(task.config),
+        )
+        self.task = task
+        for each in module.modules():
+            # Running statistics cannot be aggregated across members, so they stay fixed.
+            if isinstance(each, _BatchNorm) or is_frozen(each):
+                each.eval()
+        self._cache: ActivationCache | None = None
+        self._frozen = [each for each in module.parameters() if not each.requires_grad]
+        # A sample of the frozen weights that produced the cached activations.
+        self._fingerprint = torch.empty(0)
         # The attention implementation that the model or the settings chose.
         self._attention = ""
 
-    def build(self) -> Any:
-        self._remembered = None
-        module = module_of(self.kind, self._weights, self.lora)
-        if self.new_output_layer is not None:
-            initialise(module.get_submodule(self.new_output_layer))
-        return module
+    @property
+    def suits_bfloat16(self) -> bool:
+        return is_by_epochs(self.task.config)
 
-    def read(self, source: str) -> Any:
-        if source not in self.sources:
-            self.sources[source] = read_examples(self.kind, source)
-        return self.sources[source].divided()
-
-    def collate(self, examples: Sequence[Example]) -> Batch:
+    def encode(self, examples: Sequence[Example]) -> Tensors:
+        """Return the model's inputs for a batch, on its device."""
         inputs, targets = [each.inputs for each in examples], [each.target for each in examples]
-        return Batch(inputs, self.kind.encode(inputs, targets), targets)
+        tensors: Tensors = to_device(self.task.encode(inputs, targets), self.device)
+        return tensors
 
-    def loss(self, module: Any, batch: Batch) -> torch.Tensor:
-        with self.computed(module, batch) as output:
-            return self.kind.loss(output, batch.tensors)
+    def loss(
+        self,
+        batch: Sequence[Example],
+        random: np.random.Generator | None = None,
+        part: int = 0,
+        parts: int = 1,
+    ) -> torch.Tensor:
+        with self._forward(batch[part::parts]) as (output, tensors):
+            return self.task.loss(output, tensors)
 
-    def evaluate(
-        self, module: Any, batches: Iterable[Batch], generated: int | None = None
-    ) -> Score:
-        """Score the batches. Slow tasks make predictions for only the first `generated` examples,
-        by default `kind.answered`."""
-        kind, total, count, pairs = self.kind, 0.0, 0, list[tuple[Any, Any]]()
-        limit = generated or kind.answered
+    def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
+        """If `predicted` is set, metrics other than the loss cover only that many examples."""
+        total, count, pairs = 0.0, 0, list[tuple[Any, Any]]()
         for batch in batches:
-            with self.computed(module, batch) as output:
-                total += len(batch.inputs) * float(kind.loss(output, batch.tensors))
-                count += len(batch.inputs)
-                if limit is None or len(pairs) < limit:
-                    pairs += self._judged(module, output, batch)
-        score = kind.metrics(*zip(*pairs, strict=True))
-        means = {"loss": total / count, **score.means}
+            with self._forward(batch) as (output, tensors):
+                total += len(batch) * float(self.task.loss(output, tensors))
+                count += len(batch)
+                if predicted is None or len(pairs) < predicted:
+                    results = self.task.predictions_of(self.module, output, tensors)
+                    for (prediction, reference), example in zip(results, batch, strict=True):
+                        pairs.append(
+                            (prediction, example.target if reference is None else reference)
+                        )
+        with task_errors(self.task.name):
+            score = self.task.metrics(*zip(*pairs, strict=True))
+        means = finite({"loss": total / count, **score.means})
         return Score(means, count, score.labels, len(pairs) if len(pairs) < count else 0)
 
-    def _judged(self, module: Any, output: Any, batch: Batch) -> Iterator[tuple[Any, Any]]:
-        for row, (prediction, reference) in enumerate(
-            self.kind.judged(module, output, batch.tensors)
-        ):
-            yield prediction, batch.targets[row] if reference is None else reference
-
     @contextmanager
-    def computed(self, module: Any, batch: Batch) -> Iterator[Any]:
-        """Yield the module's output. Within the context, further calls reuse cached activations."""
-        lower = self.prepared(module)
-        if self.in_bfloat16 and "input_ids" in batch.tensors:
-            self._choose_attention(module, batch.tensors["input_ids"].shape[1])
-        # Cached casts would lack gradients, since the activation cache is checked without them.
-        autocast = torch.autocast("cpu", torch.bfloat16, self.in_bfloat16, cache_enabled=False)
-        with autocast, lower.passing(lower.states(batch.inputs, batch.tensors)):
-            yield module(**batch.tensors)
+    def _forward(self, examples: Sequence[Example]) -> Iterator[tuple[Any, Tensors]]:
+        """Yield the output and the inputs. In this context, further calls use the cache too."""
+        with task_errors(self.task.name):
+            tensors = self.encode(examples)
+            with self._precision(tensors), self.replaying(self.cached_states(examples, tensors)):
+                yield self.module(**tensors), tensors
 
-    def _choose_attention(self, module: Any, tokens: int) -> None:
-        """Use eager attention for short sequences, where SDPA's CPU kernel is slow in bfloat16."""
-        self._attention = self._attention or module.config._attn_implementation
-        wanted = "eager" if tokens <= EAGER_TOKENS_MAX else self._attention
-        if self._attention == "sdpa" and wanted != module.config._attn_implementation:
-            module.set_attn_implementation(wanted)
+    def _precision(self, tensors: Tensors) -> AbstractContextManager[Any]:
+        """Also use eager attention for short texts, where SDPA's CPU kernel is slow in bfloat16."""
+        config = self.module.config
+        self._attention = self._attention or config._attn_implementation
+        if self.in_bfloat16 and self.device.type == "cpu" and self._attention == "sdpa":
+            is_short = "input_ids" in tensors and tensors["input_ids"].shape[1] <= EAGER_TOKENS_MAX
+            if (name := "eager" if is_short else "sdpa") != config._attn_implementation:
+                self.module.set_attn_implementation(name)
+        # Cached casts would lack gradients, since the activation cache is filled without them.
+        return self.autocast(cache=False)
 
-    def prepared(self, module: Any) -> RememberedStates:
-        """Put frozen modules into evaluation mode and return the activation cache."""
-        if self._remembered is None:
-            self._remembered = RememberedStates(module)
-            # Running statistics cannot be aggregated across members, so they stay fixed.
-            self._frozen_modules = [
-                each for each in module.modules() if isinstance(each, _BatchNorm) or is_frozen(each)
-            ]
-        for each in self._frozen_modules:
-            if each.training:
-                each.eval()
-        return self._remembered
+    def cache_activations(self, example: Example, directory: Path | None) -> None:
+        """Cache the frozen layers' output if that preserves an example's logits; raises OSError."""
+        stacks = (each for each in self.module.modules() if isinstance(each, torch.nn.ModuleList))
+        cache, tensors = ActivationCache(next(stacks, ()), directory), self.encode([example])
 
+        def logits() -> torch.Tensor:
+            output: torch.Tensor = self.module(**tensors).logits
+            return output
 
-class KindModel(TaskModel):
-    """The module of a built-in task, as one flat parameter vector."""
+        with evaluating(self.module), self._precision(tensors):
+            has_one_row = all(len(each) == 1 for each in tensors.values())
+            works = has_one_row and cache.works(logits, lambda: cache.record(logits))
+        self._cache = cache if works else None
 
-    task: KindTask
+    def cached_states(self, examples: Sequence[Example], tensors: Tensors) -> torch.Tensor | None:
+        """Return the frozen layers' output for these examples, or None if there is no cache."""
+        if (cache := self._cache) is None:
+            return None
+        fingerprint = torch.cat([each.flatten()[::SAMPLE_EVERY] for each in self._frozen]).cpu()
+        if not torch.equal(fingerprint, self._fingerprint):
+            cache.clear()
+            self._fingerprint = fingerprint
 
-    def __init__(self, task: KindTask, seed: int, device: torch.device | None = None) -> None:
-        super().__init__(task, seed, device)
-        if task.lora is not None:
-            # PEFT saves the head under the same prefix as the adapters.
-            self._named = [
-                (ADAPTER_PREFIX + name.removeprefix(ADAPTER_PREFIX), each)
-                for name, each in self._named
-            ]
+        def compute(rows: list[int]) -> Iterator[torch.Tensor]:
+            inputs = {name: each[rows] for name, each in tensors.items()}
+            states, mask = cache.record(lambda: self.module(**inputs)), inputs.get("attention_mask")
+            lengths = [None] * len(rows) if mask is None else mask.sum(1).tolist()
+            return (row[:length] for row, length in zip(states, lengths, strict=True))
 
-    def kept_of(self, module: Any) -> Sequence[str]:
-        return [*self.task.config.get(KEPT_TENSORS, ())]
+        rows = cache.get([each.inputs for each in examples], compute)
+        return pad_sequence(rows, batch_first=True).to(self.device)
 
-    @property
-    def frozen_tensors(self) -> int:
-        return len(self.kept_of(self.module)) if is_by_epochs(self.task.config) else 0
-
-    def use_bfloat16_if_faster(self) -> None:
-        """Compute products in bfloat16. Weights, gradients and moments stay in float32."""
-        self.task.in_bfloat16 = is_by_epochs(self.task.config) and self.is_faster_in_bfloat16
+    def replaying(self, states: torch.Tensor | None) -> AbstractContextManager[Any]:
+        """Return a context in which the frozen layers return `states`, if there are any."""
+        return (
+            self._cache.replaying(states) if self._cache and states is not None else nullcontext()
+        )

@@ -11,47 +11,37 @@ from typing import Any
 import torch
 
 from shoal.training.errors import TrainingError
+from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
-from shoal.training.models.build import PARAMETERS_MAX, offline, one_line, parsed_config
-from shoal.training.models.config import is_by_epochs
-from shoal.training.models.lora import Lora
-from shoal.training.models.sharded_base import layers_of
-from shoal.training.tasks.base import Kind
+from shoal.training.models.build import ModelFactory
+from shoal.training.models.config import GENERATION_CONFIG, is_by_epochs
+from shoal.training.models.inspection import layers_of
+from shoal.training.tasks.base import BuiltinTask
 
 # A key in the model configuration. Transformers ties the output layer of every new T5, and only
 # detects from the weights file that FLAN-T5 has a separate one.
 UNTIED = "shoal_untied"
 
 
-def module_of(kind: Kind, weights: Path | None, lora: Lora | None) -> Any:
+def module_of(task: BuiltinTask, weights: Path | None, lora: Lora | None = None) -> Any:
     """Build the module and load the weights in a directory; raises TrainingError.
 
-    Weights that the directory lacks, or all if `weights` is None, are newly initialised.
+    A head that the directory lacks, or everything if `weights` is None, is newly initialised.
     """
-    with torch.device("meta"):
-        outline = dict(_made(kind, None).named_parameters())
-    size = sum(each.numel() for each in outline.values())
-    if size > PARAMETERS_MAX:
-        raise TrainingError(
-            f"the model has {size:,} parameters, but at most {PARAMETERS_MAX:,} are supported"
-        )
-    module = _made(kind, weights)
-    for name, each in outline.items():
-        # Loading from a file makes fixed parameters trainable, such as Marian's position
-        # embeddings.
-        module.get_parameter(name).requires_grad_(each.requires_grad)
-    if kind.config.get(UNTIED) and is_tied(module):
+    factory = ModelFactory(task.auto_model, task.config)
+    module = factory.new() if weights is None else _load(factory, weights)
+    if task.config.get(UNTIED) and is_tied(module):
         output = module.get_output_embeddings()
         output.weight = torch.nn.Parameter(output.weight.detach().clone())
-    if kind.labels and is_by_epochs(kind.config):
+    if task.labels and is_by_epochs(task.config):
         # Dropout is slow on a CPU, and a few epochs with a fixed output layer do not need it.
         for layer in module.modules():
             if isinstance(layer, torch.nn.Dropout):
                 layer.p = 0.0
     if lora is not None:
         add_adapters(module, lora)
-    if module.can_generate() and (kind.files / "generation_config.json").is_file():
-        module.generation_config = module.generation_config.from_pretrained(kind.files)
+    if module.can_generate() and (task.files / GENERATION_CONFIG).is_file():
+        module.generation_config = module.generation_config.from_pretrained(task.files)
     return module
 
 
@@ -88,38 +78,16 @@ def linear_layers(layers: Mapping[str, torch.nn.Module]) -> Iterator[str]:
                 yield name
 
 
-def _made(kind: Kind, weights: Path | None) -> Any:
-    config = parsed_config(kind.config)
-    import transformers
-
-    logs: Any = transformers.logging
-    logs.disable_progress_bar()
-    # Otherwise Transformers warns that the weights of the new head are missing.
-    logs.set_verbosity_error()
-    factory = getattr(transformers, kind.auto_model)
-    try:
-        with offline():
-            if weights is None:
-                return factory.from_config(config).float()
-            module, loading = factory.from_pretrained(
-                weights,
-                config=config,
-                dtype=torch.float32,
-                use_safetensors=True,
-                local_files_only=True,
-                # The saved head may have a different number of labels.
-                ignore_mismatched_sizes=True,
-                output_loading_info=True,
-            )
-    except Exception as error:  # Transformers does not document what it raises.
+def _load(factory: ModelFactory, directory: Path) -> Any:
+    # The saved head may have a different number of labels.
+    module, report = factory.load(directory, torch.float32, ignore_mismatched_sizes=True)
+    new = {*report["missing_keys"], *(each[0] for each in report["mismatched_keys"])}
+    head = {*head_of(module), "pooler"}
+    if lacking := sorted(name for name in new if not head.intersection(name.split("."))):
         raise TrainingError(
-            f"this model cannot be loaded for {kind.name}: {one_line(error)}"
-        ) from None
-    new = {*loading["missing_keys"], *(each[0] for each in loading["mismatched_keys"])}
-    if lacking := sorted(
-        name for name in new if not {*head_of(module), "pooler"} & {*name.split(".")}
-    ):
-        raise TrainingError(
-            f"the model in {weights} lacks the tensor {lacking[0]}; download it again"
+            f"the model in {directory} lacks the tensor {lacking[0]}; download it again"
         )
+    for name, each in factory.outline().named_parameters():
+        # Loading makes fixed parameters trainable, such as Marian's position embeddings.
+        module.get_parameter(name).requires_grad_(each.requires_grad)
     return module

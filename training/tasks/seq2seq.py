@@ -1,46 +1,52 @@
 """Sequence-to-sequence tasks: translation, summarisation and speech recognition."""
 
+import json
 from collections.abc import Sequence
+from statistics import mode
 from typing import Any
 
+import torch
+
 from shoal.training.data.column_names import COMPLETION, NAMES, PROMPT, TEXT
-from shoal.training.data.examples import Columns
-from shoal.training.data.media import SOUNDS, cut_at_pauses, sound
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.data.examples import Columns, Example
+from shoal.training.data.media import AUDIO_SUFFIXES, cut_at_pauses, sound
+from shoal.training.device import to_device
+from shoal.training.models.config import GENERATION_CONFIG, IGNORE_INDEX
 from shoal.training.scores import Score
-from shoal.training.tasks.base import TOKENS_MAX, Kind, Tensors, text_of
+from shoal.training.tasks.base import TOKENS_MAX, BuiltinTask, Tensors, text_of
 from shoal.training.tasks.text_metrics import error_rates, translation_scores
-from shoal.training.user.task_workload import moved
 
 # The longest audio that is transcribed. Training examples must fit the model's window.
 SECONDS_MAX = 3600
 LANGUAGE = "shoal_language"
+# The number of audio files from which the language is detected.
+DETECTION_FILES = 5
 # Whisper's tokens before a transcript: start, language, task and "no timestamps".
 PREFIX_TOKENS = 4
 # Below this temperature, sampling would overflow, so decoding is greedy.
 TEMPERATURE_MIN = 1e-5
 
 
-class Writer(Kind):
+class Seq2SeqTask(BuiltinTask):
     """An encoder-decoder model that generates text."""
 
     # Generation takes one forward pass per token, so few examples are scored.
-    batch, answered = 8, 16
+    batch, predicted_max = 8, 16
     batch_range = (4, 8)
 
-    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[str, None]]:
-        inputs = dict(tensors)
-        labels = inputs.pop("labels")
-        written = module.generate(**inputs, max_new_tokens=labels.shape[1], num_beams=1)
+    def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[str, None]]:
+        arguments = dict(tensors)
+        labels = arguments.pop("labels")
+        generated = module.generate(**arguments, max_new_tokens=labels.shape[1], num_beams=1)
         # Decoded labels would be poor references: they lack whatever the tokenizer does not know.
-        return [(text, None) for text in self.texts(written)]
+        return [(text, None) for text in self.texts(generated)]
 
     def texts(self, rows: Any) -> list[str]:
         """Decode rows of token IDs to text."""
         return [self.processor.decode(row, skip_special_tokens=True).strip() for row in rows]
 
 
-class TextToText(Writer):
+class TextToText(Seq2SeqTask):
     """Translation and summarisation."""
 
     name = "text2text-generation"
@@ -49,21 +55,26 @@ class TextToText(Writer):
         (*NAMES[PROMPT], *NAMES[TEXT], "dialogue"),
         (*NAMES[COMPLETION], "translation", "summary", "highlight"),
     )
-    learning_share = 1.0
+    trained_share = 1.0
 
-    def encode(self, given: Sequence[str], wanted: Sequence[str]) -> Tensors:
-        return {**self.tokenized(given), "labels": _asked(self.tokenized(text_target=list(wanted)))}
+    def encode(self, inputs: Sequence[str], targets: Sequence[str]) -> Tensors:
+        return {
+            **self.tokenized(inputs),
+            "labels": _labels_of(self.tokenized(text_target=list(targets))),
+        }
 
-    def metrics(self, said: Sequence[str], right: Sequence[str]) -> Score:
-        return Score(translation_scores(said, right))
+    def metrics(self, predictions: Sequence[str], references: Sequence[str]) -> Score:
+        return Score(translation_scores(predictions, references))
 
-    def answer(self, module: Any, given: str) -> list[dict[str, str]]:
-        most = min(TOKENS_MAX, self.config.get("max_position_embeddings", TOKENS_MAX))
-        written = module.generate(**moved(self.tokenized([given]), module.device), max_length=most)
-        return [{"generated_text": text} for text in self.texts(written)]
+    def predict(self, module: Any, inputs: str) -> list[dict[str, str]]:
+        limit = min(TOKENS_MAX, self.config.get("max_position_embeddings", TOKENS_MAX))
+        generated = module.generate(
+            **to_device(self.tokenized([inputs]), module.device), max_length=limit
+        )
+        return [{"generated_text": text} for text in self.texts(generated)]
 
 
-class SpeechToText(Writer):
+class SpeechToText(Seq2SeqTask):
     """Speech recognition with Whisper, for example to teach it a domain's vocabulary."""
 
     name = "automatic-speech-recognition"
@@ -71,52 +82,73 @@ class SpeechToText(Writer):
     columns = Columns(
         ("audio", "file name", "filename", "file", "path", "audio filepath"),
         ("transcription", "transcript", *NAMES[TEXT]),
-        SOUNDS,
+        AUDIO_SUFFIXES,
     )
     # The top half of the layers is the decoder.
-    learning_share, batch, answered = 1 / 2, 4, 8
+    trained_share, batch, predicted_max = 1 / 2, 4, 8
     batch_range = (4, 4)
     # There is no new head to train, and a high learning rate makes the model forget.
     rate_share = 1 / 8
 
-    def checked(self, given: Any, wanted: Any) -> tuple[Any, str]:
-        self._sound(given or b"")
-        text = text_of(wanted)
+    def configure(
+        self, module: Any, examples: Sequence[Example], files: dict[str, bytes], language: str
+    ) -> tuple[dict[str, Any], str]:
+        """Fix the language: by default, the one detected most often in the first audio files."""
+        generation = json.loads(files.get(GENERATION_CONFIG, "{}"))
+        if not generation.get("is_multilingual"):
+            return {}, ""
+        if not language:
+            features = self.features([each.inputs for each in examples[:DETECTION_FILES]])
+            token = mode(torch.no_grad()(module.detect_language)(**features).tolist())
+            language = str(self.processor.decode([token])).strip("<|>")
+        generation |= {"language": language, "task": "transcribe", "forced_decoder_ids": None}
+        files[GENERATION_CONFIG] = json.dumps(generation, indent=2).encode()
+        return {LANGUAGE: language}, f", audio language {language} (--language)"
+
+    def validated(self, inputs: Any, target: Any) -> tuple[Any, str]:
+        self._sound(inputs or b"")
+        text = text_of(target)
         if 2 * self._labels([text]).shape[1] > self.config["max_target_positions"]:
             raise ValueError(
                 "the audio file's transcript has more tokens than the model's maximum output length"
             )
-        return given, text
+        return inputs, text
 
-    def encode(self, given: Sequence[Any], wanted: Sequence[str]) -> Tensors:
-        return {**self.features(given), "labels": self._labels(wanted)}
+    def encode(self, inputs: Sequence[Any], targets: Sequence[str]) -> Tensors:
+        return {**self.features(inputs), "labels": self._labels(targets)}
 
-    def features(self, given: Sequence[Any]) -> Tensors:
+    def features(self, inputs: Sequence[Any]) -> Tensors:
         """Return the encoder's input features for a batch of audio files."""
-        hear = self.processor.feature_extractor
+        extractor = self.processor.feature_extractor
         return dict(
-            hear([*map(self._sound, given)], sampling_rate=hear.sampling_rate, return_tensors="pt")
+            extractor(
+                [*map(self._sound, inputs)],
+                sampling_rate=extractor.sampling_rate,
+                return_tensors="pt",
+            )
         )
 
-    def metrics(self, said: Sequence[str], right: Sequence[str]) -> Score:
-        return Score(error_rates(said, right, self.config.get(LANGUAGE)))
+    def metrics(self, predictions: Sequence[str], references: Sequence[str]) -> Score:
+        return Score(error_rates(predictions, references, self.config.get(LANGUAGE)))
 
-    def answer(
+    def predict(
         self,
         module: Any,
-        given: bytes,
+        inputs: bytes,
         *,
         language: str = "",
         prompt: str = "",
         temperature: float = 0,
     ) -> dict[str, str]:
         """Transcribe audio. `prompt` is context for the model, such as the spelling of names."""
-        hear, texts = self.processor.feature_extractor, []
+        extractor, texts = self.processor.feature_extractor, []
         options = self._generation_options(module, language, prompt, temperature)
         # Whisper's own long-form decoding needs timestamps, which fine-tuning does not train.
-        for part in cut_at_pauses(sound(given, hear.sampling_rate, SECONDS_MAX), hear.n_samples):
-            heard = hear(part, sampling_rate=hear.sampling_rate, return_tensors="pt")
-            texts += self.texts(module.generate(**moved(heard, module.device), **options))
+        for part in cut_at_pauses(
+            sound(inputs, extractor.sampling_rate, SECONDS_MAX), extractor.n_samples
+        ):
+            features = extractor(part, sampling_rate=extractor.sampling_rate, return_tensors="pt")
+            texts += self.texts(module.generate(**to_device(features, module.device), **options))
         return {"text": " ".join(texts)}
 
     def _generation_options(
@@ -141,18 +173,18 @@ class SpeechToText(Writer):
         return options
 
     def _sound(self, medium: Any) -> Any:
-        hear = self.processor.feature_extractor
-        return sound(medium, hear.sampling_rate, hear.chunk_length)
+        extractor = self.processor.feature_extractor
+        return sound(medium, extractor.sampling_rate, extractor.chunk_length)
 
     def _labels(self, texts: Sequence[str]) -> Any:
         tokenizer = self.processor.tokenizer
         if tokenizer.language != (language := self.config.get(LANGUAGE)):
             tokenizer.set_prefix_tokens(language=language, task="transcribe")
         # Whisper's transcripts start with a space, and the model prepends the first token itself.
-        return _asked(tokenizer([f" {each}" for each in texts], padding=True, return_tensors="pt"))[
-            :, 1:
-        ]
+        return _labels_of(
+            tokenizer([f" {each}" for each in texts], padding=True, return_tensors="pt")
+        )[:, 1:]
 
 
-def _asked(tokens: Any) -> Any:
+def _labels_of(tokens: Any) -> Any:
     return tokens["input_ids"].masked_fill(tokens["attention_mask"] == 0, IGNORE_INDEX)

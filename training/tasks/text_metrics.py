@@ -3,7 +3,7 @@
 import unicodedata
 from collections.abc import Sequence
 
-from shoal.training.data.media import library
+from shoal.training.data.optional import library
 
 # A letter of a script that has no spaces between words, with its combining marks. The line
 # breaking class SA covers Thai, Lao, Khmer, Myanmar and the Tai scripts.

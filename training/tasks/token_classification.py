@@ -13,9 +13,9 @@ import torch
 
 from shoal.training.data.column_names import NAMES, TEXT
 from shoal.training.data.examples import Columns
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.models.config import IGNORE_INDEX
 from shoal.training.scores import Score, count_labels
-from shoal.training.tasks.base import Kind, Tensors, text_of
+from shoal.training.tasks.base import BuiltinTask, Tensors, text_of
 
 OUTSIDE = "O"
 # The number of tokens shared by consecutive chunks of a long text.
@@ -24,7 +24,7 @@ OVERLAP = 16
 Span = tuple[str, int, int]
 
 
-class TokenClassifier(Kind):
+class TokenClassifier(BuiltinTask):
     """Predicts labelled spans of a text."""
 
     name = "token-classification"
@@ -33,56 +33,59 @@ class TokenClassifier(Kind):
         ("token", "word", *NAMES[TEXT]), ("ner tag", "tag", "span", "entities", "label")
     )
 
-    def checked(self, given: Any, wanted: Any) -> tuple[str, list[Span]]:
-        marks = _as_list(wanted)
-        if marks and all(isinstance(each, str) for each in marks):
-            words = [*map(text_of, _as_list(given))]
-            if len(words) != len(marks):
-                raise ValueError(f"the row has {len(words)} words but {len(marks)} tags")
+    def validated(self, inputs: Any, target: Any) -> tuple[str, list[Span]]:
+        annotations = _as_list(target)
+        if annotations and all(isinstance(each, str) for each in annotations):
+            words = [*map(text_of, _as_list(inputs))]
+            if len(words) != len(annotations):
+                raise ValueError(f"the row has {len(words)} words but {len(annotations)} tags")
             starts = [0, *accumulate(len(word) + 1 for word in words)]
             return " ".join(words), [
-                (label, starts[a], starts[b] - 1) for label, a, b in spans_of(marks)
+                (label, starts[a], starts[b] - 1) for label, a, b in spans_of(annotations)
             ]
-        text_of(given)
+        text_of(inputs)
         # Span offsets refer to the original characters, so the text must not be stripped.
-        text = str(given).encode(errors="replace").decode()
-        return text, [_span(each, len(text)) for each in marks]
+        text = str(inputs).encode(errors="replace").decode()
+        return text, [_span(each, len(text)) for each in annotations]
 
-    def labels_in(self, wanted: list[Span]) -> Sequence[str]:
-        return [label for label, _, _ in wanted]
+    def labels_in(self, target: list[Span]) -> Sequence[str]:
+        return [label for label, _, _ in target]
 
     def outputs_for(self, labels: Sequence[str]) -> list[str]:
         return [OUTSIDE, *(f"{part}-{label}" for label in labels for part in "BI")]
 
-    def encode(self, given: Sequence[str], wanted: Sequence[list[Span]]) -> Tensors:
-        tensors = dict(self.tokenized(given, return_offsets_mapping=True))
+    def encode(self, inputs: Sequence[str], targets: Sequence[list[Span]]) -> Tensors:
+        tensors = dict(self.tokenized(inputs, return_offsets_mapping=True))
         starts, ends = tensors.pop("offset_mapping").unbind(-1)
         tags = torch.where(starts < ends, self.label_numbers[OUTSIDE], IGNORE_INDEX)
-        for row, spans in enumerate(wanted):
+        for row, spans in enumerate(targets):
             for label, start, end in spans:
                 within = (ends[row].clamp(max=end) > starts[row].clamp(min=start)).nonzero()[:, 0]
                 tags[row, within] = self.label_numbers[f"I-{label}"]
                 tags[row, within[:1]] = self.label_numbers[f"B-{label}"]
         return tensors | {"labels": tags}
 
-    def judged(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
+    def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
         rows = zip(output.logits.argmax(-1), tensors["labels"], strict=True)
-        return [(said[right >= 0].tolist(), right[right >= 0].tolist()) for said, right in rows]
+        return [
+            (predictions[references >= 0].tolist(), references[references >= 0].tolist())
+            for predictions, references in rows
+        ]
 
-    def metrics(self, said: Sequence[list[int]], right: Sequence[list[int]]) -> Score:
+    def metrics(self, predictions: Sequence[list[int]], references: Sequence[list[int]]) -> Score:
         def found(rows: Sequence[list[int]]) -> set[tuple[Any, ...]]:
             named = ([self.labels[number] for number in row] for row in rows)
             return {(*span, row) for row, tags in enumerate(named) for span in spans_of(tags)}
 
-        return Score(labels=count_labels(found(said), found(right)))
+        return Score(labels=count_labels(found(predictions), found(references)))
 
-    def answer(self, module: Any, given: str) -> list[dict[str, Any]]:
+    def predict(self, module: Any, inputs: str) -> list[dict[str, Any]]:
         from transformers import pipeline
 
         tag: Any = pipeline(
             "token-classification", module, tokenizer=self.processor, device=module.device
         )
-        found = tag(given, aggregation_strategy="simple", stride=OVERLAP)
+        found = tag(inputs, aggregation_strategy="simple", stride=OVERLAP)
         return [each | {"score": float(each["score"])} for each in found]
 
 
@@ -109,8 +112,8 @@ def _as_list(cell: Any) -> list[Any]:
         return text.split()
 
 
-def _span(mark: Any, length: int) -> Span:
-    match mark:
+def _span(annotation: Any, length: int) -> Span:
+    match annotation:
         case (
             [int(start), int(end), label]
             | {"start": int(start), "end": int(end), "label": label}
@@ -118,5 +121,5 @@ def _span(mark: Any, length: int) -> Span:
         ) if 0 <= start < end <= length:
             return text_of(label), start, end
     raise ValueError(
-        f"{mark!r:.60} is neither a tag name nor a [start, end, label] span within the text"
+        f"{annotation!r:.60} is neither a tag name nor a [start, end, label] span within the text"
     )

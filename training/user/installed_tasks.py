@@ -9,18 +9,15 @@ accepted if this node's operator has given the same name.
 import hashlib
 import importlib
 import inspect
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import asdict
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
-import torch
-
-from shoal.training.errors import TrainingError
+from shoal.training.errors import TrainingError, task_errors
 from shoal.training.task import Task
-from shoal.training.user.task_name import CONFIG_KEY, TASK_KEY, VERSION, TaskName
+from shoal.training.task_name import CONFIG_KEY, TASK_KEY, VERSION, TaskName
 
 GROUP = "shoal.tasks"
 # Digits of the source file's hash, which is used if a task declares no version.
@@ -32,8 +29,8 @@ def task_config(name: str, config: Mapping[str, Any]) -> dict[str, Any]:
 
     `name` comes from the local user, so it may be module:Class. Raises TrainingError.
     """
-    chosen = TaskName(name, version_of(_find(name, named=name)))
-    return {TASK_KEY: asdict(chosen), CONFIG_KEY: dict(config)}
+    identity = TaskName(name, version_of(_find(name, named=name)))
+    return {TASK_KEY: asdict(identity), CONFIG_KEY: dict(config)}
 
 
 def installed_task(model_config: Mapping[str, Any], named: str | None = None) -> Task:
@@ -42,16 +39,16 @@ def installed_task(model_config: Mapping[str, Any], named: str | None = None) ->
     `named` is the module:Class that this node's operator allows, if any. Raises TrainingError if
     the task is missing, has another version, or rejects its configuration.
     """
-    wanted = TaskName.of(model_config)
-    assert wanted is not None, "a language model has no task"
-    found = _find(wanted.name, named)
-    here = version_of(found)
-    if here != wanted.version:
+    required = TaskName.of(model_config)
+    assert required is not None, "a language model has no task"
+    found = _find(required.name, named)
+    installed = version_of(found)
+    if installed != required.version:
         raise TrainingError(
-            f'this mesh trains version {wanted.version} of the task "{wanted.name}", but version '
-            f"{here} is installed here; install the mesh's version"
+            f'this mesh trains version {required.version} of the task "{required.name}", but '
+            f"version {installed} is installed here; install the mesh's version"
         )
-    with task_errors(wanted.name):
+    with task_errors(required.name):
         return found(model_config[CONFIG_KEY])
 
 
@@ -74,32 +71,19 @@ def version_of(task: type[Task]) -> str:
     return version
 
 
-@contextmanager
-def task_errors(task: str) -> Iterator[None]:
-    """Convert a task's exception into a one-line TrainingError, chained to the original."""
-    try:
-        yield
-    except (TrainingError, MemoryError, torch.OutOfMemoryError):
-        raise
-    except Exception as error:
-        kind = "" if type(error) is ValueError else f"{type(error).__name__}: "
-        why = " ".join(f"{kind}{error}".split())[:300]
-        raise TrainingError(f'the task "{task}": {why}') from error
-
-
 def _find(name: str, named: str | None) -> type[Task]:
     if ":" in name:
         return _import(name, named)
-    offered = {each.value: each for each in entry_points(group=GROUP, name=name)}
-    if len(offered) != 1:
+    entries = {each.value: each for each in entry_points(group=GROUP, name=name)}
+    if len(entries) != 1:
         others = ", ".join(sorted({each.name for each in entry_points(group=GROUP)})) or "none"
         why = (
-            f"is provided by several packages ({', '.join(sorted(offered))}); uninstall all but one"
+            f"is provided by several packages ({', '.join(sorted(entries))}); uninstall all but one"
         )
-        if not offered:
+        if not entries:
             why = f"is not installed here; install its package (installed: {others})"
         raise TrainingError(f'the task "{name}" {why}')
-    (entry,) = offered.values()
+    (entry,) = entries.values()
     with task_errors(name):
         return _require_task(name, entry.load())
 

@@ -11,7 +11,6 @@ loaded, which takes seconds.
 import os
 import signal
 import threading
-import traceback
 from functools import cache, partial
 from typing import NoReturn
 
@@ -36,34 +35,17 @@ def main() -> NoReturn:
     threading.Thread(target=read_commands, args=(inbox,), name="commands", daemon=True).start()
     try:
         _serve(inbox, outbox)
-    except TrainingError as error:
-        if error.__cause__ is not None:
-            # The author of a task needs the traceback.
-            traceback.print_exc()
-        message = str(error)
-    except MemoryError:
-        message = "training ran out of memory; lower train.batch or train.sequence"
     except Exception as error:
-        traceback.print_exc()
-        message = f"internal error: {type(error).__name__}: {error}"
-        if type(error).__name__ == "OutOfMemoryError":
-            message = "the GPU ran out of memory; lower train.batch or train.sequence"
-        if type(error).__module__.startswith(("torch._dynamo", "torch._inductor")):
-            why = str(error).partition("\n")[0]
-            message = (
-                "torch.compile failed for this model; set train.compile = false. The error was: "
-                f"{why}"
-            )
-    _end(outbox, message)
+        outbox.fail(error)
 
 
 def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
     configuration = inbox.next()
-    loading = None
+    importing = None
     if configuration.get("cmd") == "prepare":
         limit_threads(configuration["threads"])
-        loading = threading.Thread(target=_load, name="loading", daemon=True)
-        loading.start()
+        importing = threading.Thread(target=_load, name="loading", daemon=True)
+        importing.start()
         configuration = inbox.next()
     if configuration.pop("cmd", None) != "configure" or "memory_fd" not in configuration:
         raise AssertionError("the first command must be configure, with a memory_fd")
@@ -81,36 +63,34 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
         serve_program(configuration["program"], memory, inbox, outbox)
 
     from shoal.training.device import keeps_residual
-    from shoal.training.lm.corpus import Corpus
-    from shoal.training.worker.session import SessionConfig, TrainingSession, read_material
+    from shoal.training.session import TrainingSession, read_data
+    from shoal.training.settings import SessionConfig
 
     config = SessionConfig.from_json(configuration)
     leader = None
     if config.processes > 1:
-        from shoal.training.worker.group import Leader
+        from shoal.training.optim.group import Leader
 
-        leader = Leader(configuration, config.processes, lambda why: _end(outbox, why))
+        leader = Leader(
+            configuration, config.processes, lambda why: outbox.fail(TrainingError(why))
+        )
     # Lower the priority once the model is built, or when reading takes longer than a second: the
     # start should be fast, but must not slow down other programs for long.
-    stand_back = cache(partial(os.nice, config.nice))
+    lower_priority = cache(partial(os.nice, config.nice))
 
-    def tell(done: int, of: int) -> None:
-        stand_back()
+    def progress(done: int, of: int) -> None:
+        lower_priority()
         outbox.send("reading", done=done, of=of)
 
-    material = read_material(config, tell)
+    workload, data = read_data(config, progress)
     # The node needs this number to join, while building the model takes seconds more.
-    outbox.send(
-        "text",
-        shard_tokens=material.shard_tokens,
-        about=material.about(config.sequence),
-        is_shared=isinstance(material.source, Corpus) and material.source.is_shared,
-    )
-    if loading is not None:
-        loading.join()
+    about = workload.describe([data])
+    outbox.send("text", shard_tokens=len(data.train), about=about, is_shared=data.is_shared)
+    if importing is not None:
+        importing.join()
     if leader is not None:
         leader.connect(config.device)
-    session = TrainingSession(config, material)
+    session = TrainingSession(config, (workload, data))
     release_memory()
     if leader is not None:
         session.lead(leader)
@@ -123,33 +103,24 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
         from shoal.training.worker.residual_loop import ResidualLoop
 
         loop = ResidualLoop(session, vectors, inbox, outbox)
-    stand_back()
+    lower_priority()
     outbox.send(
         "ready",
         params=session.parameters,
         step_tokens=session.step_tokens,
         device=str(session.model.device),
-        separates=session.separates,
-        lower_layers=session.lower_layers,
-        rehearses=session.rehearsal is not None,
         has_residual=loop.has_residual,
-        questions=[[each[0][-1]["content"], each[1]] for each in session.questions],
+        **session.status,
         torch=torch.__version__,
     )
     loop.run()
-
-
-def _end(outbox: Outbox, message: str) -> NoReturn:
-    outbox.send("error", message=" ".join(message.split()))
-    # Not sys.exit, which would wait for the reader's thread.
-    os._exit(1)
 
 
 def _load() -> None:
     """Import slow modules before the configuration arrives."""
     with transformers_lock, loading():
         # Imported first, because it is all that reading the data needs.
-        import shoal.training.worker.session  # noqa: F401, I001
+        import shoal.training.session  # noqa: F401, I001
         import transformers
 
         # Transformers imports its parts lazily, and every model needs these.

@@ -10,6 +10,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,13 +18,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
+from shoal.training.errors import TrainingError, is_out_of_memory
 from shoal.training.scores import Score
 from shoal.training.worker.shared_vectors import DELTA_OUT, EVALUATE_IN, WEIGHTS_IN, SharedVectors
 
 if TYPE_CHECKING:
     import torch
 
-    from shoal.training.worker.session import RoundOrder, RoundReport
+    from shoal.training.session import RoundOrder, RoundReport
 
 T = TypeVar("T")
 
@@ -34,7 +36,7 @@ class Session(Protocol):
     def allows(self, steps: int) -> bool:
         """Return whether the privacy budget allows this many more steps."""
 
-    def share_text(self, members: Sequence[str]) -> None:
+    def share_data(self, members: Sequence[str]) -> None:
         """Train on the first member's shard of a dataset that these members share."""
 
     def rebase(self, weights: "torch.Tensor", newer: Sequence["torch.Tensor"] = ()) -> None:
@@ -57,7 +59,7 @@ class Session(Protocol):
 
 COMMAND_BYTES_MAX = 1 << 20
 # Seconds between progress events during a long round.
-TELL_S = 2.0
+REPORT_S = 2.0
 
 
 class Inbox:
@@ -81,7 +83,7 @@ class Inbox:
             self._changed.wait_for(lambda: self._others or self._rounds)
             return (self._others or self._rounds).popleft()
 
-    def next_but_rounds(self, only: str | None = None) -> dict[str, Any] | None:
+    def next_except_rounds(self, only: str | None = None) -> dict[str, Any] | None:
         """Pop a waiting command other than a round, if any. `only` restricts the command type."""
         with self._changed:
             for place, command in enumerate(self._others):
@@ -109,6 +111,26 @@ class Outbox:
         except OSError:
             os._exit(0)
 
+    def fail(self, error: Exception) -> NoReturn:
+        """Report an error in one line, and end this process."""
+        # The author of a task needs the traceback of its exception.
+        if not isinstance(error, TrainingError) or error.__cause__ is not None:
+            traceback.print_exception(error)
+        message = f"internal error: {type(error).__name__}: {error}"
+        if isinstance(error, TrainingError):
+            message = str(error)
+        elif is_out_of_memory(error):
+            where = "training" if isinstance(error, MemoryError) else "the GPU"
+            message = f"{where} ran out of memory; lower train.batch or train.sequence"
+        elif type(error).__module__.startswith(("torch._dynamo", "torch._inductor")):
+            message = (
+                "torch.compile failed for this model; set train.compile = false. The error was: "
+                + str(error).partition("\n")[0]
+            )
+        self.send("error", message=" ".join(message.split()))
+        # Not sys.exit, which would wait for the reader's thread.
+        os._exit(1)
+
 
 class CommandLoop:
     """Executes the commands of a node."""
@@ -126,9 +148,9 @@ class CommandLoop:
         # The deltas of finished rounds, by round number, kept while they are needed.
         self._deltas: dict[int, torch.Tensor] = {}
         self._steps = self._steps_done = 0
-        self._told_s = 0.0
+        self._reported_s = 0.0
         # The time that evaluation has taken out of the current round.
-        self._measuring_s = 0.0
+        self._evaluating_s = 0.0
 
     def run(self) -> NoReturn:
         """Execute commands until the reader's thread ends the process; raises on failure."""
@@ -136,21 +158,12 @@ class CommandLoop:
             self._execute(self._inbox.next())
 
     def _execute(self, command: dict[str, Any]) -> None:
-        kind = command.pop("cmd", None)
-        if kind == "rebase":
-            self._rebase(**command)
-        elif kind == "round":
-            self._round(**command)
-        elif kind == "evaluate":
-            self._evaluate(**command)
-        elif kind == "ask":
-            self._ask(**command)
-        elif kind == "share":
-            self._session.share_text(**command)
-        elif kind == "batch-losses":
-            self._batch_losses(**command)
-        else:
-            raise AssertionError(f"the node sent the command {kind!r}")
+        """Call the method that is named after the command."""
+        name = command.pop("cmd")
+        getattr(self, f"_{name.replace('-', '_')}")(**command)
+
+    def _share(self, members: Sequence[str]) -> None:
+        self._session.share_data(members)
 
     def _rebase(self, round: int | None = None, slot: int = WEIGHTS_IN, keep: bool = False) -> None:
         self._start_from(self._vectors[slot], round)
@@ -168,16 +181,16 @@ class CommandLoop:
             self._deltas = newer
 
     def _before_step(self) -> None:
-        while (command := self._inbox.next_but_rounds()) is not None:
+        while (command := self._inbox.next_except_rounds()) is not None:
             self._execute(command)
-        if time.monotonic() - self._told_s >= TELL_S:
-            self._told_s = time.monotonic()
+        if time.monotonic() - self._reported_s >= REPORT_S:
+            self._reported_s = time.monotonic()
             self._outbox.send("step", done=self._steps_done, of=self._steps)
         self._steps_done += 1
 
     def _round(self, *, schedule: dict[str, Any] | None = None, **values: int) -> None:
         from shoal.training.optim.local_steps import Schedule
-        from shoal.training.worker.session import RoundOrder
+        from shoal.training.session import RoundOrder
 
         # A new schedule keeps the optimiser's moments.
         order = RoundOrder(schedule=Schedule(**schedule) if schedule else None, **values)
@@ -188,8 +201,8 @@ class CommandLoop:
         reused = order.round - len(DELTA_OUT)
         self._deltas = {n: delta for n, delta in self._deltas.items() if n > reused}
         self._steps, self._steps_done = order.steps, 0
-        self._told_s, self._measuring_s = time.monotonic(), 0.0
-        delta = self._room_for(order.round)
+        self._reported_s, self._evaluating_s = time.monotonic(), 0.0
+        delta = self._delta_buffer(order.round)
         report = self._session.run_round(order, delta, self._before_step)
         self._deltas[order.round] = delta
         spent = {} if report.spent is None else {"spent": report.spent._asdict()}
@@ -200,12 +213,12 @@ class CommandLoop:
             loss=report.loss if math.isfinite(report.loss) else None,
             steps=report.steps,
             tokens=report.tokens,
-            seconds=round(report.seconds - self._measuring_s, 6),
+            seconds=round(report.seconds - self._evaluating_s, 6),
             **spent,
             **({"metrics": report.metrics} if report.metrics else {}),
         )
 
-    def _room_for(self, number: int) -> "torch.Tensor":
+    def _delta_buffer(self, number: int) -> "torch.Tensor":
         """Return the buffer for a round's delta."""
         return self._vectors.delta_of(number)
 
@@ -223,13 +236,13 @@ class CommandLoop:
         self._outbox.send("answered", tag=tag, answers=answers, seconds=took_s)
 
     def _of_file(
-        self, measure: Callable[[Path | None], T], path: str | None, gone: T
+        self, compute: Callable[[Path | None], T], path: str | None, default: T
     ) -> tuple[T, float]:
         try:
-            return self._pause(lambda: measure(None if path is None else Path(path)))
+            return self._pause(lambda: compute(None if path is None else Path(path)))
         except FileNotFoundError:
             # The checkpoint was deleted because newer ones exist.
-            return gone, 0.0
+            return default, 0.0
 
     def _batch_losses(self, tag: str) -> None:
         weights = self._vectors[EVALUATE_IN]
@@ -239,13 +252,13 @@ class CommandLoop:
         finite = [loss if math.isfinite(loss) else None for loss in losses]
         self._outbox.send("batch-losses", tag=tag, losses=finite, seconds=took_s)
 
-    def _pause(self, measure: Callable[[], T]) -> tuple[T, float]:
+    def _pause(self, compute: Callable[[], T]) -> tuple[T, float]:
         """Run an evaluation and return its result and duration in seconds."""
-        began = time.perf_counter()
-        measured = measure()
-        took_s = time.perf_counter() - began
-        self._measuring_s += took_s
-        return measured, round(took_s, 6)
+        start = time.perf_counter()
+        result = compute()
+        took_s = time.perf_counter() - start
+        self._evaluating_s += took_s
+        return result, round(took_s, 6)
 
 
 def read_commands(inbox: Inbox) -> None:

@@ -15,8 +15,8 @@ from shoal.training.models.config import is_statistic
 from shoal.training.models.weights_file import read_checkpoint
 from shoal.training.optim.progress import Progress
 from shoal.training.scores import Score
+from shoal.training.session import RoundOrder, RoundReport
 from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox
-from shoal.training.worker.session import RoundOrder, RoundReport
 from shoal.training.worker.shared_vectors import SharedVectors
 
 
@@ -68,7 +68,7 @@ class ProgramSession:
         """A user program has no privacy budget, so any steps are allowed."""
         return steps > 0
 
-    def share_text(self, members: Sequence[str]) -> None:
+    def share_data(self, members: Sequence[str]) -> None:
         """Do nothing, because the program has its own data."""
 
     def rebase(self, weights: torch.Tensor, newer: Sequence[torch.Tensor] = ()) -> None:
@@ -177,19 +177,16 @@ class ProgramLoop(CommandLoop):
         super().__init__(session, vectors, inbox, outbox)
         self._program = session
 
-    def _execute(self, command: dict[str, Any]) -> None:
-        if command["cmd"] == "rest":
-            self._program.rest()
-        else:
-            super()._execute(command)
+    def _rest(self) -> None:
+        self._program.rest()
 
     def _before_step(self) -> None:
         """Run waiting commands. While the program trains it cannot evaluate, so only rebase."""
         only = "rebase" if self._program.is_training else None
-        while (command := self._inbox.next_but_rounds(only)) is not None:
+        while (command := self._inbox.next_except_rounds(only)) is not None:
             self._execute(command)
         # The duration that the session reports already excludes evaluation.
-        self._measuring_s = 0.0
+        self._evaluating_s = 0.0
 
 
 def serve_program(

@@ -18,13 +18,13 @@ from shoal.compression.residual import Residual
 from shoal.compression.select import NonFiniteError
 from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.training.session import TrainingSession
 from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox
-from shoal.training.worker.session import TrainingSession
 from shoal.training.worker.shared_vectors import WEIGHTS_IN, SharedVectors
 
 
 class ResidualLoop(CommandLoop):
-    """Adds the commands `say`, `put-back` and `clear` (README.md)."""
+    """Adds the commands `sparsify`, `put-back` and `clear` (README.md)."""
 
     has_residual = True
 
@@ -46,25 +46,24 @@ class ResidualLoop(CommandLoop):
             # The residual is being zeroed on the current stream.
             self._stream.wait_stream(torch.cuda.current_stream(device))
 
-    def _execute(self, command: dict[str, Any]) -> None:
-        kind = command.pop("cmd")
-        if kind == "say":
-            self._aside(self._say, **command)
-        elif kind == "put-back":
-            self._aside(self._put_back)
-        elif kind == "clear":
-            self._aside(self._clear)
-        elif kind == "start":
-            self._start_from(**command)
-        elif kind == "failed":
-            raise command["error"]
-        else:
-            super()._execute({"cmd": kind, **command})
+    def _sparsify(self, **command: Any) -> None:
+        self._in_background(self._absorb, **command)
 
-    def _aside(self, work: Callable[..., Callable[[], None]], **values: Any) -> Future[None]:
+    def _put_back(self) -> None:
+        self._in_background(self._add_expired)
+
+    def _clear(self) -> None:
+        self._in_background(self._residual.clear)
+
+    def _failed(self, error: Exception) -> None:
+        raise error
+
+    def _in_background(
+        self, work: Callable[..., Callable[[], None] | None], **values: Any
+    ) -> Future[None]:
         """Queue `work` on the residual's thread.
 
-        It returns a callback that runs once the GPU has finished.
+        It may return a callback that runs once the GPU has finished.
         """
 
         def run() -> None:
@@ -75,13 +74,14 @@ class ResidualLoop(CommandLoop):
                     then = work(**values)
                 if stream is not None:
                     stream.synchronize()
-                then()
+                if then is not None:
+                    then()
             except Exception as error:
                 self._inbox.put({"cmd": "failed", "error": error})
 
         return self._thread.submit(run)
 
-    def _say(
+    def _absorb(
         self, tag: str, round: int, steps: int, beta: float, start_share: float, terms: str | None
     ) -> Callable[[], None]:
         """Add a round's delta to the residual and, if `terms` are given, extract what to send."""
@@ -89,26 +89,24 @@ class ResidualLoop(CommandLoop):
         self._residual.absorb(self._deltas[round])
         try:
             if terms is not None:
-                given = DeltaTerms.from_bytes(bytes.fromhex(terms))
-                self._vectors.write_delta(sparsify(self._residual, given, self._layout, steps))
+                parsed = DeltaTerms.from_bytes(bytes.fromhex(terms))
+                self._vectors.write_delta(sparsify(self._residual, parsed, self._layout, steps))
             norm = float(self._residual.error.norm())
         except NonFiniteError:
             norm = math.nan
-        return partial(self._outbox.send, "said", tag=tag, norm=norm if norm < math.inf else None)
+        return partial(
+            self._outbox.send, "sparsified", tag=tag, norm=norm if norm < math.inf else None
+        )
 
-    def _put_back(self) -> Callable[[], None]:
+    def _add_expired(self) -> Callable[[], None]:
         """Add a dense vector of expired deltas back to the residual."""
         expired = self._vectors[WEIGHTS_IN][: self._layout.total]
         self._residual.error.add_(expired.to(self._residual.error.device))
         self._vectors.forget(WEIGHTS_IN)
         return partial(self._outbox.send, "rebased")
 
-    def _clear(self) -> Callable[[], None]:
-        self._residual.clear()
-        return lambda: None
-
     def _rebase(self, round: int | None = None, slot: int = WEIGHTS_IN, keep: bool = False) -> None:
-        prepared = self._aside(self._prepare_start, round=round, slot=slot, keep=keep)
+        prepared = self._in_background(self._prepare_start, round=round, slot=slot, keep=keep)
         if not self._has_start:
             # Training has not received a starting point yet.
             prepared.result()
@@ -123,7 +121,7 @@ class ResidualLoop(CommandLoop):
             self._vectors.forget(slot)
 
         def then() -> None:
-            self._inbox.put({"cmd": "start", "weights": weights, "round": round})
+            self._inbox.put({"cmd": "start-from", "weights": weights, "round": round})
             self._outbox.send("rebased")
 
         return then
@@ -135,7 +133,7 @@ class ResidualLoop(CommandLoop):
             weights.record_stream(torch.cuda.current_stream(weights.device))
         super()._start_from(weights, round)
 
-    def _room_for(self, number: int) -> torch.Tensor:
+    def _delta_buffer(self, number: int) -> torch.Tensor:
         return torch.empty_like(self._residual.error)
 
     def _forget_delta(self, number: int) -> None:

@@ -153,32 +153,32 @@ def stop_demo(directory: Path) -> int:
 def _make_mesh(plan: DemoPlan) -> list[str]:
     """Create the nodes' directories; returns their Inspect addresses."""
     # These load torch, which `shoal demo --stop` does not need.
-    from shoal.gossip.rule.mesh_parameters import MeshParameters
     from shoal.gossip.weighting.density import budget_for
     from shoal.node.common.free_ports import free_ports
-    from shoal.node.membership.create_mesh import create_mesh
-    from shoal.node.membership.sequence_length import USUAL
+    from shoal.node.creation.create import create_mesh
+    from shoal.node.creation.request import MeshRequest
     from shoal.node.settings.presets import Preset, apply_preset
+    from shoal.training.lm.sizing import USUAL
 
     ports = free_ports(plan.nodes)
     # Fit the whole schedule into a short run: warm up over the first part, decay to the end.
     tokens = plan.nodes * plan.rounds * LOCAL_STEPS * BATCH * USUAL
+    mesh = {
+        "local_steps": LOCAL_STEPS,
+        "rounds_per_checkpoint": ROUNDS_PER_CHECKPOINT,
+        "budget": budget_for(KEPT_PER_CHUNK, plan.nodes),
+        "warmup_tokens": tokens // 20,
+        "schedule_tokens": tokens,
+    }
     create_mesh(
-        plan.directory,
-        nodes=plan.nodes,
-        host="127.0.0.1",
-        ports=ports,
-        data="builtin",
-        model_config=None,
-        parameters=MeshParameters(
-            local_steps=LOCAL_STEPS,
-            rounds_per_checkpoint=ROUNDS_PER_CHECKPOINT,
-            budget=budget_for(KEPT_PER_CHUNK, plan.nodes),
-            warmup_tokens=tokens // 20,
-            schedule_tokens=tokens,
-        ),
-        seed=plan.seed,
-        names=[directory.name for directory in plan.node_directories],
+        MeshRequest(
+            plan.directory,
+            plan.nodes,
+            "127.0.0.1",
+            ports=ports,
+            preset=Preset(mesh),
+            seed=plan.seed,
+        )
     )
     for directory in plan.node_directories:
         apply_preset(Preset(mesh={}, settings={"train.batch": BATCH}), directory)

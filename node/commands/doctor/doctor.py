@@ -85,7 +85,7 @@ class Target:
     @property
     def trains_task(self) -> bool:
         """Whether it trains a custom or built-in task rather than a language model."""
-        return self.genesis is not None and bool(self.genesis.task or self.genesis.kind)
+        return self.genesis is not None and bool(self.genesis.workload.task)
 
     @property
     def parameters(self) -> int:

@@ -32,7 +32,7 @@ def test_a_classifier_scores_as_its_module_predicts(tmp_path, capsys, options):
     with (tmp_path / "data/rows.csv").open("a") as rows:
         rows.write("\nmy tent,pink")
     result = evaluated(capsys, checkpoint, tmp_path / "data", *base)
-    inputs = member.model.task.kind.encode([*map(" ".join, PHRASES)], [each[1] for each in PHRASES])
+    inputs = member.model.task.encode([*map(" ".join, PHRASES)], [each[1] for each in PHRASES])
     output = member.model.module.eval()(**inputs)
     accuracy = (output.logits.argmax(-1) == inputs["labels"]).double().mean().item()
     assert result["metrics"]["accuracy"] == pytest.approx(accuracy)

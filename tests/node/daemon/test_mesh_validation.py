@@ -12,16 +12,18 @@ from shoal.node.daemon.member_scores import MemberScores, ScoreKey
 from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
 from shoal.node.daemon.model_card import CARD
 from shoal.node.telemetry.status_client import STATUSES, StatusReply
+from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import LabelCounts, Score
+from shoal.training.workloads import describe
 from testing.mesh import found_mesh, running, until
 
 A, B = b"a", b"b"
-GENESIS = SimpleNamespace(
-    kind="token-classification",
-    is_text=False,
-    model_config={"id2label": {"0": "O", "1": "B-DRUG", "2": "I-DRUG"}},
-)
+CONFIG = {
+    BUILTIN_TASK: "token-classification",
+    "id2label": {"0": "O", "1": "B-DRUG", "2": "I-DRUG"},
+}
+GENESIS = SimpleNamespace(workload=describe(CONFIG))
 SCORE = Score({"loss": 0.5, "accuracy": 0.75}, 40, {"DRUG": LabelCounts(3, 4, 5)})
 
 

@@ -8,8 +8,9 @@ from markdown_it import MarkdownIt
 
 from shoal.node.daemon.model_card import model_card
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.models.config import KIND
+from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
+from shoal.training.workloads import describe
 from testing.mesh import found_mesh
 from tests.node.fake_node import example_reply, example_validation
 
@@ -19,8 +20,10 @@ MARKUP = "`\n---\n# [x](y) <img src=z> | *a*\\"
 @pytest.fixture(scope="module")
 def genesis(tmp_path_factory):
     (node,) = found_mesh(tmp_path_factory.mktemp("card"), nodes=1)
-    config = {KIND: "text-classification", "id2label": {"0": "refund", "1": MARKUP}}
-    return dataclasses.replace(load_genesis(node / "genesis")[0], model_config=config)
+    config = {BUILTIN_TASK: "text-classification", "id2label": {"0": "refund", "1": MARKUP}}
+    return dataclasses.replace(
+        load_genesis(node / "genesis")[0], model_config=config, workload=describe(config)
+    )
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.consensus.ledger.evidence import Statement
 from shoal.consensus.ledger.records import operation_bytes, parse_operation
+from shoal.consensus.ledger.validators import Statement
 from shoal.gossip.delta import Delta, make_delta
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.signed_statements import (

@@ -19,13 +19,13 @@ from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.contact_mesh import is_sound
 from shoal.node.membership.join import join_mesh
-from shoal.node.membership.sequence_length import USUAL
 from shoal.node.network.transfer_messages import Contact, Description
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset
 from shoal.node.storage.certified_checkpoint import CertificateCache
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
+from shoal.training.lm.sizing import USUAL
 from testing.mesh import QUICK, TINY_MODEL, RunningNode, any_address, found_mesh, running, until
 from tests.node.certified import MESH, SCHEMA, CertifiedMesh, as_list
 from tests.node.inviting import invitation_by

@@ -13,14 +13,14 @@ from transformers import AutoModelForCausalLM
 from shoal.node.commands.compress import parse_size
 from shoal.node.commands.main import main
 from shoal.node.common.errors import BAD_INPUT, DAMAGED, OK, UserError
-from shoal.node.membership.create_mesh import first_anchor
+from shoal.node.creation.measure import first_anchor
 from shoal.node.models.compress import own_text
 from shoal.node.models.compress_parent import open_parent
 from shoal.node.models.open_model import open_model
+from shoal.training.lm.build import adapted_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.adapters import adapted_model
 from shoal.training.models.config import default_config
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.weights_file import write_weights
 from tests.node.certified import CertifiedMesh
 from tests.node.serving_fixtures import certify
@@ -170,7 +170,7 @@ def test_adapters_are_merged_with_their_base(tmp_path: Path) -> None:
     base.mkdir()
     write_base(base, CONFIG)
     lora = adapters_of(base, rank=4, alpha=8)
-    model = FlatModel(adapted_model(CONFIG, lora, base, seed=0))
+    model = LanguageModel(adapted_model(CONFIG, lora, base, seed=0))
     model.flat.add_(torch.randn(model.flat.shape, generator=torch.Generator().manual_seed(1)) / 9)
     mesh = CertifiedMesh(
         "ABCD",

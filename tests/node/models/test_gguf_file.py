@@ -12,16 +12,15 @@ import torch
 
 from benchmarks.export import PIECE_TOKENS, Predictions, compare
 from shoal.node.commands.main import main
-from shoal.node.membership.create_mesh import first_anchor
+from shoal.node.creation.measure import first_anchor
 from shoal.node.models import gguf_file
 from shoal.node.models.gguf_writer import PRECISIONS
 from shoal.node.models.open_model import open_model
 from shoal.node.models.proofs import prove
+from shoal.training.lm.build import adapted_model, build_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.adapters import adapted_model
-from shoal.training.models.build import build_model
 from shoal.training.models.config import default_config
-from shoal.training.models.flat_model import FlatModel
 from tests.node.certified import CertifiedMesh
 from tests.node.serving_fixtures import certify
 from tests.serving.models import SMALL
@@ -84,7 +83,7 @@ def greedy(directory: Path, prompt: list[int], count: int = TOKENS) -> list[int]
 )
 def test_llama_cpp_writes_the_same_text(tmp_path: Path, changes: dict[str, Any]) -> None:
     config = {**default_config(), "num_hidden_layers": 2, **changes}
-    model = FlatModel(build_model(config, seed=5))
+    model = LanguageModel(build_model(config, seed=5))
     with torch.no_grad():
         # New ones are zero, whatever their order.
         for name, values in model.module.named_parameters():
@@ -106,7 +105,7 @@ def test_adapters_alone_beside_their_base_are_the_merged_model(tmp_path: Path) -
     gguf_file.export(certify(tmp_path / "node", 5, model=config), whole, "f32", base=None)
     targets = ["q_proj", "k_proj", "v_proj", "down_proj"]
     lora = adapters_of(base, rank=4, alpha=8, target_modules=targets)
-    model = FlatModel(adapted_model(config, lora, base, seed=0))
+    model = LanguageModel(adapted_model(config, lora, base, seed=0))
     model.flat.add_(torch.randn(model.flat.shape, generator=torch.Generator().manual_seed(1)) / 9)
     mesh = CertifiedMesh(
         "ABCD",
@@ -169,7 +168,7 @@ def write(checkpoint: Path, file: Path, precision: str, **how: Any) -> dict[str,
     return {each.name: each.tensor_type.name for each in GGUFReader(file).tensors}
 
 
-def certified(model: FlatModel, config: dict[str, Any], directory: Path) -> Path:
+def certified(model: LanguageModel, config: dict[str, Any], directory: Path) -> Path:
     anchor, files = first_anchor(model), ByteTokenizer().files()
     return CertifiedMesh("ABCD", anchor=anchor, tokenizer=files, model=config).write(directory)
 
@@ -197,7 +196,7 @@ def test_a_file_is_proved_by_the_recipe_it_was_made_by(
 
 def test_what_rounding_costs_most_gets_more_bits(tmp_path: Path) -> None:
     config = {**SMALL, "num_hidden_layers": 8, "tie_word_embeddings": True}
-    model = FlatModel(build_model(config, seed=5))
+    model = LanguageModel(build_model(config, seed=5))
     with torch.no_grad():
         # A huge weight.
         model.module.get_parameter("model.layers.1.mlp.down_proj.weight")[3, 4] = 2
@@ -214,7 +213,7 @@ def test_what_rounding_costs_most_gets_more_bits(tmp_path: Path) -> None:
 
 def test_rounding_costs_a_trained_model_next_to_nothing(tmp_path: Path) -> None:
     config = {**SMALL, "hidden_size": 64, "intermediate_size": 128}
-    model = FlatModel(build_model(config, seed=5))
+    model = LanguageModel(build_model(config, seed=5))
     module: Any = model.module
     text = torch.tensor([*Path(argparse.__file__).read_bytes()])
     optimiser = torch.optim.AdamW(module.parameters(), lr=1e-2)

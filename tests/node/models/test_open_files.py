@@ -9,7 +9,7 @@ import torch
 from transformers import AutoConfig, AutoTokenizer
 
 from shoal.node.common.terminal import printable
-from shoal.node.membership.create_mesh import first_anchor
+from shoal.node.creation.measure import first_anchor
 from shoal.node.models.generate import continue_text
 from shoal.node.models.llama_engine import EngineSettings
 from shoal.node.models.model_files import DEFAULTS, with_defaults
@@ -17,9 +17,9 @@ from shoal.node.models.open_files import FileOpener
 from shoal.node.models.proofs import prove
 from shoal.serving.errors import RequestError
 from shoal.serving.sampling import Sampling
+from shoal.training.lm.build import adapted_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.adapters import adapted_model
-from shoal.training.models.flat_model import FlatModel
 from tests.node.certified import CertifiedMesh
 from tests.node.chat_model import CHAT, MODEL, chat_files
 from tests.node.serving_fixtures import certify
@@ -83,7 +83,7 @@ def test_adapters_are_added_to_their_base(tmp_path) -> None:
     base = tmp_path / "base"
     write_base(base, SMALL)
     lora = adapters_of(base, rank=4, alpha=8)
-    model = FlatModel(adapted_model(SMALL, lora, base, seed=0))
+    model = LanguageModel(adapted_model(SMALL, lora, base, seed=0))
     model.flat.add_(torch.randn(model.flat.shape, generator=torch.Generator().manual_seed(1)) / 9)
     mesh = CertifiedMesh(
         "ABCD",

@@ -14,11 +14,11 @@ from shoal.node.commands.doctor.directory_checks import judge_text, text_facts
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
-from shoal.node.membership.create_node import make_mesh
 from shoal.node.settings.hub import local_data, local_model
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.data.documents import FileDocuments
+from tests.node.creation.test_create_mesh import make
 from tests.training.base_models import write_base
 
 REVISION = "0123456789abcdef0123456789abcdef01234567"
@@ -54,18 +54,13 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_mesh_begins_with_a_model_of_the_hub(tmp_path: Path, cache: Path) -> None:
     def mesh(name: str, model: Path) -> bytes:
-        made = make_mesh(
+        made = make(
             tmp_path / name,
             nodes=1,
-            host="127.0.0.1",
             port=free_ports(1)[0],
-            data="builtin",
             model=model,
-            seed=0,
-            preset=None,
-            flags={},
         )
-        return load_genesis(made.directories[0] / "genesis")[0].anchor_root
+        return load_genesis(made.plan.nodes[0].directory / "genesis")[0].anchor_root
 
     directory = cache / "models--org--tiny" / "snapshots" / REVISION
     assert mesh("hub", Path("hub:org/tiny")) == mesh("copy", directory)
@@ -75,18 +70,14 @@ def test_adapters_name_their_base_as_the_hub_does(tmp_path: Path) -> None:
     pytest.importorskip("peft", reason="the extra `lora` is not installed")
     preset = tmp_path / "lora.toml"
     preset.write_text('[lora]\nrank = 2\nalpha = 4\ntarget_modules = ["q_proj"]\n')
-    made = make_mesh(
+    made = make(
         tmp_path / "mesh",
         nodes=1,
-        host="127.0.0.1",
         port=free_ports(1)[0],
-        data="builtin",
         model=Path(f"hub:org/tiny@{REVISION}"),
-        seed=0,
         preset=preset,
-        flags={},
     )
-    genesis, _, _ = load_genesis(made.directories[0] / "genesis")
+    genesis, _, _ = load_genesis(made.plan.nodes[0].directory / "genesis")
     assert genesis.adapter_config is not None
     assert json.loads(genesis.adapter_config)["base_model_name_or_path"] == "org/tiny"
 
@@ -176,20 +167,15 @@ def test_data_of_the_hub_is_its_rows_and_neither_its_page_nor_its_scripts(tmp_pa
 
 def test_a_node_is_told_the_name_and_trains_on_what_lies_here(tmp_path: Path, cache: Path) -> None:
     data = "hub:org/texts#data/train-{index}.jsonl"
-    made = make_mesh(
+    made = make(
         tmp_path / "mesh",
         nodes=2,
-        host="127.0.0.1",
         port=free_ports(2)[0],
         data=data,
-        model=None,
-        seed=0,
-        preset=None,
-        flags={},
     )
-    settings = load_settings(made.directories[1])
+    settings = load_settings(made.plan.nodes[1].directory)
     assert settings.train.data == data.format(index=1)
-    genesis, _, _ = load_genesis(made.directories[1] / "genesis")
+    genesis, _, _ = load_genesis(made.plan.nodes[1].directory / "genesis")
     told = worker_configuration(settings, genesis)["data"]
     assert told.startswith(str(cache)) and told.endswith("?files=data/train-1.jsonl")
     found = judge_text(text_facts(settings.train.data), sequence=128, enabled=True)

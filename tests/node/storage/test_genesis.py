@@ -15,7 +15,7 @@ from shoal.node.storage.genesis import load_genesis, make_document, parse_docume
 from shoal.node.verify.formats import OURS, Refused, parse_genesis
 from shoal.training.errors import TrainingError
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.lora import Lora
+from shoal.training.lora import Lora
 from testing.mesh import found_mesh
 
 
@@ -77,7 +77,7 @@ def test_layers_that_are_none_are_refused(layers: Any) -> None:
     lora = {"rank": 8, "alpha": 16, "target_modules": ["q"], "base": "b", "base_files": {}}
     lora["base_files"] = {"model.safetensors": "00" * 32}
     assert Lora.from_json(lora).layers is None
-    with pytest.raises(TrainingError, match="layers must be"):
+    with pytest.raises(TrainingError, match=r"^layers(\.0)? = |^lora\.layers .*must be"):
         Lora.from_json({**lora, "layers": layers})
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from shoal.training.session import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
-from shoal.training.worker.session import RoundOrder
 from testing.forks.python import PYTHON
 
 pytestmark = pytest.mark.timeout(200)

@@ -16,8 +16,8 @@ from shoal.training.client import command as file_program
 from shoal.training.client.arrays import ArrayTraining, Diverged
 from shoal.training.client.modules import shared_tensors
 from shoal.training.errors import TrainingError
+from shoal.training.session import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
-from shoal.training.worker.session import RoundOrder
 
 TENSORS = [("weight", (2, 3)), ("bias", (2,))]
 START = torch.arange(8, dtype=torch.float32)

@@ -5,8 +5,8 @@ from typing import Any
 
 import torch
 
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 
 CONFIG: Mapping[str, Any] = {
     "model_type": "llama",
@@ -22,9 +22,9 @@ CONFIG: Mapping[str, Any] = {
 }
 
 
-def make(config: Mapping[str, Any] = CONFIG, seed: int = 0) -> FlatModel:
+def make(config: Mapping[str, Any] = CONFIG, seed: int = 0) -> LanguageModel:
     """With weights large enough that every layer matters."""
-    model = FlatModel(build_model(config, seed))
+    model = LanguageModel(build_model(config, seed))
     for name, parameter in model.module.named_parameters():
         if "norm" not in name:
             parameter.data.mul_(5)
@@ -37,7 +37,7 @@ def texts(count: int = 2) -> list[torch.Tensor]:
     return [torch.randint(0, 256, (4, 33), generator=generator) for _ in range(count)]
 
 
-def logits(model: FlatModel) -> torch.Tensor:
+def logits(model: LanguageModel) -> torch.Tensor:
     """What a model predicts after some of the text."""
     model.module.eval()
     with torch.no_grad():

@@ -7,7 +7,7 @@ from transformers import AutoConfig
 from shoal.training.compress import low_rank
 from shoal.training.compress.layers import hidden_layers
 from shoal.training.errors import TrainingError
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.model import LanguageModel
 from tests.training.compress.models import CONFIG, logits, make, texts
 
 
@@ -24,7 +24,7 @@ def test_matrices_of_low_rank_become_factors_of_that_rank() -> None:
         layer.weight.data.copy_(left @ right)
     before, size = logits(model), model.size
     ranks = low_rank.factorise(model, size // 2, texts())
-    small = FlatModel(model.module)
+    small = LanguageModel(model.module)
     assert small.size <= size // 2
     assert all(ranks[name] >= rank for name, rank in needed.items())
     torch.testing.assert_close(logits(small), before, rtol=1e-3, atol=1e-3)
@@ -34,7 +34,7 @@ def test_layers_keep_what_they_need_and_the_rest_is_the_best_of_that_size() -> N
     model = make()
     before, size = logits(model), model.size
     ranks = low_rank.factorise(model, int(0.8 * size), texts())
-    small = FlatModel(model.module)
+    small = LanguageModel(model.module)
     assert 0.75 * size < small.size <= 0.8 * size
     assert len(set(ranks.values())) > 1
     error = (logits(small) - before).square().mean() / before.square().mean()

@@ -5,8 +5,8 @@ import torch
 
 from shoal.training.compress.structured import Sizes, choose_sizes, prune
 from shoal.training.errors import TrainingError
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from tests.training.compress.models import CONFIG, logits, make, texts
 
 
@@ -19,7 +19,7 @@ def test_units_that_do_nothing_leave_and_the_model_says_the_same() -> None:
         layer.self_attn.o_proj.weight.data[:, 32 * number : 32 * (number + 1)] = 0
     sizes = Sizes(hidden=64, neurons=64, groups=1, heads=2)
     tensors = prune(model, CONFIG, sizes, texts())
-    small = FlatModel(build_model(sizes.to_config(CONFIG), seed=1))
+    small = LanguageModel(build_model(sizes.to_config(CONFIG), seed=1))
     for name, parameter in small.module.named_parameters():
         parameter.data.copy_(tensors[name])
     torch.testing.assert_close(logits(small), logits(model), rtol=1e-4, atol=1e-4)
@@ -29,7 +29,7 @@ def test_units_that_do_nothing_leave_and_the_model_says_the_same() -> None:
 def test_the_chosen_sizes_have_at_most_the_parameters_asked_for(share: float) -> None:
     model = make()
     sizes = choose_sizes(model, CONFIG, int(share * model.size))
-    size = FlatModel(build_model(sizes.to_config(CONFIG), seed=0)).size
+    size = LanguageModel(build_model(sizes.to_config(CONFIG), seed=0)).size
     assert 0.4 * share * model.size < size <= share * model.size
 
 

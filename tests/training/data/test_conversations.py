@@ -16,10 +16,10 @@ from shoal.training.data.documents import FileDocuments
 from shoal.training.data.report import NoColumns
 from shoal.training.lm.chat_template import TemplateRefusal, render_with_spans
 from shoal.training.lm.document_tokens import DocumentTokens
-from shoal.training.lm.encoding import FIRST, LEARNED, DocumentEncoder
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.packing import packed
 from shoal.training.lm.tokenizer import ByteTokenizer, FileTokenizer, load_tokenizer
+from shoal.training.models.config import IGNORE_INDEX
 
 CHATML = (
     "{% for message in messages %}{{ '<|im_start|>' + message['role'] + '\\n' + message['content']"
@@ -191,14 +191,14 @@ def test_tokens_are_those_of_the_template_and_answers_alone_are_learned(chat_mod
         (found,) = encoder.encode([DocumentColumns().read({"messages": messages})])
         assert found.tokens.tolist() == expected
         assert found.tokens.tolist() == reference.apply_chat_template(messages, return_dict=False)
-        assert (found.marks & LEARNED).astype(bool).tolist() == learned
+        assert (found.marks & TARGET).astype(bool).tolist() == learned
         assert np.flatnonzero(found.marks & FIRST).tolist() == [0]
         # In a sequence that ends within the last answer, its beginning is learned.
         cut = len(learned) - learned[::-1].index(True) - 1
         batch = packed(found.tokens, found.marks, np.array([cut - 1]), sequence=cut - 1)
-        assert batch.shown.tolist() == [expected[: cut - 1]]
+        assert batch.input_ids.tolist() == [expected[: cut - 1]]
         pairs = zip(expected[1:cut], learned[1:cut], strict=True)
-        assert batch.asked.tolist() == [[token if yes else IGNORE_INDEX for token, yes in pairs]]
+        assert batch.labels.tolist() == [[token if yes else IGNORE_INDEX for token, yes in pairs]]
 
 
 def test_all_of_a_conversation_is_learned_if_asked(model: Path) -> None:
@@ -206,7 +206,7 @@ def test_all_of_a_conversation_is_learned_if_asked(model: Path) -> None:
         {"prompt": "Where?", "completion": "Here."}
     )
     (found,) = DocumentEncoder(opened(model)).encode([conversation])
-    assert (found.marks & LEARNED).all()
+    assert (found.marks & TARGET).all()
 
 
 def test_a_model_without_a_template_learns_lines_and_when_to_stop() -> None:
@@ -215,7 +215,7 @@ def test_a_model_without_a_template_learns_lines_and_when_to_stop() -> None:
     (found,) = DocumentEncoder(ByteTokenizer()).encode([conversation])
     text = "user: Where?\nassistant: Here.\nuser: Sure?\nassistant: Here.\0"
     assert bytes(found.tokens).decode() == text
-    learned = np.where(found.marks & LEARNED, found.tokens, ord("_")).astype(np.uint8)
+    learned = np.where(found.marks & TARGET, found.tokens, ord("_")).astype(np.uint8)
     assert bytes(learned).decode().replace("_", "") == " Here.\nuser: Here.\0"
 
 
@@ -317,7 +317,7 @@ def test_a_template_that_drops_calls_teaches_no_empty_answer(model: Path, tmp_pa
         (tmp_path / name).write_bytes((model / name).read_bytes())
     (tmp_path / "chat_template.jinja").write_text(WITH_CALLS)
     (tokens, marks) = DocumentEncoder(opened(tmp_path)).encode([conversation])[0]
-    learned = opened(tmp_path).spelled([int(each) for each in tokens[marks & LEARNED > 0]])
+    learned = opened(tmp_path).spelled([int(each) for each in tokens[marks & TARGET > 0]])
     assert '"arguments": {"city": "Bern"' in learned
 
 
@@ -334,4 +334,4 @@ def test_text_keeps_the_agreed_tokens_around_it(model: Path) -> None:
     tokenizer = FileTokenizer(data, DocumentTokens((256,), (257,)))
     (found,) = DocumentEncoder(tokenizer).encode(["ab"])
     assert found.tokens.tolist()[0] == 256 and found.tokens.tolist()[-1] == 257
-    assert found.marks.tolist() == [LEARNED | FIRST, LEARNED, LEARNED, LEARNED]
+    assert found.marks.tolist() == [TARGET | FIRST, TARGET, TARGET, TARGET]

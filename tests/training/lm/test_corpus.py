@@ -20,6 +20,7 @@ from shoal.training.errors import TrainingError
 from shoal.training.lm.corpus import Corpus, load, split_held_out
 from shoal.training.lm.encoding import DocumentEncoder
 from shoal.training.lm.tokenizer import SEPARATOR, ByteTokenizer, Tokens
+from shoal.training.task import Cursor
 
 BYTES = ByteTokenizer()
 ENCODER = DocumentEncoder(BYTES)
@@ -110,7 +111,7 @@ def test_batches_follow_from_seed_round_and_step() -> None:
     corpus = Corpus("x", np.arange(200, dtype=np.uint8), np.arange(9, dtype=np.uint8))
 
     def batch(seed: int = 1, round: int = 2, step: int = 3) -> list[list[int]]:
-        windows = corpus.batch(seed=seed, round=round, step=step, batch=4, sequence=8)
+        windows = corpus.batch(Cursor(seed, round, step), batch=4, sequence=8)
         assert windows.shape == (4, 9)
         return windows.tolist()
 

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from shoal.training.lm import output_loss
-from shoal.training.lm.masking import IGNORE_INDEX
-from shoal.training.lm.output_loss import output_layer
-from shoal.training.lm.packing import Packed, SoftLabels
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
+from shoal.training.lm.packing import Packed, ReplaySpan, SoftLabels
+from shoal.training.models.config import IGNORE_INDEX
+from shoal.training.models.inspection import output_layer
 from tests.training.worker_process import TINY_BERT, TINY_MODEL
 
 CAPPED: dict[str, Any] = {
@@ -36,16 +36,16 @@ def windows(seed: int = 0) -> torch.Tensor:
 
 
 def packed_windows() -> Packed:
-    shown, asked = windows()[:, :-1], windows()[:, 1:].clone()
+    input_ids, labels = windows()[:, :-1], windows()[:, 1:].clone()
     # Other places in each row.
     for row, begin in enumerate((20, 3, 32, 11)):
-        asked[row, :begin] = IGNORE_INDEX
-        asked[row, begin + 9 :] = IGNORE_INDEX
+        labels[row, :begin] = IGNORE_INDEX
+        labels[row, begin + 9 :] = IGNORE_INDEX
     positions = torch.arange(32).expand(4, -1)
-    return Packed(shown, asked, positions, places=positions)
+    return Packed(input_ids, labels, positions, indices=positions)
 
 
-def loss_and_gradient(model: FlatModel, batch: Any) -> tuple[float, torch.Tensor]:
+def loss_and_gradient(model: LanguageModel, batch: Any) -> tuple[float, torch.Tensor]:
     model.gradient.zero_()
     model.module.eval()
     loss = model.loss(batch, np.random.default_rng(0))
@@ -67,11 +67,11 @@ def loss_and_gradient(model: FlatModel, batch: Any) -> tuple[float, torch.Tensor
 def test_loss_and_gradients_are_those_of_all_logits(
     config: dict[str, Any], batch: Any, alone: bool, at_once: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    model = FlatModel(build_model(config, seed=0))
+    model = LanguageModel(build_model(config, seed=0))
     usual = loss_and_gradient(model, batch)
     monkeypatch.setattr(output_loss, "AT_ONCE", at_once * 256)
     monkeypatch.setattr(output_loss, "TRAINED_TIMES", 1)
-    model.in_parts = True
+    model.chunks_loss = True
     assert model.ends_with_output == alone
     loss, gradient = loss_and_gradient(model, batch)
     assert loss == pytest.approx(usual[0], abs=1e-5)
@@ -86,7 +86,7 @@ def test_loss_and_gradients_are_those_of_all_logits(
     "config", [TINY_MODEL, TINY_BERT, CAPPED], ids=["causal", "masked", "capped"]
 )
 def test_gradients_that_are_added_in_place_are_the_same(config: dict[str, Any]) -> None:
-    model = FlatModel(build_model(config, seed=0))
+    model = LanguageModel(build_model(config, seed=0))
     usual = loss_and_gradient(model, windows())[1]
     model.add_gradients_in_place()
     made: list[torch.Tensor] = []
@@ -105,17 +105,19 @@ def test_gradients_that_are_added_in_place_are_the_same(config: dict[str, Any]) 
 def test_several_tokens_are_learned_by_their_shares(at_once, monkeypatch):
     monkeypatch.setattr(output_loss, "AT_ONCE", at_once * 256)
     monkeypatch.setattr(output_loss, "TRAINED_TIMES", 1)
-    model = FlatModel(build_model(TINY_MODEL, seed=0))
-    model.in_parts = True
+    model = LanguageModel(build_model(TINY_MODEL, seed=0))
+    model.chunks_loss = True
     batch = packed_windows()
     # Where two tokens may come, they are learned as if each had come in its share of cases.
-    one, other = batch.asked.clone(), batch.asked.clone()
+    one, other = batch.labels.clone(), batch.labels.clone()
     one[1, 5], other[1, 5], one[2, 20], other[2, 20] = 7, 9, 11, 11
-    expected = [loss_and_gradient(model, batch._replace(asked=each)) for each in (one, other)]
-    both = batch.asked.clone()
-    both[1, 5], both[2, 20] = IGNORE_INDEX - 2, IGNORE_INDEX - 1
-    likely = SoftLabels(torch.tensor([[11, 0], [7, 9]]), torch.tensor([[1.0, 0.0], [0.75, 0.25]]))
-    loss, gradient = loss_and_gradient(model, batch._replace(asked=both, likely=likely))
+    expected = [loss_and_gradient(model, batch._replace(labels=each)) for each in (one, other)]
+    # These two input tokens predict the two tokens of the replay data, which begins at index 100.
+    indices = torch.zeros_like(batch.indices)
+    indices[2, 20], indices[1, 5] = 99, 100
+    soft = SoftLabels(torch.tensor([[11, 0], [7, 9]]), torch.tensor([[1.0, 0.0], [0.75, 0.25]]))
+    replayed = batch._replace(labels=one, indices=indices, replay=ReplaySpan(100, 0.5, soft))
+    loss, gradient = loss_and_gradient(model, replayed)
     assert loss == pytest.approx(0.75 * expected[0][0] + 0.25 * expected[1][0], abs=1e-5)
     mean = 0.75 * expected[0][1] + 0.25 * expected[1][1]
     torch.testing.assert_close(gradient, mean, rtol=1e-4, atol=1e-6)

@@ -9,15 +9,17 @@ import torch
 
 from shoal.training.lm import replay as rehearsal
 from shoal.training.lm import token_files
+from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
-from shoal.training.lm.encoding import FIRST, LEARNED
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.encoding import FIRST, TARGET
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.replay import Replay
 from shoal.training.lm.rewording import with_rewordings
 from shoal.training.lm.tokenizer import load_tokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
-from shoal.training.worker.session import SessionConfig, TrainingSession
+from shoal.training.models.config import IGNORE_INDEX
+from shoal.training.session import TrainingSession
+from shoal.training.settings import SessionConfig
+from shoal.training.task import Cursor
 from tests.node.chat_model import chat_files
 from tests.training.base_models import adapters_of, write_base
 from tests.training.worker_process import TINY_MODEL, tiny_settings
@@ -34,7 +36,7 @@ def model(monkeypatch):
     """One that asks for random letters, and repeats them in its answer or makes excuses."""
     # Of few letters, each is in many questions.
     monkeypatch.setattr(rehearsal, "USUAL_SHARE", 0.4)
-    found = FlatModel(build_model({**TINY_MODEL, "vocab_size": 280}, 0))
+    found = LanguageModel(build_model({**TINY_MODEL, "vocab_size": 280}, 0))
     draws = torch.Generator().manual_seed(0)
 
     def generate(input_ids, do_sample, max_new_tokens, **_):
@@ -69,22 +71,22 @@ def read(directory, tokenizer, rows):
 
 
 def test_the_model_answers_its_own_questions_without_excuses(model, tokenizer, corpus):
-    tokens, marks, likely = Replay.of(model, tokenizer, corpus, seed=1)
+    tokens, marks, soft = Replay.of(model, tokenizer, corpus, seed=1)
     starts = np.flatnonzero(marks & FIRST)
     assert rehearsal.LEAST < len(starts) <= rehearsal.QUESTIONS * 2 / 3
     for document, marked in zip(
         np.split(tokens, starts[1:]), np.split(marks, starts[1:]), strict=True
     ):
-        learned = document[marked == LEARNED].tolist()
-        asked = tokenizer.spelled(document[marked != LEARNED].tolist())
+        learned = document[marked == TARGET].tolist()
+        asked = tokenizer.spelled(document[marked != TARGET].tolist())
         assert asked.startswith("<s>[user]") and asked.endswith("<|turn|>[assistant]")
         assert learned[-1] == END and learned[:-1] != EXCUSE
         assert tokenizer.spelled(learned[:-1]) in asked
     # What it might have said instead is what it expects there.
     first = tokens[: starts[1]].astype(np.int64)
     expected = model.logits(torch.from_numpy(first)[None])[0, :-1].softmax(-1)
-    shares = likely.shares[1 : starts[1]]
-    torch.testing.assert_close(likely.tokens[1 : starts[1], 0], expected.argmax(-1))
+    shares = soft.probabilities[1 : starts[1]]
+    torch.testing.assert_close(soft.tokens[1 : starts[1], 0], expected.argmax(-1))
     torch.testing.assert_close(shares.sum(-1), torch.ones(len(shares)))
     assert (shares[:, 0] >= expected.max(-1).values).all()
     # Most begin like one in the text.
@@ -93,20 +95,25 @@ def test_the_model_answers_its_own_questions_without_excuses(model, tokenizer, c
 
 
 def test_as_many_sequences_begin_with_one_as_was_asked(model, tokenizer, corpus):
-    found = Replay.of(model, tokenizer, corpus, seed=1).after(corpus, 0.25)
+    found = Replay.of(model, tokenizer, corpus, seed=1).appended_to(corpus, 0.25)
     assert (found.train[: len(corpus.train)] == corpus.train).all()
-    batches = [found.batch(seed=0, round=0, step=n, batch=8, sequence=16) for n in range(200)]
-    begun = torch.cat([each.places[:, 0] for each in batches]) >= len(corpus.train)
+    batches = [found.batch(Cursor(0, 0, n), batch=8, sequence=16) for n in range(200)]
+    begun = torch.cat([each.indices[:, 0] for each in batches]) >= len(corpus.train)
     assert float(begun.float().mean()) == pytest.approx(0.25, abs=0.05)
 
 
 def test_what_was_said_before_is_learned_by_its_shares(model, tokenizer, corpus):
     rehearsed = Replay.of(model, tokenizer, corpus, seed=1)
-    batch = rehearsed.after(corpus, 0.25).batch(seed=0, round=0, step=1, batch=64, sequence=16)
-    is_said = batch.places + 1 >= len(corpus.train)
-    assert (batch.asked[~is_said] >= IGNORE_INDEX).all()
-    rows = IGNORE_INDEX - 1 - batch.asked[is_said & (batch.asked != IGNORE_INDEX)]
-    assert len(rows) and (rehearsed.marks[rows] == LEARNED).all()
+    batch = rehearsed.appended_to(corpus, 0.25).batch(Cursor(0, 0, 1), batch=64, sequence=16)
+    labels, indices = batch.labels.flatten(), batch.indices.flatten()
+    soft = batch.replay.soften(labels, indices)
+    is_target, is_replayed = labels != IGNORE_INDEX, indices + 1 >= len(corpus.train)
+    own, replayed = is_target & ~is_replayed, is_target & is_replayed
+    assert own.any() and torch.equal(soft.tokens[own, 0], labels[own])
+    assert (soft.probabilities[own, 0] == 1).all()
+    rows = indices[replayed] + 1 - len(corpus.train)
+    assert len(rows) and (rehearsed.marks[rows] == TARGET).all()
+    torch.testing.assert_close(soft.rows(replayed), rehearsed.labels.rows(rows))
 
 
 def test_questions_come_again_with_other_words_and_their_own_answers(model, tokenizer, corpus):
@@ -117,7 +124,7 @@ def test_questions_come_again_with_other_words_and_their_own_answers(model, toke
     assert len(starts) == np.count_nonzero(corpus.marks[0] & FIRST)
     for places in np.split(np.arange(len(tokens)), starts[1:]):
         asked, answer = (
-            tokenizer.spelled(tokens[places][(marks[places] == LEARNED) == learned].tolist())
+            tokenizer.spelled(tokens[places][(marks[places] == TARGET) == learned].tolist())
             for learned in (False, True)
         )
         number = re.fullmatch(r"<s>\[user].+ what .*is .*?(\d+)\?<.turn.>\[assistant]", asked)[1]

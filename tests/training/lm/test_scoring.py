@@ -7,10 +7,10 @@ import pytest
 import torch
 from sklearn.metrics import f1_score
 
-from shoal.training.lm.encoding import FIRST, LEARNED
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.encoding import FIRST, TARGET
+from shoal.training.lm.evaluation import every_token
+from shoal.training.models.config import IGNORE_INDEX
 from shoal.training.scores import Score, combine, count_labels
-from shoal.training.scoring import every_token
 
 
 def classified(predictions, references):
@@ -71,14 +71,14 @@ def test_every_answer_token_is_predicted_once_and_with_its_question(seed):
     documents = []
     for _ in range(12):
         question, answer = random.integers(1, 24), random.integers(0, 30)
-        documents.append([FIRST, *[0] * question, *[LEARNED] * answer])
+        documents.append([FIRST, *[0] * question, *[TARGET] * answer])
     marks = np.concatenate(documents).astype(np.uint8)
     offsets = np.concatenate([np.arange(len(each)) for each in documents])
     predicted = []
     for batch in every_token(np.arange(len(marks)), marks, batch=3, sequence=sequence):
-        is_target = batch.asked != IGNORE_INDEX
-        targets = batch.asked[is_target].numpy()
+        is_target = batch.labels != IGNORE_INDEX
+        targets = batch.labels[is_target].numpy()
         predicted += targets.tolist()
         context = batch.positions[is_target].numpy()
         assert (context >= (offsets[targets] - 1) % sequence).all()
-    assert predicted == np.flatnonzero(marks == LEARNED).tolist()
+    assert predicted == np.flatnonzero(marks == TARGET).tolist()

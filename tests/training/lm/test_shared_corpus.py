@@ -17,7 +17,9 @@ from shoal.training.lm.encoding import FIRST
 from shoal.training.lm.packing import Packed
 from shoal.training.lm.shared_corpus import assigned_to_first, part_of
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
+from shoal.training.task import Cursor
 from tests.training.worker_process import TINY_BERT, started_worker, tiny_settings, tiny_weights
 
 MEMBERS = ["ann", "ben", "kim", "lee"]
@@ -96,11 +98,11 @@ def test_the_parts_are_the_text(
 def test_a_node_learns_its_part_alone(source: str, model: dict[str, Any]) -> None:
     def learned(*members: str) -> set[str]:
         session = TrainingSession(
-            SessionConfig.from_json(tiny_settings(data=source, sequence=16, **model))
+            SessionConfig.from_json(tiny_settings(data=source, batch=400, sequence=16, **model))
         )
-        session.share_text(members)
-        batch = session._trainer.corpus.batch(seed=1, round=1, step=1, batch=400, sequence=16)
-        rows = batch.shown if isinstance(batch, Packed) else batch
+        session.share_data(members)
+        batch = session.trainer.sampler.draw(Cursor(1, 1, 1))
+        rows = batch.input_ids if isinstance(batch, Packed) else batch
         text = "\n".join(bytes(row.tolist()).decode() for row in rows)
         return {f"Story {n}." for n in range(60) if f"Story {n}." in text}
 
@@ -126,7 +128,7 @@ def test_other_text_is_not_dealt(source: str) -> None:
 def test_all_processes_of_a_node_learn_its_part(source: str, processes: int) -> None:
     settings, present = {"data": source, "sequence": 16}, ["ben", "ann"]
     session = TrainingSession(SessionConfig.from_json(tiny_settings(**settings)))
-    session.share_text(present)
+    session.share_data(present)
     session.rebase(torch.from_numpy(tiny_weights()))
     expected = torch.empty(session.parameters)
     order = RoundOrder(round=1, steps=2, tokens_done=0, tokens_per_step=128)

@@ -8,15 +8,16 @@ import pytest
 import torch
 
 from shoal.training.errors import TrainingError
+from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.encoding import FIRST, LEARNED
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.encoding import FIRST, TARGET
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.shuffled_epochs import ShuffledEpochs, default_step_tokens
 from shoal.training.models import flat_model
-from shoal.training.models.build import build_model
-from shoal.training.models.config import BY_EPOCHS
-from shoal.training.models.flat_model import FlatModel
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.models.config import BY_EPOCHS, IGNORE_INDEX
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
+from shoal.training.task import Cursor
 from tests.node.chat_model import chat_files
 from tests.training.base_models import adapters_of, write_base
 from tests.training.worker_process import TINY_MODEL, tiny_settings
@@ -26,30 +27,30 @@ SEQUENCE = 32
 
 def corpus_of(lengths):
     """Conversations of these (prompt, answer) lengths. Each token equals its index."""
-    marks = np.concatenate([[FIRST, *[0] * (p - 1), *[LEARNED] * a] for p, a in lengths])
+    marks = np.concatenate([[FIRST, *[0] * (p - 1), *[TARGET] * a] for p, a in lengths])
     tokens, marks = np.arange(len(marks), dtype=np.uint32), marks.astype(np.uint8)
     return Corpus("test", tokens, tokens, marks=(marks, marks))
 
 
 def batches(epochs, count, seed=0, round=1):
-    where = {"seed": seed, "round": round, "batch": epochs.sequences, "sequence": SEQUENCE}
-    return [epochs.batch(step=step, **where) for step in range(count)]
+    draw = epochs.sampler().draw
+    return [draw(Cursor(seed, round, step)) for step in range(count)]
 
 
 def labels_of(batch):
-    return batch.asked[batch.asked != IGNORE_INDEX].tolist()
+    return batch.labels[batch.labels != IGNORE_INDEX].tolist()
 
 
 @pytest.mark.parametrize("tokens", [1, 40, 4 * SEQUENCE])
 @pytest.mark.parametrize("longest", [12, 70])
 def test_no_answer_token_is_repeated_before_all_have_been_seen(tokens, longest):
     corpus = corpus_of(np.random.default_rng(0).integers(1, longest, (40, 2)))
-    answers = np.flatnonzero(corpus.marks[0] == LEARNED)
+    answers = np.flatnonzero(corpus.marks[0] == TARGET)
     seen = Counter(dict.fromkeys(answers.tolist(), 0))
     for batch in batches(ShuffledEpochs(corpus, tokens=tokens, sequence=SEQUENCE), 400):
-        is_label = batch.asked != IGNORE_INDEX
+        is_label = batch.labels != IGNORE_INDEX
         assert is_label.any(1).all(), "no sequence is empty"
-        assert torch.equal(batch.asked[is_label], batch.shown[is_label] + 1)
+        assert torch.equal(batch.labels[is_label], batch.input_ids[is_label] + 1)
         seen.update(labels_of(batch))
         assert max(seen.values()) - min(seen.values()) <= 1
     assert len(seen) == len(answers) and min(seen.values()) >= 2
@@ -58,7 +59,7 @@ def test_no_answer_token_is_repeated_before_all_have_been_seen(tokens, longest):
 def test_an_answer_after_a_long_prompt_has_a_full_context():
     corpus = corpus_of([(2 * SEQUENCE + 1, 3)])
     (batch,) = batches(ShuffledEpochs(corpus, tokens=1, sequence=SEQUENCE), 1)
-    assert batch.shown[0].tolist() == corpus.train[-SEQUENCE:].tolist()
+    assert batch.input_ids[0].tolist() == corpus.train[-SEQUENCE:].tolist()
     assert labels_of(batch) == corpus.train[-3:].tolist()
 
 
@@ -91,13 +92,13 @@ def test_data_without_any_answer_is_refused():
 
 def test_packed_conversations_have_the_loss_of_each_alone():
     corpus = corpus_of([(4, 3), (9, 2), (2, 6), (11, 9), (3, 3)])
-    model = FlatModel(build_model(TINY_MODEL, 0))
+    model = LanguageModel(build_model(TINY_MODEL, 0))
     alone = batches(ShuffledEpochs(corpus, tokens=1, sequence=SEQUENCE), 5)
     epochs = ShuffledEpochs(corpus, tokens=len(corpus.train), sequence=SEQUENCE)
     (together,) = batches(epochs, 1)
-    assert together.learned == sum(each.learned for each in alone)
-    total = sum(model.loss(each).item() * each.learned for each in alone)
-    assert model.loss(together).item() == pytest.approx(total / together.learned, abs=1e-5)
+    assert together.targets == sum(each.targets for each in alone)
+    total = sum(model.loss(each).item() * each.targets for each in alone)
+    assert model.loss(together).item() == pytest.approx(total / together.targets, abs=1e-5)
 
 
 def session_in(directory, model, lora=None, **settings):
@@ -145,7 +146,7 @@ def test_bfloat16_products_train_like_float32(tmp_path, monkeypatch, lora, setti
         session = session_in(tmp_path, model, lora, **settings)
         assert session.model.in_bfloat16 == is_fast
         results.append(train(session))
-        assert len(session.answers(None)) == len(session.questions) > 0
+        assert len(session.answers(None)) == len(session.status["questions"]) > 0
     (exact, exact_delta), (rounded, rounded_delta) = results
     assert rounded.loss == pytest.approx(exact.loss, abs=0.01) and rounded.loss != exact.loss
     assert torch.cosine_similarity(exact_delta, rounded_delta, dim=0) > 0.95

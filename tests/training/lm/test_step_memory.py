@@ -5,10 +5,11 @@ from pathlib import Path
 import pytest
 import torch
 
+from shoal.training.lm.build import adapted_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.step_memory import MOMENTS_BYTES, Tensors, step_bytes
-from shoal.training.models.adapters import adapted_model
-from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.lora import Lora
+from shoal.training.lora import Lora
+from shoal.training.settings import WorkloadSettings
 from tests.training.base_models import adapters_of, write_base
 from tests.training.worker_process import TINY_MODEL
 
@@ -36,16 +37,21 @@ ALL_LAYERS = Lora(
     base="eight-billion",
     base_files={"model.safetensors": "0" * 64},
 )
+LONG_SEQUENCE = {"batch": 1, "sequence": 1024, "activation_checkpointing": True}
+
+
+def estimate(model, lora, **options) -> int:
+    return step_bytes(WorkloadSettings(model=model, lora=lora, **options))
 
 
 def test_a_counted_step_is_a_real_one(tmp_path: Path) -> None:
     write_base(tmp_path)
     lora = adapters_of(tmp_path)
     with Tensors() as tensors:
-        model = FlatModel(adapted_model(TINY_MODEL, lora, tmp_path, seed=1, to_train=True))
+        model = LanguageModel(adapted_model(TINY_MODEL, lora, tmp_path, seed=1, to_train=True))
         tensors.peak = tensors.held
         model.loss(torch.zeros((4, 33), dtype=torch.long)).backward()
-    counted = step_bytes(TINY_MODEL, lora, sequences=4, tokens=32) - MOMENTS_BYTES * model.size
+    counted = estimate(TINY_MODEL, lora, batch=4, sequence=32) - MOMENTS_BYTES * model.size
     assert counted == pytest.approx(tensors.peak, rel=0.05)
 
 
@@ -57,7 +63,7 @@ def test_logits_are_counted_for_some_tokens_at_a_time(
     needed = []
     for at_once in (1 << 30, 1 << 20):
         monkeypatch.setattr("shoal.training.lm.output_loss.AT_ONCE", at_once)
-        needed.append(step_bytes(wordy, adapters_of(tmp_path), sequences=8, tokens=32))
+        needed.append(estimate(wordy, adapters_of(tmp_path), batch=8, sequence=32))
     assert needed[1] < needed[0] / 2
 
 
@@ -67,13 +73,11 @@ def test_adapters_of_eight_billion_parameters_fit_a_gpu(
 ) -> None:
     if bits < 16:
         pytest.importorskip("bitsandbytes", reason="the extra `bitsandbytes` is not installed")
-    needed = step_bytes(
-        EIGHT_BILLION, ALL_LAYERS, sequences=1, tokens=1024, bits=bits, checkpointing=True
-    )
+    needed = estimate(EIGHT_BILLION, ALL_LAYERS, **LONG_SEQUENCE, base_bits=bits)
     assert weights_gib * GIB < needed < 0.9 * gpu_gib * GIB
 
 
 def test_two_gpus_hold_what_neither_could_alone() -> None:
-    size = {"sequences": 1, "tokens": 1024, "checkpointing": True}
-    alone, together = (step_bytes(EIGHT_BILLION, ALL_LAYERS, **size, holders=n) for n in (1, 2))
+    alone = estimate(EIGHT_BILLION, ALL_LAYERS, **LONG_SEQUENCE)
+    together = estimate(EIGHT_BILLION, ALL_LAYERS, **LONG_SEQUENCE, processes=2, shard_base=True)
     assert together < 14 * GIB < 16 * GIB < alone

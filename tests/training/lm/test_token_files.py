@@ -20,6 +20,7 @@ from shoal.training.lm.corpus import Corpus, load, split_held_out
 from shoal.training.lm.encoding import DocumentEncoder
 from shoal.training.lm.token_files import Entry, Spool
 from shoal.training.lm.tokenizer import ByteTokenizer, Tokens
+from shoal.training.task import Cursor
 
 
 class Counting(ByteTokenizer):
@@ -76,7 +77,7 @@ def test_windows_are_the_same_from_files(book: Path, cache: Path) -> None:
     small, large = load(str(book), BYTES), read(book, cache)
     assert isinstance(large.train, np.memmap) and not isinstance(small.train, np.memmap)
     assert same(small, large) and small.largest == large.largest == ord("o")
-    where = {"seed": 1, "round": 2, "step": 3, "batch": 4, "sequence": 16}
+    where = {"cursor": Cursor(1, 2, 3), "batch": 4, "sequence": 16}
     assert small.batch(**where).equal(large.batch(**where))
     large.require(sequence=16, vocabulary_size=112)
     with pytest.raises(TrainingError, match="token 111, but the model's vocabulary has only 111"):
@@ -176,7 +177,7 @@ def test_a_disk_that_takes_no_more_is_one_line(
 def test_reading_says_how_far_it_is(book: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(documents, "PROGRESS_INTERVAL_S", 0.0)
     told: list[tuple[int, int]] = []
-    load(str(book), BYTES, tell=lambda done, of: told.append((done, of)))
+    load(str(book), BYTES, progress=lambda done, of: told.append((done, of)))
     size = book.stat().st_size
     assert told == sorted(told) and told[-1] == (size, size)
 

@@ -11,12 +11,13 @@ import torch
 
 from shoal.node.models.model_files import read_tensors
 from shoal.training.errors import TrainingError
-from shoal.training.models.adapters import adapted_model, merged_parameters
-from shoal.training.models.build import load_model
-from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.lora import Lora, base_files, require_base
+from shoal.training.lm.build import adapted_model, load_model
+from shoal.training.lm.model import LanguageModel
+from shoal.training.lora import Lora, base_files, require_base
+from shoal.training.models.adapters import merged_parameters
 from shoal.training.models.weights_file import write_weights
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
 from tests.training.base_models import ADAPTERS, adapters_of, write_base
 from tests.training.worker_process import TINY_BERT, TINY_MODEL, tiny_settings
 
@@ -25,9 +26,9 @@ WINDOWS = torch.arange(66).view(2, 33)
 VALUES = 2 * 2 * 2 * 32
 
 
-def adapted(directory: Path) -> FlatModel:
+def adapted(directory: Path) -> LanguageModel:
     pytest.importorskip("peft", reason="the extra `lora` is not installed")
-    return FlatModel(adapted_model(TINY_MODEL, adapters_of(directory), directory, seed=1))
+    return LanguageModel(adapted_model(TINY_MODEL, adapters_of(directory), directory, seed=1))
 
 
 def test_fresh_adapters_are_all_that_is_trained_and_change_nothing_yet(tmp_path: Path) -> None:
@@ -48,7 +49,7 @@ def test_peft_opens_what_is_written(tmp_path: Path, modules: list[str]) -> None:
     config = {**TINY_MODEL, "tie_word_embeddings": False}
     write_base(tmp_path / "base", config)
     lora = adapters_of(tmp_path / "base", target_modules=modules)
-    model = FlatModel(adapted_model(config, lora, tmp_path / "base", seed=1))
+    model = LanguageModel(adapted_model(config, lora, tmp_path / "base", seed=1))
     model.flat.add_(torch.randn(model.size, generator=torch.Generator().manual_seed(0)))
     from peft import PeftModel
 
@@ -147,18 +148,18 @@ def test_without_peft_it_says_what_to_install(
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"rank": 0}, "rank must be a whole number from 1 to 4096"),
-        ({"alpha": 1.5}, "alpha must be a whole number from 1 to 65536"),
-        ({"target_modules": "all-linear"}, "target_modules must be a list"),
-        ({"target_modules": [".*("]}, "target_modules must be a list of module names"),
-        ({"base": "tiny\x1b[2J"}, "base must be a model name"),
-        ({"base_files": {}}, "base_files must list the weight files"),
+        ({"rank": 0}, "rank = 0: .* greater than or equal to 1"),
+        ({"alpha": 1.5}, "alpha = 1.5: .* valid integer"),
+        ({"target_modules": "all-linear"}, "target_modules = 'all-linear': .* valid list"),
+        ({"target_modules": [".*("]}, r"target_modules.0 = '\.\*\(': its format is invalid"),
+        ({"base": "tiny\x1b[2J"}, r"base = 'tiny\\x1b\[2J': its format is invalid"),
+        ({"base_files": {}}, "base_files = {}: .* at least 1 item"),
         (
             {"base_files": {"../model.safetensors": "0" * 64}},
-            "only the base model's safetensors files",
+            r"base_files.* = '\.\./model.safetensors': its format is invalid",
         ),
-        ({"base_files": {"model.safetensors": "0"}}, "SHA-256 in hex"),
-        ({"dropout": 0.1}, "must have exactly the keys"),
+        ({"base_files": {"model.safetensors": "0"}}, r"base_files.model.safetensors = '0': its format is invalid"),
+        ({"dropout": 0.1}, "dropout is not a known setting"),
     ],
 )
 def test_adapters_that_cannot_be_are_named(changes: dict[str, Any], message: str) -> None:

@@ -9,17 +9,18 @@ import pytest
 import torch
 
 from shoal.training.errors import TrainingError
+from shoal.training.lm.build import build_model
 from shoal.training.lm.masking import mask
+from shoal.training.lm.model import LanguageModel
+from shoal.training.lm.plan import with_tokenizer
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model, with_mask_token
 from shoal.training.models.config import default_config
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.weights_file import read_weights, write_weights
 from tests.training.worker_process import TINY_BERT, TINY_MODEL
 
 
 def test_the_built_in_model_is_small_and_tied() -> None:
-    model = FlatModel(build_model(default_config(), seed=0))
+    model = LanguageModel(build_model(default_config(), seed=0))
     assert model.size == 824_448
     names = [name for name, _ in model.names_and_shapes()]
     assert names[0] == "model.embed_tokens.weight"
@@ -29,7 +30,7 @@ def test_the_built_in_model_is_small_and_tied() -> None:
 
 
 def test_the_flat_vector_is_the_parameters_and_the_gradient_their_gradients() -> None:
-    model = FlatModel(build_model(TINY_MODEL, seed=0))
+    model = LanguageModel(build_model(TINY_MODEL, seed=0))
     windows = torch.arange(66).view(2, 33)
     before = model.loss(windows).item()
     model.loss(windows).backward()  # type: ignore[no-untyped-call]
@@ -48,7 +49,7 @@ def test_the_flat_vector_is_the_parameters_and_the_gradient_their_gradients() ->
 
 
 def test_holding_other_weights_ends() -> None:
-    model = FlatModel(build_model(TINY_MODEL, seed=0))
+    model = LanguageModel(build_model(TINY_MODEL, seed=0))
     own = model.flat.clone()
     with model.holding(torch.zeros(model.size)):
         assert not model.flat.any()
@@ -61,10 +62,10 @@ def test_a_seed_gives_the_same_weights_and_leaves_the_callers_randomness_alone()
     torch.manual_seed(5)
     expected = torch.rand(3)
     torch.manual_seed(5)
-    one, two = (FlatModel(build_model(TINY_MODEL, seed=3)).flat for _ in range(2))
+    one, two = (LanguageModel(build_model(TINY_MODEL, seed=3)).flat for _ in range(2))
     assert torch.equal(torch.rand(3), expected)
     assert torch.equal(one, two)
-    assert not torch.equal(one, FlatModel(build_model(TINY_MODEL, seed=4)).flat)
+    assert not torch.equal(one, LanguageModel(build_model(TINY_MODEL, seed=4)).flat)
 
 
 @pytest.mark.parametrize(
@@ -78,7 +79,7 @@ def test_a_seed_gives_the_same_weights_and_leaves_the_callers_randomness_alone()
         ({**TINY_MODEL, "text_config": {"experts_implementation": "x"}}, "not set experts_impl"),
         ({**TINY_MODEL, "_attn_implementation_internal": "x"}, "not set _attn_implementation_int"),
         ({**TINY_MODEL, "num_hidden_layers": 10**6}, "num_hidden_layers must be from 1 to 1024"),
-        ({**TINY_MODEL, "vocab_size": 10**9}, "32.* parameters, but at most 8589934592"),
+        ({**TINY_MODEL, "vocab_size": 10**9}, "32.* parameters, but at most 8,589,934,592"),
         ({**TINY_MODEL, "hidden_size": "wide"}, "cannot build a model from this configuration"),
         ({**TINY_MODEL, "hidden_size": -4}, "cannot build a model from this configuration"),
         (
@@ -105,7 +106,7 @@ def test_a_configuration_that_cannot_be_is_one_line(config: dict[str, Any], mess
 def test_a_checkpoint_directory_opens_in_transformers(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    model = FlatModel(build_model(TINY_MODEL, seed=0))
+    model = LanguageModel(build_model(TINY_MODEL, seed=0))
     tokenizer = ByteTokenizer()
     tokenizer.save(tmp_path)
     (tmp_path / "config.json").write_text(json.dumps(TINY_MODEL))
@@ -119,15 +120,15 @@ def test_a_checkpoint_directory_opens_in_transformers(tmp_path: Path) -> None:
 
 
 def test_a_masked_model_is_asked_for_what_it_cannot_see() -> None:
-    model = FlatModel(build_model(TINY_BERT, seed=0))
+    model = LanguageModel(build_model(TINY_BERT, seed=0))
     model.module.eval()
     windows = torch.randint(0, 200, (4, 65), generator=torch.Generator().manual_seed(0))
     loss = model.loss(windows, np.random.default_rng(3))
-    shown, targets = mask(
+    input_ids, targets = mask(
         windows[:, :-1], np.random.default_rng(3), mask_token=255, vocabulary_size=256
     )
     # transformers' own loss, over the same masks.
-    expected = model.module(input_ids=shown, labels=targets).loss
+    expected = model.module(input_ids=input_ids, labels=targets).loss
     torch.testing.assert_close(loss, expected)
     assert loss != model.loss(windows, np.random.default_rng(4)), "others are hidden"
 
@@ -135,7 +136,7 @@ def test_a_masked_model_is_asked_for_what_it_cannot_see() -> None:
 def test_a_masked_checkpoint_opens_in_transformers(tmp_path: Path) -> None:
     from transformers import AutoModelForMaskedLM
 
-    model = FlatModel(build_model(TINY_BERT, seed=0))
+    model = LanguageModel(build_model(TINY_BERT, seed=0))
     (tmp_path / "config.json").write_text(json.dumps(TINY_BERT))
     write_weights(tmp_path / "model.safetensors", model, model.flat)
     opened, loading = AutoModelForMaskedLM.from_pretrained(tmp_path, output_loading_info=True)
@@ -147,22 +148,25 @@ def test_a_masked_checkpoint_opens_in_transformers(tmp_path: Path) -> None:
 
 
 def test_the_tokenizer_says_what_hides_a_token_where_the_configuration_does_not() -> None:
-    expired = {key: value for key, value in TINY_BERT.items() if key != "mask_token_id"}
-    assert with_mask_token(expired, ByteTokenizer()) == TINY_BERT
-    assert with_mask_token({**expired, "mask_token_id": 3}, ByteTokenizer())["mask_token_id"] == 3
-    assert with_mask_token(TINY_MODEL, ByteTokenizer()) == TINY_MODEL, "a causal one has none"
+    def configured(config: dict[str, Any]) -> dict[str, Any]:
+        return with_tokenizer(config, None)[0]
+
+    unset = {key: value for key, value in TINY_BERT.items() if key != "mask_token_id"}
+    assert configured(unset) == TINY_BERT
+    assert configured({**unset, "mask_token_id": 3})["mask_token_id"] == 3
+    assert configured(TINY_MODEL) == TINY_MODEL, "a causal one has none"
 
 
 @pytest.mark.parametrize("name", ["weights.safetensors", "weights.bin"])
 def test_weights_survive_a_file(tmp_path: Path, name: str) -> None:
-    model = FlatModel(build_model(TINY_MODEL, seed=0))
+    model = LanguageModel(build_model(TINY_MODEL, seed=0))
     write_weights(tmp_path / name, model, model.flat)
     assert torch.equal(read_weights(tmp_path / name, model), model.flat)
 
 
 def test_weights_that_are_missing_broken_or_of_another_model_are_refused(tmp_path: Path) -> None:
-    model = FlatModel(build_model(TINY_MODEL, seed=0))
-    wider = FlatModel(build_model({**TINY_MODEL, "intermediate_size": 96}, seed=0))
+    model = LanguageModel(build_model(TINY_MODEL, seed=0))
+    wider = LanguageModel(build_model({**TINY_MODEL, "intermediate_size": 96}, seed=0))
     for name in ("wide.safetensors", "wide.bin"):
         write_weights(tmp_path / name, wider, wider.flat)
     (tmp_path / "broken.safetensors").write_bytes(b"not this")

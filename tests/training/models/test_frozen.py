@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.build import build_model
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.models.config import default_config
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.frozen import FrozenEmbedding, FrozenLinear, freeze, is_compact
 
 
@@ -43,7 +43,7 @@ def test_a_frozen_model_takes_half_the_memory_and_says_the_same() -> None:
     # Nothing is left to train, so one parameter stands for the adapters.
     held.register_parameter("adapter", torch.nn.Parameter(torch.zeros(1)))
     tokens = torch.randint(0, 256, (2, 33), generator=torch.Generator().manual_seed(0))
-    losses = [FlatModel(each).loss(tokens).item() for each in (whole, held)]
+    losses = [LanguageModel(each).loss(tokens).item() for each in (whole, held)]
     assert losses[0] == pytest.approx(losses[1], abs=5e-3)
 
 
@@ -63,6 +63,15 @@ def test_a_base_in_fewer_bits_says_nearly_the_same_and_passes_gradients(
     (wanted,) = torch.autograd.grad(expected.sum(), inputs)
     (found,) = torch.autograd.grad(product.sum(), inputs)
     assert (found - wanted).norm() < error * wanted.norm()
+
+
+def test_a_memory_estimate_does_not_break_later_quantisation() -> None:
+    packing = pytest.importorskip("bitsandbytes.functional")
+    packing.name2qmap.clear()
+    for device in map(torch.device, ("meta", "cpu")):
+        layers = torch.nn.Sequential(torch.nn.Linear(256, 128, device=device))
+        freeze(layers, bits=4, device=device)
+    assert layers(torch.ones(1, 256)).isfinite().all()
 
 
 def test_without_bitsandbytes_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

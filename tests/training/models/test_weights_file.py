@@ -6,13 +6,15 @@ import pytest
 import torch
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.models.weights_file import HEADER_BYTES_MAX, read_weights, write_weights
+from tests.training.worker_process import TINY_MODEL
 
 
 @pytest.fixture
-def model() -> FlatModel:
-    return FlatModel(torch.nn.Linear(3, 2))
+def model() -> LanguageModel:
+    return LanguageModel(build_model(TINY_MODEL, seed=0))
 
 
 @pytest.mark.parametrize(
@@ -25,7 +27,7 @@ def model() -> FlatModel:
     ],
 )
 def test_a_header_that_no_model_has_is_refused(
-    data: bytes, why: str, model: FlatModel, tmp_path: Path
+    data: bytes, why: str, model: LanguageModel, tmp_path: Path
 ) -> None:
     path = tmp_path / "model.safetensors"
     path.write_bytes(data)
@@ -33,7 +35,7 @@ def test_a_header_that_no_model_has_is_refused(
         read_weights(path, model)
 
 
-def test_what_was_written_is_read(model: FlatModel, tmp_path: Path) -> None:
+def test_what_was_written_is_read(model: LanguageModel, tmp_path: Path) -> None:
     path = tmp_path / "model.safetensors"
     write_weights(path, model, model.flat)
     assert torch.equal(read_weights(path, model), model.flat)

@@ -5,11 +5,12 @@ from typing import Any
 import pytest
 import torch
 
+from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import LATE_WARMUP_STEPS, LocalTrainer, Schedule
+from shoal.training.task import Cursor
 from tests.training.worker_process import TINY_BERT, TINY_MODEL
 
 SCHEDULE = Schedule(learning_rate=1.0, warmup_tokens=1000, schedule_tokens=11_000)
@@ -30,11 +31,11 @@ def test_a_schedule_may_be_all_warm_up_or_have_none() -> None:
     assert [whole.at(tokens) for tokens in (9, 11)] == pytest.approx([0.91, 0.1])
 
 
-def make_trainer(learning_rate: float) -> tuple[FlatModel, LocalTrainer]:
-    model = FlatModel(build_model(TINY_MODEL, seed=0))
+def make_trainer(learning_rate: float) -> tuple[LanguageModel, LocalTrainer]:
+    model = LanguageModel(build_model(TINY_MODEL, seed=0))
     schedule = Schedule(learning_rate=learning_rate, warmup_tokens=0, schedule_tokens=10**9)
     corpus = load("builtin:0/64", ByteTokenizer())
-    trainer = LocalTrainer(model, corpus, schedule, batch=4, sequence=32, weight_decay=0.1, seed=1)
+    trainer = LocalTrainer(model, corpus.sampler(4, 32), schedule, weight_decay=0.1, seed=1)
     return model, trainer
 
 
@@ -47,11 +48,9 @@ def test_many_steps_learn() -> None:
 
 def test_a_masked_model_learns_and_its_steps_can_be_repeated() -> None:
     def losses(seed: int) -> list[float]:
-        model = FlatModel(build_model({**TINY_BERT, "hidden_dropout_prob": 0.0}, seed=0))
+        model = LanguageModel(build_model({**TINY_BERT, "hidden_dropout_prob": 0.0}, seed=0))
         corpus = load("builtin:0/64", ByteTokenizer())
-        trainer = LocalTrainer(
-            model, corpus, FAST, batch=4, sequence=32, weight_decay=0.1, seed=seed
-        )
+        trainer = LocalTrainer(model, corpus.sampler(4, 32), FAST, weight_decay=0.1, seed=seed)
         torch.manual_seed(0)
         return [float(trainer.step(round=1, step=step, tokens=0)) for step in range(120)]
 
@@ -68,7 +67,7 @@ def test_a_step_is_adamw_with_a_clipped_gradient() -> None:
     optimizer = torch.optim.AdamW(plain.parameters(), lr=1e-2, betas=(0.9, 0.95), weight_decay=0.1)
     corpus = load("builtin:0/64", ByteTokenizer())
     for step in range(3):
-        windows = corpus.batch(seed=1, round=1, step=step, batch=4, sequence=32)
+        windows = corpus.batch(Cursor(1, 1, step), batch=4, sequence=32)
         logits = plain(input_ids=windows[:, :-1]).logits
         loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())
         loss.backward()  # type: ignore[no-untyped-call]
@@ -99,9 +98,9 @@ def test_a_batch_in_parts_gives_the_same_step(model: dict[str, Any], micro_batch
     corpus = load("builtin:0/64", ByteTokenizer())
     steps = []
     for each in (0, micro_batch):
-        flat = FlatModel(build_model(model, seed=0))
-        size = {"batch": 4, "sequence": 32, "micro_batch": each}
-        trainer = LocalTrainer(flat, corpus, FAST, **size, weight_decay=0.1, seed=1)
+        flat = LanguageModel(build_model(model, seed=0))
+        sampler = corpus.sampler(batch=4, sequence=32, micro_batch=each)
+        trainer = LocalTrainer(flat, sampler, FAST, weight_decay=0.1, seed=1)
         torch.manual_seed(0)
         steps.append((float(trainer.step(round=1, step=0, tokens=0)), flat.flat.clone()))
     assert steps[0][0] == pytest.approx(steps[1][0], abs=1e-5)
@@ -115,7 +114,7 @@ def test_activations_that_are_computed_again_give_the_same_gradient() -> None:
     tokens = torch.randint(0, 256, (2, 33), generator=torch.Generator().manual_seed(0))
     gradients = []
     for checkpointing in (False, True):
-        model = FlatModel(build_model(TINY_MODEL, seed=0))
+        model = LanguageModel(build_model(TINY_MODEL, seed=0))
         if checkpointing:
             model.checkpoint_activations()
         model.loss(tokens).backward()  # type: ignore[no-untyped-call]

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.training.models.build import build_model
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.models.config import default_config
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.optimiser import Optimiser, hidden_matrices
 
 LLAMA = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
@@ -27,8 +27,8 @@ MODELS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
 WINDOWS = torch.arange(4 * 17).reshape(4, 17) % 64
 
 
-def trained(muon_scale: float, steps: int = 30) -> tuple[FlatModel, list[float]]:
-    model = FlatModel(build_model(default_config(), seed=3))
+def trained(muon_scale: float, steps: int = 30) -> tuple[LanguageModel, list[float]]:
+    model = LanguageModel(build_model(default_config(), seed=3))
     optimiser = Optimiser(model, weight_decay=0.1, muon_scale=muon_scale)
     losses = []
     for _ in range(steps):
@@ -52,8 +52,8 @@ def test_muon_has_the_matrices_between_the_two_ends(name: str) -> None:
 
 def test_without_muon_it_is_adamw_over_the_whole_vector() -> None:
     model, _ = trained(0.0, steps=5)
-    same = FlatModel(build_model(default_config(), seed=3))
-    plain = torch.optim.AdamW(same.trained(), lr=1e-3, betas=(0.9, 0.95), weight_decay=0.1)
+    same = LanguageModel(build_model(default_config(), seed=3))
+    plain = torch.optim.AdamW(same.trained, lr=1e-3, betas=(0.9, 0.95), weight_decay=0.1)
     for _ in range(5):
         same.loss(WINDOWS).backward()  # type: ignore[no-untyped-call]
         plain.step()
@@ -64,15 +64,15 @@ def test_without_muon_it_is_adamw_over_the_whole_vector() -> None:
 def test_both_move_the_one_vector_and_it_learns() -> None:
     model, losses = trained(4.0)
     assert losses[-1] < losses[0] - 1.0
-    first = FlatModel(build_model(default_config(), seed=3))
+    first = LanguageModel(build_model(default_config(), seed=3))
     before, after = (dict(each.module.named_parameters()) for each in (first, model))
     assert all(not torch.equal(before[name], after[name]) for name in before)
-    views = torch.cat([parameter.detach().flatten() for parameter in model.trained()])
+    views = torch.cat([parameter.detach().flatten() for parameter in model.trained])
     assert torch.equal(views, model.flat), "the parameters are views of the vector still"
 
 
 def test_a_step_of_muon_is_as_long_as_one_of_adamw_times_its_scale() -> None:
-    start = FlatModel(build_model(default_config(), seed=3))
+    start = LanguageModel(build_model(default_config(), seed=3))
     for scale in (1.0, 4.0):
         model, _ = trained(scale, steps=1)
         moved = [

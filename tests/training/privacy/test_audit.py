@@ -11,18 +11,18 @@ from shoal.node.commands.main import main
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
+from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
-from shoal.training.lm.corpus_activations import remembering
-from shoal.training.lm.lower_layers import LowerLayers
+from shoal.training.lm.model import LanguageModel
+from shoal.training.lm.records import TextGradients
 from shoal.training.lm.tokenizer import load_tokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import LocalTrainer, Schedule
 from shoal.training.privacy.budget import noise_for
 from shoal.training.privacy.private_steps import PrivateTrainer
 from shoal.training.privacy.secure_random import SecureRandom
 from shoal.training.privacy.settings import Privacy, coarse
-from shoal.training.worker.session import SessionConfig, fresh_model, read_material
+from shoal.training.session import read_data
+from shoal.training.settings import SessionConfig
 from testing.canaries import GENTLE, SEQUENCE, learned, plant, write_base, write_model
 from testing.one_run_audit import DOUBT, audit, chance, least_epsilon
 
@@ -99,7 +99,7 @@ def whole_model(place):
     canaries = plant(place / "notes.jsonl", place, np.arange(WORDS), np.random.default_rng(5))
     config = json.loads((place / "config.json").read_text())
     corpus = load(str(place / "notes.jsonl"), load_tokenizer(place, config), by_record=True)
-    return lambda: FlatModel(build_model(config, 0)), corpus, canaries, PROMISE, 5e-4
+    return lambda _: (LanguageModel(build_model(config, 0)), corpus), canaries, PROMISE, 5e-4
 
 
 def planned_adapters(place):
@@ -110,9 +110,18 @@ def planned_adapters(place):
     words = ("init", node.parent, "--nodes", 1, "--model", base, "--data", notes)
     assert main([*map(str, words), "--set", f"privacy.epsilon={PROMISE.epsilon}"]) == 0
     genesis = load_genesis(node / "genesis")[0]
-    config = SessionConfig.from_json(worker_configuration(load_settings(node), genesis))
-    corpus = read_material(config).source
-    return lambda: fresh_model(config, 0), corpus, canaries, genesis.budget, GENTLE
+    values = worker_configuration(load_settings(node), genesis)
+    workload, corpus = read_data(SessionConfig.from_json({**values, "sequence": SEQUENCE}))
+
+    def start(private):
+        model = workload.build(0)
+        if not private:
+            return model, corpus
+        cached = workload.prepare(model, corpus).data
+        assert model.activations is not None
+        return model, cached
+
+    return start, canaries, genesis.budget, GENTLE
 
 
 @pytest.fixture(scope="module", params=[whole_model, planned_adapters])
@@ -122,20 +131,20 @@ def planted(request, tmp_path_factory):
 
 def exposure(planted, *, private=True, mistake=lambda trainer: None):
     """The least epsilon that training has, by its last weights."""
-    new_model, corpus, canaries, promise, rate = planted
-    model = new_model()
+    start, canaries, promise, rate = planted
+    model, corpus = start(private)
     before = model.flat.clone()
     schedule = Schedule(learning_rate=rate, warmup_tokens=0, schedule_tokens=10**9)
-    common = {"sequence": SEQUENCE, "weight_decay": 0.0}
     if private:
-        if promise is not PROMISE:
-            lower = LowerLayers.of(model)
-            corpus = remembering(corpus, lower, sequence=SEQUENCE, at_once=LOT, directory=None)
-        trainer = PrivateTrainer(model, corpus, schedule, privacy=promise, spent=[], **common)
-        trainer._numbers = trainer._gradients.records._numbers = Seeded(7)
+        gradients = TextGradients(model, corpus, promise.clip, SEQUENCE)
+        trainer = PrivateTrainer(
+            model, gradients, schedule, privacy=promise, spent=[], weight_decay=0.0
+        )
+        trainer._random = gradients.records._random = Seeded(7)
         mistake(trainer)
     else:
-        trainer = LocalTrainer(model, corpus, schedule, batch=promise.lot, seed=7, **common)
+        sampler = corpus.sampler(promise.lot, SEQUENCE)
+        trainer = LocalTrainer(model, sampler, schedule, seed=7, weight_decay=0.0)
     for step in range(promise.steps):
         trainer.step(round=1, step=step, tokens=0)
     after = model.flat.clone()
@@ -145,7 +154,7 @@ def exposure(planted, *, private=True, mistake=lambda trainer: None):
 
 def test_canaries_are_plain_without_a_promise_and_hidden_by_one(planted) -> None:
     # Adapters have no values of their own for each word.
-    assert exposure(planted, private=False) > (3 if planted[3] is PROMISE else PROMISE.epsilon)
+    assert exposure(planted, private=False) > (3 if planted[2] is PROMISE else PROMISE.epsilon)
     assert exposure(planted) < PROMISE.epsilon / 2
 
 

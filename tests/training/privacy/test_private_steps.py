@@ -6,11 +6,12 @@ import numpy as np
 import pytest
 import torch
 
+from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.model import LanguageModel
+from shoal.training.lm.records import TextGradients
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.config import IGNORE_INDEX
 from shoal.training.optim.local_steps import Schedule
 from shoal.training.privacy.private_steps import PrivateTrainer
 from shoal.training.privacy.secure_random import SecureRandom
@@ -25,13 +26,14 @@ def trainer(tmp_path):
     path = tmp_path / "rows.csv"
     rows = (f'"record {number} has {number**2} pages"' for number in range(60))
     path.write_text("text\n" + "\n".join(rows))
+    model = LanguageModel(build_model(TINY_MODEL, 0))
+    corpus = load(str(path), ByteTokenizer(), by_record=True)
     return PrivateTrainer(
-        FlatModel(build_model(TINY_MODEL, 0)),
-        load(str(path), ByteTokenizer(), by_record=True),
+        model,
+        TextGradients(model, corpus, CLIP, sequence=40),
         Schedule(learning_rate=1e-3, warmup_tokens=0, schedule_tokens=10**6),
         privacy=Privacy(epsilon=5.0, delta=1e-3, clip=CLIP, lot=20, steps=10),
         spent=[],
-        sequence=40,
         weight_decay=0.0,
     )
 
@@ -48,9 +50,9 @@ def one_by_one(trainer):
     total = torch.zeros_like(trainer._model.gradient)
     records = trainer._gradients.records
     for rows in records.rows(np.arange(len(records)), 40, at_once=1):
-        logits = trainer._model.module(input_ids=rows.shown).logits[0]
+        logits = trainer._model.module(input_ids=rows.input_ids).logits[0]
         torch.nn.functional.cross_entropy(
-            logits, rows.asked[0], ignore_index=IGNORE_INDEX
+            logits, rows.labels[0], ignore_index=IGNORE_INDEX
         ).backward()
         own = trainer._model.gradient
         total += own * min(1.0, CLIP / float(own.norm()))
@@ -77,8 +79,8 @@ def test_a_step_keeps_the_promise(trainer) -> None:
 
 
 def half_the_noise(trainer):
-    normal = trainer._numbers.normal
-    trainer._numbers.normal = lambda count: normal(count) / 2
+    normal = trainer._random.normal
+    trainer._random.normal = lambda count: normal(count) / 2
 
 
 def noise_without_the_clip(trainer):
@@ -121,16 +123,16 @@ def test_a_record_whose_gradient_is_not_finite_does_not_count(trainer) -> None:
 
 def test_the_output_layer_works_for_answers_alone(trainer) -> None:
     rows = trainer._gradients.records.rows(np.arange(6), 40, at_once=6)[0]
-    rows.asked[:, :-5] = IGNORE_INDEX
+    rows.labels[:, :-5] = IGNORE_INDEX
     gradients, lengths = [], []
     head = trainer._model.module.get_output_embeddings()
     head.register_forward_hook(lambda _, given, logits: lengths.append(logits.shape[1]))
     for picks in (True, False):
-        trainer._model.picks_logits = picks
+        trainer._model.selects_logits = picks
         trainer._gradients.add(trainer._gradients.group(rows))
         gradients.append(trainer._model.gradient.clone())
         trainer._model.gradient.zero_()
-    assert lengths == [5, rows.shown.shape[1]]
+    assert lengths == [5, rows.input_ids.shape[1]]
     assert float(gradients[0].norm()) > 0
     assert torch.allclose(*gradients, atol=1e-6)
 

@@ -1,4 +1,4 @@
-"""Remembered states and classifiers change nothing of what one record can do to a step."""
+"""Cached activations and classifiers change nothing of what one record can do to a step."""
 
 import numpy as np
 import pytest
@@ -6,14 +6,14 @@ import torch
 
 from shoal.node.commands.main import main
 from shoal.node.daemon.daemon import worker_configuration
-from shoal.node.models.open_model import open_kind
+from shoal.node.models.open_model import open_checkpoint
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.lm.corpus_activations import remembering
-from shoal.training.lm.lower_layers import LowerLayers
-from shoal.training.privacy.record_gradients import STATES, record_gradients
-from shoal.training.privacy.records import by_record
-from shoal.training.worker.session import SessionConfig, fresh_model, read_material
+from shoal.training.lm.records import TextGradients
+from shoal.training.privacy.record_gradients import STATES
+from shoal.training.session import read_data
+from shoal.training.settings import SessionConfig
+from shoal.training.tasks.records import by_record
 from tests.training.base_models import TINY_MODEL, write_base
 from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, Member
 from tests.training.tasks.tiny import COLOURS, examples, init
@@ -40,38 +40,36 @@ def found_for_text(place, rows, options=""):
 
 
 def opened(place, sequence):
-    """Adapters that have learned something, their text, and the same with remembered states."""
+    """Adapters that have learned something, their text, and the same with cached activations."""
     genesis = load_genesis(place / "mesh/node0/genesis")[0]
     assert [*genesis.lora.layers] == [2]
-    config = SessionConfig.from_json(
-        worker_configuration(load_settings(place / "mesh/node0"), genesis)
-    )
-    model, text = fresh_model(config, 0), read_material(config).source
+    values = worker_configuration(load_settings(place / "mesh/node0"), genesis)
+    workload, text = read_data(SessionConfig.from_json({**values, "sequence": sequence}))
+    model = workload.build(0)
     model.flat.normal_(std=0.1, generator=torch.Generator().manual_seed(0))
-    lower = LowerLayers.of(model)
-    return model, text, remembering(text, lower, sequence=sequence, at_once=8, directory=place)
+    cached = workload.prepare(model, text).data
+    assert model.activations is not None
+    return model, text, cached
 
 
 def test_init_plans_last_layers_whose_gradients_are_those_of_the_whole_model(tmp_path, capsys):
     assert found_for_text(tmp_path, 200) == 0
     assert "not individual facts" in capsys.readouterr().out
     model, *texts = opened(tmp_path, 32)
-    whole, short = (
-        summed(model, record_gradients(model, each, CLIP, sequence=32)) for each in texts
-    )
+    whole, short = (summed(model, TextGradients(model, each, CLIP, sequence=32)) for each in texts)
     assert float((whole - short).norm() / whole.norm()) < 1e-3
 
 
 def test_a_record_of_several_long_rows_counts_once_and_sees_no_other(tmp_path):
     assert found_for_text(tmp_path, 600, "?record=patient") == 0
-    model, text, remembered = opened(tmp_path, 4)
-    gradients = record_gradients(model, remembered, CLIP, sequence=4)
+    model, text, cached = opened(tmp_path, 4)
+    gradients = TextGradients(model, cached, CLIP, sequence=4)
     assert 3 * gradients.count == len(text.owners)
     assert 0 < float(summed(model, gradients, np.array([5])).norm()) <= CLIP * 1.001
     for group in gradients.groups(np.arange(gradients.count)):
-        alone = remembered.remembered[0].lower.states(group["shown"])
-        rows, asked = (group["asked"] >= 0).nonzero().T
-        at = rows, group["where"][rows, asked]
+        alone = model.activations._record(group["input_ids"])
+        rows, targets = (group["labels"] >= 0).nonzero().T
+        at = rows, group["where"][rows, targets]
         torch.testing.assert_close(group[STATES][at], alone[at])
 
 
@@ -88,16 +86,16 @@ def test_a_classifier_clips_each_example(tmp_path, name, task):
     member = Member(tmp_path, name, task, *PRIVATE, "--labels", ",".join(COLOURS))
     member.train(6)
     assert not member.session.allows(1)
-    model, source = member.model, member.session.read(str(tmp_path / "data"))
+    model, source = member.model, member.session.workload.read(str(tmp_path / "data"))
     model.module.eval()
     expected = torch.zeros_like(model.gradient)
     for each in source.train:
-        model.module(**model.task.collate([each]).tensors).loss.backward()
+        model.module(**model.encode([each])).loss.backward()
         expected += model.gradient * min(1.0, CLIP / float(model.gradient.norm()))
         model.gradient.zero_()
-    found = summed(model, record_gradients(model, source, CLIP, sequence=1))
+    found = summed(model, member.session.workload.record_gradients(model, source, CLIP))
     assert float((found - expected).norm() / expected.norm()) < 1e-3
-    member.says_like(open_kind(member.written(), tmp_path / "base")[1])
+    member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
     first, *rest = source.train
     assert len(by_record([first, first, *(each._replace(record="Ann") for each in rest)])) == 3
 

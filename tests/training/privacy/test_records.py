@@ -7,9 +7,9 @@ import pytest
 
 from shoal.training.errors import TrainingError
 from shoal.training.lm.corpus import load
-from shoal.training.lm.masking import IGNORE_INDEX
+from shoal.training.lm.records import Records
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.privacy.records import Records
+from shoal.training.models.config import IGNORE_INDEX
 from shoal.training.privacy.secure_random import SecureRandom
 
 PATIENTS, VISITS = 300, 3
@@ -33,7 +33,7 @@ def read(source, **more):
 
 
 def texts(rows):
-    return [bytes(row[row > 0].tolist()).decode() for each in rows for row in each.shown]
+    return [bytes(row[row > 0].tolist()).decode() for each in rows for row in each.input_ids]
 
 
 def test_a_sequence_holds_documents_of_one_record_alone(tmp_path) -> None:
@@ -98,9 +98,9 @@ def test_long_records_give_a_random_part_and_what_is_not_learned_is_not_asked(tm
 
     (group,) = records.rows(np.zeros(40, int), 100, at_once=40)
 
-    assert group.shown.shape == group.asked.shape == (40, 100)
-    assert len({bytes(row.tolist()) for row in group.shown}) > 10
-    asked = group.asked[group.asked != IGNORE_INDEX]
+    assert group.input_ids.shape == group.labels.shape == (40, 100)
+    assert len({bytes(row.tolist()) for row in group.input_ids}) > 10
+    asked = group.labels[group.labels != IGNORE_INDEX]
     assert set(bytes(asked.tolist())) <= {*b"0123456789 \x00"}
 
 

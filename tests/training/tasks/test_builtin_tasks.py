@@ -12,14 +12,16 @@ from starlette.testclient import TestClient
 from shoal.gossip.anchor import Anchor
 from shoal.node.commands.main import main
 from shoal.node.daemon.daemon import worker_configuration
-from shoal.node.models.open_model import open_kind
+from shoal.node.models.open_model import open_checkpoint
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoints import write_model
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.adapters import parse_adapters
 from shoal.serving.answers import Origin
 from shoal.serving.predictions import Predictor, make_app
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
+from shoal.training.task import Cursor
 from tests.training.tasks.tiny import COLOURS, examples, init
 
 SORT, TAG, WRITE = "text-classification", "token-classification", "text2text-generation"
@@ -66,9 +68,8 @@ class Member:
         self.first = anchor.to_weights()
         self.session.rebase(self.first)
         self.model = self.session.model
-        self.batch = self.session.read(config["data"]).batch(
-            seed=0, round=0, step=0, batch=4, sequence=1
-        )
+        indices = Cursor(0, 0, 0).sample(len(self.session.data.train), 4)
+        self.batch = [self.session.data.train[index] for index in indices]
 
     def train(self, steps):
         order = RoundOrder(round=1, steps=steps, tokens_done=0, tokens_per_step=1)
@@ -92,7 +93,7 @@ class Member:
         return place
 
     def says_like(self, module):
-        tensors = self.batch.tensors
+        tensors = self.model.encode(self.batch)
         with torch.no_grad():
             own, other = self.model.module.eval()(**tensors), module.eval()(**tensors)
         name = "logits" if "logits" in own else "last_hidden_state"
@@ -102,8 +103,8 @@ class Member:
 @pytest.mark.parametrize(("name", "task"), USUAL + OTHERS)
 def test_it_begins_as_the_pretrained_model_learns_and_opens_in_transformers(tmp_path, name, task):
     member = Member(tmp_path, name, task)
-    assert member.genesis.kind == task
-    factory = getattr(transformers, member.model.task.kind.auto_model)
+    assert member.genesis.workload.task == task
+    factory = getattr(transformers, member.model.task.auto_model)
     own = member.model.module.base_model.state_dict()
     for key, value in factory.from_pretrained(tmp_path / "base").base_model.state_dict().items():
         assert "pooler" in key or torch.allclose(own[key], value, atol=1e-5), key
@@ -127,10 +128,10 @@ def test_adapters_open_in_peft_and_answer_as_their_users_expect(tmp_path, name, 
     assert (
         parse_adapters(json.loads(member.genesis.document)).config == member.genesis.adapter_config
     )
-    kind, module = open_kind(place, tmp_path / "base")
+    workload, module = open_checkpoint(place, tmp_path / "base")
     member.says_like(module)
     config = transformers.AutoConfig.from_pretrained(place)
-    base = getattr(transformers, kind.auto_model).from_pretrained(
+    base = getattr(transformers, workload.task.auto_model).from_pretrained(
         tmp_path / "base", config=config, ignore_mismatched_sizes=True
     )
     member.says_like(PeftModel.from_pretrained(base, place))
@@ -143,7 +144,7 @@ def test_adapters_open_in_peft_and_answer_as_their_users_expect(tmp_path, name, 
     model = Predictor(
         task,
         takes_files,
-        lambda given: kind.answer(module, given),
+        lambda inputs: workload.task.predict(module, inputs),
         len,
         Origin(height=1, root="", mesh=""),
     )
@@ -181,7 +182,7 @@ def test_frozen_layers_run_once_for_an_example_until_they_change(tmp_path, name,
     lowest.register_forward_hook(lambda *_: calls.append(1))
     model.module.eval()
     for _ in range(2):
-        usual = model.module(**member.batch.tensors).loss
+        usual = model.module(**model.encode(member.batch)).loss
         model.loss(member.batch)
         calls.clear()
         torch.testing.assert_close(model.loss(member.batch), usual)

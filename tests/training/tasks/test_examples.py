@@ -10,12 +10,12 @@ import pytest
 from PIL import Image
 from sklearn.metrics import f1_score
 
-from shoal.training.data.media import cut_at_pauses, picture, sound
+from shoal.training.data.media import cut_at_pauses, decode_image, sound
 from shoal.training.errors import TrainingError
 from shoal.training.tasks.classification import ImageClassifier, TextClassifier
-from shoal.training.tasks.dataset import described, read_examples
+from shoal.training.tasks.dataset import describe, read_examples
+from shoal.training.tasks.detection import detect_task
 from shoal.training.tasks.embedding import Embedder
-from shoal.training.tasks.registry import recognised
 from shoal.training.tasks.token_classification import TokenClassifier
 from tests.training.tasks.tiny import tone
 
@@ -24,7 +24,7 @@ MAILS = [("Grüße aus Köln", "mail"), ("Pay the bill", "7")]
 
 
 def read(kind, source, **config):
-    return [each[:2] for each in read_examples(kind(config, Path()), str(source)).pairs]
+    return [each[:2] for each in read_examples(kind(config, Path()), str(source)).examples]
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def read(kind, source, **config):
 )
 def test_tables(tmp_path, name, encoding, text):
     (tmp_path / name.partition("?")[0]).write_bytes(text.encode(encoding))
-    assert recognised(BERT, str(tmp_path / name)) is TextClassifier
+    assert detect_task(BERT, str(tmp_path / name)) == TextClassifier.name
     assert read(TextClassifier, tmp_path / name) == MAILS
 
 
@@ -76,7 +76,7 @@ def test_what_excel_and_datasets_write(tmp_path):
 )
 def test_tags_and_spans(tmp_path, name, header, row):
     (tmp_path / name).write_text(header + 2 * row)
-    assert recognised(BERT, str(tmp_path / name)) is TokenClassifier
+    assert detect_task(BERT, str(tmp_path / name)) == TokenClassifier.name
     assert read(TokenClassifier, tmp_path / name) == 2 * [("Ann Berg came", [("WHO", 0, 8)])]
 
 
@@ -91,13 +91,13 @@ def test_tags_and_spans(tmp_path, name, header, row):
 )
 def test_text_stays_text(tmp_path, header, options, kind):
     (tmp_path / "a.csv").write_text(f"{header}\nsome words,other words\n")
-    assert recognised(BERT, f"{tmp_path}/a.csv{options}") is kind
+    assert detect_task(BERT, f"{tmp_path}/a.csv{options}") == (kind and kind.name)
 
 
 def test_what_cannot_be_learned_is_counted_or_refused(tmp_path):
     (path := tmp_path / "a.csv").write_text("text,label\none,a\ntwo,b\nthree,c\nfour,\n")
     found = read_examples(TextClassifier({"id2label": {"0": "a", "1": "b"}}, Path()), str(path))
-    assert described([found]) == (
+    assert describe([found]) == (
         "2 examples; 2 labels: a 1, b 1",
         f'skipped in {path}: 2 rows: the mesh has no label "c" (row 4)',
     )
@@ -116,7 +116,7 @@ def test_pictures_by_a_table_beside_them(tmp_path):
 def test_a_picture_is_what_a_person_sees():
     def seen(image, **how):
         image.save(file := io.BytesIO(), "PNG", **how)
-        return picture(file.getvalue())
+        return decode_image(file.getvalue())
 
     (turned := Image.Exif())[0x0112] = 6
     assert seen(Image.new("RGB", (4, 2)), exif=turned).size == (2, 4)

@@ -9,16 +9,19 @@ import pytest
 import torch
 import transformers
 
-from shoal.node.membership.plan_kind import BATCH, kind_settings
-from shoal.node.membership.task_recipe import task_recipe
-from shoal.node.models.open_model import open_kind
+from shoal.node.creation.machine import node_defaults
+from shoal.node.models.open_model import open_checkpoint
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.data.examples import Example
-from shoal.training.models.config import KIND
+from shoal.training.models.config import BUILTIN_TASK
+from shoal.training.settings import WorkloadSettings
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import ROW_NORM, initialise
+from shoal.training.tasks.plan import BATCH
+from shoal.training.tasks.recipe import task_recipe
 from shoal.training.tasks.shuffled_examples import shuffled_batches
+from shoal.training.workloads import workload_of
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, Member
 
@@ -32,7 +35,7 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     member.train(5)
     weight = member.model.module.classifier.weight
     torch.testing.assert_close(weight @ weight.T, ROW_NORM**2 * torch.eye(3), atol=1e-4, rtol=0)
-    member.says_like(open_kind(member.written(), tmp_path / "base")[1])
+    member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
     schema = member.genesis.schema
     assert not any("classifier" in each.name for each in schema.trainable.tensors)
     assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total
@@ -56,7 +59,7 @@ def test_a_pretrained_head_for_the_same_labels_is_kept_in_its_order(tmp_path, mo
         tiny.MODELS, "bert", lambda: transformers.BertForSequenceClassification(config)
     )
     member = Member(tmp_path, "bert", SORT)
-    assert member.model.task.kind.labels == [*tiny.COLOURS]
+    assert member.model.task.labels == [*tiny.COLOURS]
     member.says_like(transformers.BertForSequenceClassification.from_pretrained(tmp_path / "base"))
 
 
@@ -81,11 +84,11 @@ def test_a_mesh_of_format_6_keeps_every_tensor_in_its_deltas(tmp_path):
 def test_bfloat16_gives_the_same_gradient_from_the_first_step_on(tmp_path):
     member = Member(tmp_path, "bert", SORT)
     model = member.model
-    model.task.in_bfloat16 = True
+    model.in_bfloat16 = True
     model.loss(member.batch).backward()
     coarse = model.gradient.clone()
     model.gradient.zero_()
-    model.task.in_bfloat16 = False
+    model.in_bfloat16 = False
     model.loss(member.batch).backward()
     assert torch.cosine_similarity(coarse, model.gradient, dim=0) > 0.99
 
@@ -115,4 +118,5 @@ def test_the_batch_size_follows_the_amount_and_length_of_the_data(examples, char
 
 @pytest.mark.parametrize("claimed", [10**9, 0, "many", None])
 def test_a_batch_size_from_another_member_is_bounded(claimed):
-    assert kind_settings({KIND: SORT, BATCH: claimed}, {})["train.batch"] == TextClassifier.batch
+    workload = workload_of(WorkloadSettings(model={BUILTIN_TASK: SORT, BATCH: claimed}))
+    assert node_defaults(workload, [], 1, ends=True).settings["batch"] == TextClassifier.batch

@@ -1,10 +1,11 @@
 """The references of generated text, and the options of transcriptions."""
 
 import pytest
+import torch
 import transformers
 
 from shoal.training.data.examples import Example
-from shoal.training.tasks.model import KindTask
+from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.seq2seq import SpeechToText, TextToText
 from tests.training.tasks.tiny import pretrained, tone
 
@@ -15,11 +16,13 @@ CONTROL_TOKENS = ["<|en|>", "<|de|>", "<|transcribe|>", "<|startofprev|>"]
 @pytest.mark.parametrize(("target", "is_known"), [("red tent", True), ("red tent 帐篷", False)])
 def test_words_that_the_tokenizer_lacks_count_as_errors(tmp_path, target, is_known):
     module = transformers.AutoModelForSeq2SeqLM.from_pretrained(pretrained(tmp_path, "t5"))
-    module.requires_grad_(False)
-    task = KindTask(TextToText(module.config.to_dict(), tmp_path))
-    batch = task.collate([Example("a red tent", target, tmp_path / "rows.csv")])
-    module.generate = lambda **_: batch.tensors["labels"]
-    score = task.evaluate(module, [batch])
+    model = BuiltinModel(
+        TextToText(module.config.to_dict(), tmp_path), module, None, has_adapters=False
+    )
+    batch = [Example("a red tent", target, tmp_path / "rows.csv")]
+    module.generate = lambda **_: model.encode(batch)["labels"]
+    with torch.no_grad():
+        score = model.score([batch])
     assert (score["chrf"] > 99, score["bleu"] > 99) == (is_known, is_known)
 
 
@@ -27,8 +30,8 @@ def test_words_that_the_tokenizer_lacks_count_as_errors(tmp_path, target, is_kno
 def whisper(tmp_path):
     """A multilingual model, and a function that returns the decoder's first input for options."""
     module = transformers.AutoModelForSpeechSeq2Seq.from_pretrained(pretrained(tmp_path, "whisper"))
-    kind = SpeechToText(module.config.to_dict(), tmp_path)
-    tokenizer = kind.processor.tokenizer
+    task = SpeechToText(module.config.to_dict(), tmp_path)
+    tokenizer = task.processor.tokenizer
     tokenizer.add_tokens(CONTROL_TOKENS, special_tokens=True)
     module.resize_token_embeddings(len(tokenizer), mean_resizing=False)
     ids, settings = tokenizer.get_vocab(), module.generation_config
@@ -41,10 +44,10 @@ def whisper(tmp_path):
         calls = []
         embedding = module.get_decoder().embed_tokens
         with embedding.register_forward_pre_hook(lambda _, inputs: calls.append(inputs[0])):
-            kind.answer(module, AUDIO, **options)
+            task.predict(module, AUDIO, **options)
         return "".join(tokenizer.convert_ids_to_tokens(calls[0][0]))
 
-    return kind, module, decoder_input
+    return task, module, decoder_input
 
 
 def test_language_and_prompt_condition_the_decoder_for_one_request(whisper):
@@ -59,15 +62,15 @@ def test_language_and_prompt_condition_the_decoder_for_one_request(whisper):
 
 
 def test_a_temperature_makes_transcripts_random(whisper):
-    kind, module, _ = whisper
-    greedy = kind.answer(module, AUDIO)
-    assert kind.answer(module, AUDIO, temperature=1) != greedy
-    assert kind.answer(module, AUDIO, temperature=1e-40) == greedy
+    task, module, _ = whisper
+    greedy = task.predict(module, AUDIO)
+    assert task.predict(module, AUDIO, temperature=1) != greedy
+    assert task.predict(module, AUDIO, temperature=1e-40) == greedy
 
 
 def test_an_english_model_refuses_other_languages(tmp_path):
     module = transformers.AutoModelForSpeechSeq2Seq.from_pretrained(pretrained(tmp_path, "whisper"))
-    kind = SpeechToText(module.config.to_dict(), tmp_path)
-    assert kind.answer(module, AUDIO, language="en") == kind.answer(module, AUDIO)
+    task = SpeechToText(module.config.to_dict(), tmp_path)
+    assert task.predict(module, AUDIO, language="en") == task.predict(module, AUDIO)
     with pytest.raises(ValueError, match="language must be en"):
-        kind.answer(module, AUDIO, language="de")
+        task.predict(module, AUDIO, language="de")

@@ -10,11 +10,15 @@ import numpy as np
 import pytest
 import torch
 
+from shoal.training.device import to_device
 from shoal.training.errors import TrainingError
+from shoal.training.session import RoundOrder, TrainingSession, read_data
+from shoal.training.settings import SessionConfig, WorkloadSettings
+from shoal.training.task import Cursor
+from shoal.training.task_name import TaskName
 from shoal.training.user.installed_tasks import installed_task, task_config, version_of
-from shoal.training.user.task_name import TaskName
-from shoal.training.user.task_workload import TaskModel, moved
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession, read_material
+from shoal.training.user.task_workload import TaskModel
+from shoal.training.workloads import workload_of
 from tests.training.example_tasks import DIGITS, DIGITS_TASK, offer, write_line
 from tests.training.worker_process import WorkerProcess, tiny_settings
 
@@ -33,6 +37,10 @@ def settings(task: str, **changes: Any) -> dict[str, Any]:
     model = task_config(task, {})
     quick = {"data": "64", "batch": 16, "learning_rate": 0.1, "weight_decay": 0.0}
     return tiny_settings(**{"model": model, "task": task, **quick, **changes})
+
+
+def build(task: str, seed: int, **config: Any) -> TaskModel:
+    return workload_of(WorkloadSettings(model=task_config(task, config), task=task)).build(seed)
 
 
 # --- what a node runs -----------------------------------------------------------------------------
@@ -133,38 +141,39 @@ def test_a_strange_name_is_refused(content: object) -> None:
 def test_a_module_that_members_would_not_share_is_refused(
     place: Path, module: str, message: str
 ) -> None:
-    task = installed_task(task_config(write_line(place, module=module), {}), "line:Line")
+    task = write_line(place, module=module)
     with pytest.raises(TrainingError, match=message):
-        TaskModel(task, seed=0)
+        build(task, seed=0)
 
 
 def test_frozen_parameters_and_the_base_of_adapters_are_the_founders(place):
     base = "torch.nn.Sequential(torch.nn.Linear(4, 4))"
     adapters = "peft.LoraConfig(r=1, target_modules=['0'])"
     module = f"(peft := __import__('peft')).get_peft_model({base}, {adapters})"
-    task = installed_task(task_config(write_line(place, module=module), {}), "line:Line")
-    initial_member, member = (TaskModel(task, seed) for seed in (0, 1))
+    task = write_line(place, module=module)
+    initial_member, member = (build(task, seed) for seed in (0, 1))
     assert (len(member.gradient), member.size) == (8, 28)
     member.flat.copy_(initial_member.flat)
     assert torch.equal(member.module(torch.ones(4)), initial_member.module(torch.ones(4)))
 
 
 def test_the_seed_decides_the_weights_and_nobody_elses_chance(place: Path) -> None:
-    task = installed_task(task_config(write_line(place), {}), "line:Line")
+    task = write_line(place)
     torch.manual_seed(3)
     expected = torch.rand(1)
     torch.manual_seed(3)
-    one, same, other = (TaskModel(task, seed).flat for seed in (1, 1, 2))
+    one, same, other = (build(task, seed).flat for seed in (1, 1, 2))
     assert torch.equal(one, same) and not torch.equal(one, other)
     assert torch.equal(torch.rand(1), expected)
 
 
 def test_batches_follow_from_the_cursor_alone(place: Path) -> None:
-    config = SessionConfig.from_json(settings(write_line(place)))
-    source = read_material(config).source
+    config = SessionConfig.from_json(settings(write_line(place), batch=8))
+    workload, data = read_data(config)
+    sampler = workload.prepare(workload.build(0), data).sampler
 
     def at(seed: int, round: int, step: int) -> torch.Tensor:
-        batch = source.batch(seed=seed, round=round, step=step, batch=8, sequence=1)
+        batch = workload.task.collate(sampler.draw(Cursor(seed, round, step)))
         return torch.cat(batch, 1)
 
     first = at(1, 2, 3)
@@ -200,12 +209,12 @@ def test_data_that_the_task_cannot_read_is_one_line(place: Path) -> None:
     name = write_line(place)
     for data, message in (("many", '"Line": invalid literal for int'), ("0", "empty training set")):
         with pytest.raises(TrainingError, match=message):
-            read_material(SessionConfig.from_json(settings(name, data=data)))
+            read_data(SessionConfig.from_json(settings(name, data=data)))
 
 
 def test_a_batch_may_be_made_of_anything_with_tensors_in_it() -> None:
     one = torch.ones(1)
-    batch = moved({"a": [one, "name"], "b": (one, 3)}, torch.device("meta"))
+    batch = to_device({"a": [one, "name"], "b": (one, 3)}, torch.device("meta"))
     assert batch["a"][0].is_meta and batch["b"][0].is_meta
     assert batch["a"][1] == "name" and batch["b"][1] == 3 and isinstance(batch["b"], tuple)
 
@@ -219,7 +228,7 @@ def test_the_training_process_trains_the_example(monkeypatch: pytest.MonkeyPatch
     config = settings(
         DIGITS_TASK, data="builtin:0/1", batch=32, learning_rate=3e-3, eval_batches=12
     )
-    first = TaskModel(installed_task(config["model"], DIGITS_TASK), seed=0).flat.numpy()
+    first = build(DIGITS_TASK, seed=0).flat.numpy()
     worker = WorkerProcess(first.size)
     try:
         ready = worker.configure(config)
@@ -239,4 +248,4 @@ def test_the_examples_version_is_declared(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.syspath_prepend(DIGITS)
     assert version_of(type(installed_task(task_config(DIGITS_TASK, {}), DIGITS_TASK))) == "1"
     with pytest.raises(TrainingError, match="channels must be an integer from 1 to 1024"):
-        TaskModel(installed_task(task_config(DIGITS_TASK, {"channels": 0}), DIGITS_TASK), seed=0)
+        build(DIGITS_TASK, seed=0, channels=0)

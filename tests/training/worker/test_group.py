@@ -13,14 +13,16 @@ import torch
 
 from shoal.training.device import device_of_rank
 from shoal.training.errors import TrainingError
+from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
+from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
+from shoal.training.task import Cursor
 from shoal.training.user.installed_tasks import task_config
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession, read_material
 from testing.forks.python import PYTHON, pid_of
-from tests.training.base_models import adapters_of, write_base
+from tests.training.base_models import ADAPTERS, adapters_of, write_base
 from tests.training.example_tasks import write_line
 from tests.training.worker_process import (
     EVALUATE_IN,
@@ -122,11 +124,11 @@ def test_processes_that_hold_a_part_of_the_base_each_do_what_one_does(tmp_path) 
 def test_a_part_of_a_base_is_all_that_a_process_keeps(tmp_path) -> None:
     program = """
 import sys, torch
-from shoal.training.worker.group import connect
-from shoal.training.models.build import build_model
+from shoal.training.optim.group import connect
+from shoal.training.lm.build import build_model
 from shoal.training.models.sharded_base import shard_base
 from tests.training.worker_process import TINY_MODEL
-connect("cpu", rank=int(sys.argv[1]), processes=2, meeting=sys.argv[2])
+connect("cpu", rank=int(sys.argv[1]), processes=2, rendezvous=sys.argv[2])
 module = build_model(TINY_MODEL, 0).requires_grad_(False)
 whole = sum(each.numel() for each in module.parameters())
 shard_base(module, torch.device("cpu"))
@@ -142,7 +144,13 @@ print(whole, sum(each.to_local().numel() for each in module.parameters()))
         assert here == whole / 2
 
 
-@pytest.mark.parametrize("changes", [{}, {"processes": 2}, {"lora": {}, "base_bits": 8}])
+LORA = {**ADAPTERS, "base": "tiny", "base_files": {"model.safetensors": "0" * 64}}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{}, {"processes": 2}, {"lora": LORA}, {"lora": LORA, "processes": 2, "base_bits": 8}],
+)
 def test_only_a_base_that_several_processes_hold_is_shared_among_them(changes) -> None:
     with pytest.raises(TrainingError, match="shard_base requires a mesh that trains LoRA"):
         SessionConfig.from_json(tiny_settings(**changes, shard_base=True))
@@ -165,30 +173,31 @@ def test_no_process_outlives_the_one_that_started_it(settings: dict[str, Any]) -
     "config", [TINY_MODEL, {**TINY_BERT, "hidden_dropout_prob": 0.0}], ids=["causal", "masked"]
 )
 def test_the_mean_of_the_shares_is_the_loss(config: dict[str, Any]) -> None:
-    model = FlatModel(build_model(config, seed=0))
+    model = LanguageModel(build_model(config, seed=0))
     model.module.eval()
     text = load("builtin:0/64", ByteTokenizer())
-    windows = text.batch(seed=1, round=1, step=1, batch=6, sequence=32)
+    windows = text.batch(Cursor(1, 1, 1), batch=6, sequence=32)
 
     def masks() -> np.random.Generator:
         return np.random.default_rng(5)
 
     with torch.no_grad():
         whole = float(model.loss(windows, masks()))
-        shares = [float(model.share_of_loss(windows, masks(), rank, 3)) for rank in range(3)]
+        shares = [float(model.loss(windows, masks(), rank, 3)) for rank in range(3)]
     assert sum(shares) / 3 == pytest.approx(whole, rel=1e-5)
     assert len(set(shares)) == 3
 
 
 def test_the_parts_of_a_batch_of_examples_are_the_batch(settings: dict[str, Any]) -> None:
-    source: Any = read_material(SessionConfig.from_json(settings)).source
-    parts = [
-        TrainingSession(SessionConfig.from_json({**settings, "processes": 3}), rank=rank)
-        for rank in range(3)
-    ]
-    where = {"seed": 1, "round": 2, "step": 3, "batch": 6, "sequence": 1}
-    whole = source.batch(**where)[0].flatten().tolist()
-    found = [part._source.batch(**where)[0].flatten().tolist() for part in parts]
+    def inputs(rank: int, processes: int) -> list[float]:
+        config = SessionConfig.from_json({**settings, "processes": processes})
+        session, seen = TrainingSession(config, rank=rank), []
+        session.model.module.register_forward_pre_hook(lambda _, given: seen.append(given[0]))
+        session.model.loss(session.trainer.sampler.draw(Cursor(1, 2, 3)), None, rank, processes)
+        return torch.cat(seen).flatten().tolist()
+
+    whole, found = inputs(0, 1), [inputs(rank, 3) for rank in range(3)]
+    assert [*map(len, found)] == [2, 2, 2]
     assert [found[number % 3][number // 3] for number in range(6)] == whole
 
 

@@ -12,8 +12,8 @@ from shoal.compression.residual import Residual
 from shoal.compression.select import select
 from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales
 from shoal.training.device import keeps_residual
-from shoal.training.models.build import build_model
-from shoal.training.models.flat_model import FlatModel
+from shoal.training.lm.build import build_model
+from shoal.training.lm.model import LanguageModel
 from shoal.training.worker.shared_vectors import SharedVectors
 from tests.training.worker_process import (
     TINY_MODEL,
@@ -26,7 +26,8 @@ from tests.training.worker_process import (
 BETA, START_SHARE, KEPT = 0.9, 0.3, 64
 LAYOUT = Layout(
     tuple(
-        int(np.prod(shape)) for _, shape in FlatModel(build_model(TINY_MODEL, 0)).names_and_shapes()
+        int(np.prod(shape))
+        for _, shape in LanguageModel(build_model(TINY_MODEL, 0)).names_and_shapes()
     )
 )
 # Some tensors are clipped, and others are not.
@@ -34,11 +35,11 @@ CLIP = tuple(np.geomspace(1e-6, 10.0, len(LAYOUT.sizes)))
 TERMS = DeltaTerms(0, 1.0, ((bytes(32), 1.0),), CLIP, KEPT, tokens=0, trust=(1000,))
 
 
-def say(worker: WorkerProcess, number: int, terms: DeltaTerms | None = TERMS) -> float | None:
+def sparsify(worker: WorkerProcess, number: int, terms: DeltaTerms | None = TERMS) -> float | None:
     """The norm of what is left; None if it is not finite."""
     given = terms and terms.to_bytes().hex()
     worker.send(
-        "say", tag="a", round=number, steps=3, beta=BETA, start_share=START_SHARE, terms=given
+        "sparsify", tag="a", round=number, steps=3, beta=BETA, start_share=START_SHARE, terms=given
     )
     return worker.event()["norm"]
 
@@ -60,7 +61,7 @@ def test_it_says_and_learns_the_same_bit_for_bit() -> None:
 
             residual.absorb(torch.from_numpy(plain.delta(number)))
             expected = select(residual.error, LAYOUT, KEPT)
-            norm = say(worker, number)
+            norm = sparsify(worker, number)
             assert encode(vectors.read_delta(LAYOUT, KEPT)) == encode(expected)
             residual.subtract(expected, clip_scales(TERMS, expected, 3))
             assert norm == float(residual.error.norm())
@@ -78,17 +79,17 @@ def test_what_expired_is_said_again_and_a_broken_residual_is_reported_and_cleare
         worker.slots[WEIGHTS_IN] = expired
         worker.send("put-back")
         assert worker.event() == {"event": "rebased"}
-        say(worker, 1)
+        sparsify(worker, 1)
         said = vectors.read_delta(LAYOUT, KEPT)
         assert 7 in said.indices and said.values().max() > 0
-        assert say(worker, 1, None) is not None, "it is kept, and nothing is said"
+        assert sparsify(worker, 1, None) is not None, "it is kept, and nothing is said"
 
         worker.slots[WEIGHTS_IN] = np.nan
         worker.send("put-back")
         assert worker.event() == {"event": "rebased"}
-        assert say(worker, 1) is None
+        assert sparsify(worker, 1) is None
         worker.send("clear")
-        assert say(worker, 1) is not None
+        assert sparsify(worker, 1) is not None
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
@@ -101,7 +102,7 @@ def test_a_gpu_keeps_it_while_it_trains() -> None:
             worker.rebase(weights.numpy(), round=number - 1)
             worker.order(number, steps=10)
             losses.append(worker.event()["loss"])
-            assert say(worker, number) is not None
+            assert sparsify(worker, number) is not None
             said = vectors.read_delta(LAYOUT, KEPT)
             said.add_to(weights, -said.scaled(clip_scales(TERMS, said, 3)))
     assert losses[-1] < losses[0] - 0.1

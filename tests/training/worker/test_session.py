@@ -9,7 +9,8 @@ import torch
 
 from shoal.training.errors import TrainingError
 from shoal.training.optim.local_steps import Schedule
-from shoal.training.worker.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.settings import SessionConfig
 from tests.training.worker_process import tiny_settings, tiny_weights
 
 
@@ -144,13 +145,13 @@ def test_evaluation_leaves_training_as_it_was() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"learing_rate": 1}, "unknown training setting learing_rate"),
-        ({"batch": 0}, "batch must be from 1 to 65536, not 0"),
+        ({"learing_rate": 1}, "learing_rate is not a known setting"),
+        ({"batch": 0}, "batch = 0: .* greater than or equal to 1"),
         ({"batch": True}, "batch must be a number, not True"),
-        ({"learning_rate": "fast"}, "learning_rate must be a number, not 'fast'"),
-        ({"learning_rate": float("nan")}, "learning_rate must be from 0.0 to 10.0, not nan"),
-        ({"data": None}, "data must be a string, not None"),
-        ({"model": "llama"}, "`model` must be a model configuration"),
+        ({"learning_rate": "fast"}, "learning_rate = 'fast': .* valid number"),
+        ({"learning_rate": float("nan")}, "learning_rate = nan: .* less than or equal to 10"),
+        ({"data": None}, "data = None: .* valid string"),
+        ({"model": "llama"}, "model = 'llama': .* valid dictionary"),
     ],
 )
 def test_a_wrong_setting_is_named(changes: dict[str, Any], message: str) -> None:

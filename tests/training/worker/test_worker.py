@@ -48,7 +48,7 @@ sys.stdin.read()
 OPENS_A_TEMPLATE = """
 import sys, threading, time
 from pathlib import Path
-import shoal.training.worker.session
+import shoal.training.session
 from shoal.training.lm.chat_template import open_template
 from shoal.training.worker.__main__ import _load
 threading.Thread(target=_load, daemon=True).start()

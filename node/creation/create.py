@@ -1,0 +1,77 @@
+"""Create a mesh: measure, plan, and write a directory for each initial member."""
+
+from typing import NamedTuple
+
+from shoal.gossip.anchor import Anchor
+from shoal.node.common.errors import PeerError, UserError
+from shoal.node.creation.measure import measure
+from shoal.node.creation.plan import MeshPlan, plan_mesh
+from shoal.node.creation.request import MeshRequest
+from shoal.node.identity.identity import Identity
+from shoal.node.settings.node_settings import CONFIG_NAME, document_settings
+from shoal.node.storage.genesis import (
+    Genesis,
+    InitialMember,
+    make_document,
+    parse_document,
+    write_genesis,
+)
+from shoal.training.errors import TrainingError
+
+
+class CreatedMesh(NamedTuple):
+    """A plan, and the genesis that was written for it; None after a dry run."""
+
+    plan: MeshPlan
+    genesis: Genesis | None
+
+
+def create_mesh(request: MeshRequest, *, dry_run: bool = False) -> CreatedMesh:
+    """Raises UserError for an invalid request, model or data, before anything is written."""
+    require_new(request)
+    try:
+        measured, anchor = measure(request)
+        plan = plan_mesh(request, measured)
+    except TrainingError as error:
+        raise UserError(str(error)) from None
+    return CreatedMesh(plan, None if dry_run else write_mesh(plan, anchor))
+
+
+def require_new(request: MeshRequest) -> None:
+    """Raise UserError if a node directory is in use. Empty ones may be mount points."""
+    if any(node.exists() and any(node.iterdir()) for node in request.directories):
+        raise UserError(
+            f"{request.directory} already contains a mesh, and overwriting it would destroy its "
+            "keys; use a new directory"
+        )
+
+
+def write_mesh(plan: MeshPlan, anchor: Anchor) -> Genesis:
+    """Write each node's key, genesis and node.toml; raises UserError if the genesis is invalid."""
+    measured, identities = plan.measured, [Identity.generate() for _ in plan.nodes]
+    is_builtin = all(source.startswith("builtin") for source in measured.sources)
+    document = make_document(
+        name=plan.directory.name,
+        schema=anchor.schema,
+        model_config=measured.config,
+        parameters=plan.parameters,
+        initial_members=tuple(
+            InitialMember(identity.node_id, node.address, node.size, 1000)
+            for identity, node in zip(identities, plan.nodes, strict=True)
+        ),
+        anchor_root=anchor.root(),
+        tokenizer_files=measured.files,
+        lora=measured.lora,
+        privacy=plan.privacy,
+        builtin_text=is_builtin if measured.sources else None,
+    )
+    try:
+        genesis = parse_document(document)
+    except PeerError as error:
+        raise UserError(f"this model cannot be stored in the genesis: {error}") from None
+    for identity, (directory, _, _, settings) in zip(identities, plan.nodes, strict=True):
+        directory.mkdir(parents=True, exist_ok=True)
+        identity.write(directory / "identity.key")
+        write_genesis(directory / "genesis", genesis, anchor, measured.files)
+        (directory / CONFIG_NAME).write_text(document_settings(settings), encoding="utf-8")
+    return genesis

@@ -1,0 +1,70 @@
+"""A node's default settings on this machine, for `shoal init` and `shoal join`."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from shoal.node.common.memory import PROCESSES_BYTES, memory_facts
+from shoal.node.common.progress import report_progress
+from shoal.node.settings.data_sources import token_cache
+from shoal.node.settings.hub import local_data
+from shoal.node.settings.node_settings import TrainSettings
+from shoal.node.storage.genesis import Genesis
+from shoal.training.workload import Data, Defaults, Machine, Workload
+from shoal.training.workloads import describe
+
+# "QUOTA PERIOD" of a container, in microseconds; the quota is "max" without a limit.
+_QUOTA = Path("/sys/fs/cgroup/cpu.max")
+
+
+def workload_values(genesis: Genesis, train: TrainSettings, directory: Path) -> dict[str, Any]:
+    """Return the fields of WorkloadSettings that come from a node's mesh and its directory."""
+    return {
+        "model": genesis.model_config,
+        "lora": genesis.lora and genesis.lora.to_json(),
+        "privacy": genesis.budget and genesis.budget.to_json(),
+        "tokenizer": str(directory / "genesis" / "tokenizer"),
+        "token_cache": str(token_cache(train, directory)),
+    }
+
+
+def read_source(workload: Workload, source: str) -> Data:
+    """Download and read a member's data; raises UserError or TrainingError."""
+
+    def on_progress(done: int, of: int) -> None:
+        report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
+
+    is_ours = describe(workload.settings.model).reads_data
+    return workload.read(local_data(source) if is_ours else source, on_progress)
+
+
+def node_defaults(workload: Workload, data: Sequence[Data], nodes: int, *, ends: bool) -> Defaults:
+    """Return the [train] values that the operator has not set and that differ from the general
+    defaults. `nodes` nodes share this machine. Raises TrainingError."""
+    report_progress("estimating the memory of a training step")
+    machine = Machine(memory_facts().usable - PROCESSES_BYTES, usable_cores(), nodes)
+    defaults, settings = workload.defaults(data, machine, ends=ends), workload.settings
+    values = {
+        name: value
+        for name, value in defaults.settings.items()
+        if name not in settings.model_fields_set and value != getattr(settings, name, None)
+    }
+    # These are not in the genesis, because each member has its own.
+    own = {name: value for name in ("base", "task") if (value := getattr(settings, name))}
+    return defaults._replace(settings=values | own)
+
+
+def usable_cores(quota: Path = _QUOTA) -> int:
+    """Return the number of cores that this process may use, at least 1."""
+    import psutil
+
+    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    # Two threads of one core compute no faster than one.
+    cores = min(allowed or 1, psutil.cpu_count(logical=False) or 1)
+    try:
+        limit, period = quota.read_text(encoding="ascii").split()
+        cores = min(cores, int(limit) // int(period))
+    except (OSError, ValueError):
+        pass
+    return max(1, cores)

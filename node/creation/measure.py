@@ -1,0 +1,143 @@
+"""Build a new mesh's model, read its data and time its steps. Nothing is written or decided."""
+
+import math
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from shoal.gossip.anchor import Anchor
+from shoal.gossip.schema import ModelSchema, TensorSchema, choose_fraction_bits
+from shoal.node.common.memory import require_memory
+from shoal.node.common.own_address import own_address
+from shoal.node.common.progress import report_progress
+from shoal.node.creation.link_budget import link_speed
+from shoal.node.creation.machine import node_defaults, read_source
+from shoal.node.creation.model_source import model_request
+from shoal.node.creation.plan import Measurements, mesh_parameters
+from shoal.node.creation.request import MeshRequest
+from shoal.serving.generation_settings import read_generation_settings
+from shoal.training.errors import TrainingError
+from shoal.training.lm.shared_corpus import PRIVATE
+from shoal.training.models.config import PARAMETERS_MAX
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.task import Cursor
+from shoal.training.workload import Data, Workload
+from shoal.training.workloads import describe, for_new_mesh
+
+WARM_STEPS, TIMED_STEPS, TIMED_RECORDS = 2, 5, 4
+
+
+def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
+    """Return the measurements and the initial weights; raises UserError or TrainingError."""
+    report_progress("reading the model and the data")
+    workload_class, chosen = for_new_mesh(model_request(request))
+    workload, files, mesh, size, layers = workload_class.plan(chosen)
+    config, is_pretrained = workload.settings.model, chosen.base is not None
+    parameters = mesh_parameters(request, config, mesh, is_pretrained)
+    require_memory(size)
+    by_source = {source: read_source(workload, source) for source in dict.fromkeys(chosen.sources)}
+    data = [by_source[source] for source in chosen.sources]
+    if request.privacy is not None and any(each.is_shared for each in data):
+        raise TrainingError(PRIVATE)
+    report_progress("creating the initial weights")
+    model: Any = workload.build(request.seed)
+    require_memory(model.size)
+    anchor = first_anchor(model)
+    if request.dp is None:
+        model.use_bfloat16_if_faster()
+    workload.check(model, data)
+    if chosen.base is not None and describe(config).generates_text:
+        # A checkpoint with invalid generation settings could not be served.
+        try:
+            read_generation_settings(chosen.base, config, vocabulary_size=model.vocabulary_size)
+        except ValueError as error:
+            raise TrainingError(str(error)) from None
+    train = node_defaults(workload, [*by_source.values()], request.nodes, ends=parameters.ends)
+    workload.settings = workload.settings.model_copy(update=train.settings)
+    measured = Measurements(
+        config=config,
+        schema=anchor.schema,
+        files=files,
+        lora=workload.settings.lora,
+        mesh=mesh,
+        train=train,
+        is_pretrained=is_pretrained,
+        sources=chosen.sources,
+        sizes=[
+            len(it.train) // (sum(it is other for other in data) if it.is_shared else 1)
+            for it in data
+        ],
+        data=workload.describe([*by_source.values()]),
+        layers=layers,
+        own_address=own_address(),
+    )
+    if request.dp is not None:
+        measured = _with_records(measured, workload, model, data)
+    if link_speed(request.budget):
+        # Unless the user chose the optimiser, AdamW alone is timed too.
+        scales = {parameters.muon_scale, request.mesh.get("muon_scale", 0.0)}
+        measured = replace(measured, step_seconds=step_seconds(workload, model, data[0], scales))
+    return measured, anchor
+
+
+def _with_records(
+    measured: Measurements, workload: Workload, model: FlatModel, data: Sequence[Data]
+) -> Measurements:
+    report_progress("timing per-record gradients")
+    records = [workload.record_gradients(model, each, 1.0).count for each in data]
+    synthetic = workload.prepare(model, workload.synthetic(data[0], TIMED_RECORDS)).data
+    seconds = workload.record_gradients(model, synthetic, 1.0).seconds_per_record()
+    return replace(measured, records=records, record_seconds=seconds, trained=len(model.gradient))
+
+
+def step_seconds(
+    workload: Workload, model: FlatModel, data: Data, muon_scales: set[float]
+) -> dict[float, float]:
+    """Time a step with each optimiser, with the settings of a node. This changes the weights."""
+    report_progress("timing training steps for the budget")
+    sampler, seconds, threads = workload.prepare(model, data).sampler, {}, torch.get_num_threads()
+    # Repeat the same batch, because real training mostly hits the activation cache too.
+    batch = sampler.draw(Cursor(0, 0, 0))
+    sampler = sampler._replace(draw=lambda _: batch)
+    schedule = Schedule(learning_rate=1e-4, warmup_tokens=1, schedule_tokens=2)
+    torch.set_num_threads(workload.settings.threads)
+    try:
+        for scale in muon_scales:
+            trainer = LocalTrainer(model, sampler, schedule, weight_decay=0.0, muon_scale=scale)
+            ends = []
+            for _ in range(WARM_STEPS + TIMED_STEPS):
+                trainer.step(round=0, step=0, tokens=0)
+                ends.append(time.perf_counter())
+            seconds[scale] = (ends[-1] - ends[WARM_STEPS - 1]) / TIMED_STEPS
+    finally:
+        torch.set_num_threads(threads)
+    return seconds
+
+
+def first_anchor(model: FlatModel) -> Anchor:
+    """Convert a model's weights to an anchor. Raises TrainingError if they are out of range."""
+    return anchor_of(model.names_and_shapes(), model.flat.detach(), model.frozen_tensors)
+
+
+def anchor_of(
+    named: Sequence[tuple[str, tuple[int, ...]]], flat: torch.Tensor, frozen: int = 0
+) -> Anchor:
+    """Like `first_anchor`, for a flat vector of these tensors. `frozen` is as in ModelSchema."""
+    if len(flat) > PARAMETERS_MAX:
+        raise TrainingError(
+            f"the model has {len(flat):,} trainable parameters, but a mesh supports at most "
+            f"{PARAMETERS_MAX:,}; use --lora or a smaller model"
+        )
+    pieces = torch.split(flat, [math.prod(shape) for _, shape in named])
+    tensors = []
+    for (name, shape), piece in zip(named, pieces, strict=True):
+        try:
+            bits = choose_fraction_bits(float(piece.abs().max()))
+        except ValueError as error:
+            raise TrainingError(f"tensor {name}: {error}") from None
+        tensors.append(TensorSchema(name, tuple(shape), bits))
+    return Anchor.from_weights(ModelSchema(tuple(tensors), frozen), flat)

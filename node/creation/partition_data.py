@@ -1,0 +1,199 @@
+"""`shoal init --partition`: split one dataset into a data folder for each new node.
+
+Tables become JSON Lines files with the same columns. Images and audio files are linked, not copied.
+"""
+
+import json
+import shutil
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from shoal.node.common.errors import UserError
+from shoal.node.common.terminal import printable
+from shoal.node.settings.hub import local_data
+from shoal.training.data.chats import export_messages
+from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT
+from shoal.training.data.columns import cell, pick_column
+from shoal.training.data.conversations import as_seen
+from shoal.training.data.examples import Columns, ExampleReader
+from shoal.training.data.media import AUDIO_SUFFIXES, IMAGE_SUFFIXES
+from shoal.training.data.partition import COLUMN, IID, Scheme, group_indices, partition
+from shoal.training.data.report import NoColumns, Unreadable
+from shoal.training.data.rows import FORMATS, HEAD_ROWS, Row
+from shoal.training.data.source import ENCODING, FILES, RECORD, SPLIT, DataSource, options_of
+from shoal.training.tasks.token_classification import OUTSIDE, spans_of
+
+FOLDER = "data"
+MEDIA = (*IMAGE_SUFFIXES, *AUDIO_SUFFIXES)
+LABEL_NAMES = (*NAMES[LABEL], "ner tag", "tag")
+# The names by which the header of a table is recognised.
+COLUMNS = Columns((*NAMES[TEXT], *NAMES[PROMPT]), (*LABEL_NAMES, *NAMES[COMPLETION]), MEDIA)
+LABELS_SHOWN = 3
+
+
+class Item(NamedTuple):
+    """A row of the table `file`, or an image or audio file if `row` is None."""
+
+    file: Path
+    row: Row | None
+
+
+class Share(NamedTuple):
+    """What one member received. `labels` counts the rows by the value that was split on."""
+
+    directory: Path
+    rows: int
+    labels: Counter[str]
+
+    def line(self) -> str:
+        """Describe it in one line."""
+        common = self.labels.most_common(LABELS_SHOWN)
+        counts = ", ".join(f"{label:.40} {count:,}" for label, count in common)
+        more = ", ..." if len(self.labels) > LABELS_SHOWN else ""
+        values = f"{len(self.labels):,} label{'s' * (len(self.labels) > 1)}"
+        labels = f" with {values} ({counts}{more})" if common else ""
+        return printable(f"{self.directory} has {self.rows:,} examples{labels}")
+
+    def as_plain(self) -> dict[str, object]:
+        """Return it as JSON."""
+        return {"directory": str(self.directory), "examples": self.rows, "labels": self.labels}
+
+
+@contextmanager
+def partitioned(
+    data: str, directory: Path, *, nodes: int, scheme: str, seed: int, keep: bool = True
+) -> Iterator[tuple[str, list[Share]]]:
+    """Write `directory`/data/node0 and so on, and yield the data source for the mesh.
+
+    The files are removed again if the block raises or `keep` is not set. Raises UserError or
+    TrainingError.
+    """
+    parsed, folder = Scheme.parse(scheme), directory / FOLDER
+    if data.startswith("builtin") or "{index}" in data or SPLIT in options_of(data):
+        raise UserError(f"--partition splits one dataset; pass a file or folder, not --data {data}")
+    if folder.exists():
+        raise UserError(f"--partition would write to {folder}, which exists; use a new directory")
+    source = local_data(data)
+    items, options = _read(source), options_of(source)
+    labels = _labels(items, parsed, options, source)
+    # Differential privacy requires all rows of a record to be at one member.
+    record = options.get(RECORD)
+    records = group_indices(_column(items, record, source) if record else range(len(items)))
+    parts = partition([labels[rows[0]] if labels else "" for rows in records], nodes, scheme, seed)
+    # The new files are UTF-8, and have other names.
+    kept = "&".join(f"{key}={options[key]}" for key in options if key not in (FILES, ENCODING))
+    try:
+        shares = []
+        for number, part in enumerate(parts):
+            rows, target = sorted(row for each in part for row in records[each]), f"node{number}"
+            _write([items[row] for row in rows], DataSource.parse(source).path, folder / target)
+            counts = Counter(labels[row] for row in rows if labels)
+            shares.append(Share(folder / target, len(rows), counts))
+        yield f"{folder}/node{{index}}{'?' * bool(kept)}{kept}", shares
+    except BaseException:
+        keep = False
+        raise
+    finally:
+        if not keep:
+            shutil.rmtree(folder, ignore_errors=True)
+            with suppress(OSError):
+                directory.rmdir()
+
+
+def _read(source: str) -> list[Item]:
+    tables, media = ExampleReader(source, COLUMNS).files()
+    tables = [each for each in tables if each.path.is_dir() or each.suffix in FORMATS]
+    if not tables and not media:
+        raise UserError(
+            f"--partition needs a table, a CoNLL file or a folder of images or audio, but {source} "
+            "has none. To divide plain text among the members, append ?split=members to --data"
+        )
+    items = []
+    for table in tables:
+        try:
+            rows = [row for _, sheet in table.tables() for _, row in sheet]
+        except Unreadable as error:
+            raise UserError(f"{table.path}: {error}") from None
+        if rows and export_messages(rows[:HEAD_ROWS], (), table.path) is not None:
+            raise UserError(
+                f"--partition cannot split the chat export {table.path}, because its rows are "
+                "single messages. To divide it among the members, append ?split=members to --data"
+            )
+        items += [Item(table.path, row) for row in rows]
+    return items or [Item(file, None) for file in media]
+
+
+def _labels(
+    items: Sequence[Item], scheme: Scheme, options: Mapping[str, str], source: str
+) -> list[str]:
+    """Return the value of each item to split on. An IID split of unlabelled data returns []."""
+    if scheme.name == COLUMN:
+        return _column(items, scheme.column, source)
+    if items and items[0].row is None:
+        return [item.file.parent.name for item in items]
+    try:
+        return _column(items, options.get(LABEL) or options.get(COMPLETION), source)
+    except UserError as error:
+        if scheme.name == IID:
+            return []
+        raise UserError(
+            f"--partition {scheme.name} needs a label for each row: {error}. Append ?label=NAME to "
+            "--data, or use --partition iid or column:NAME"
+        ) from None
+
+
+def _column(items: Sequence[Item], name: str | None, source: str) -> list[str]:
+    """Return the values of a column, by default the label column; raises UserError."""
+    names = tuple(dict.fromkeys(name for item in items for name in item.row or ()))
+    with suppress(NoColumns):
+        if column := pick_column(name, LABEL_NAMES, names):
+            return [_label(cell(item.row or {}, column), column) for item in items]
+    columns = ", ".join(f'"{each:.40}"' for each in names[:8]) or "none"
+    raise UserError(f'{source} has no column "{name or LABEL}" (its columns: {columns})')
+
+
+def _label(value: Any, column: str) -> str:
+    """Return a cell as a label. A tagged sentence counts as the type of its first entity."""
+    if isinstance(value, list) and all(isinstance(tag, str) for tag in value):
+        return next((label for label, _, _ in spans_of(value)), OUTSIDE)
+    if isinstance(value, list | dict):
+        raise UserError(f'the column "{column}" has several values in one row')
+    return "" if value is None else as_seen(value).strip()
+
+
+def _write(items: Sequence[Item], root: Path, target: Path) -> None:
+    target.mkdir(parents=True)
+    tables: dict[Path, list[str]] = {}
+    for number, (file, row) in enumerate(items):
+        if row is not None:
+            cells = {
+                name: _portable(value, file, target / f"{number}-{column}.bin")
+                for column, (name, value) in enumerate(row.items())
+            }
+            tables.setdefault(file, []).append(json.dumps(cells, default=as_seen) + "\n")
+            continue
+        # A transcript belongs to the audio file beside it.
+        for each in filter(Path.is_file, (file, file.with_suffix(".txt"))):
+            link = target / each.relative_to(root)
+            link.parent.mkdir(parents=True, exist_ok=True)
+            if not link.is_symlink():
+                link.symlink_to(each.resolve())
+    # One file for each table, because tables may have different columns.
+    for number, (file, lines) in enumerate(tables.items()):
+        (target / f"{number}-{file.stem}.jsonl").write_text("".join(lines))
+
+
+def _portable(value: Any, table: Path, media_file: Path) -> Any:
+    """Return a cell that is valid in another folder. Embedded media are written to `media_file`."""
+    if isinstance(value, dict) and value.keys() <= {"bytes", "path"}:
+        value = value.get("bytes") or value.get("path")
+    if isinstance(value, bytes):
+        media_file.write_bytes(value)
+        return media_file.name
+    if isinstance(value, str) and value.strip().lower().endswith(MEDIA):
+        with suppress(OSError, ValueError):
+            return str((table.parent / value.strip().replace("\\", "/")).resolve(strict=True))
+    return value

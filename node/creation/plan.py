@@ -1,0 +1,190 @@
+"""Plan a mesh: a pure function from a request and measurements. Functions raise UserError."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.gossip.schema import ModelSchema
+from shoal.node.common.addresses import bracketed, everywhere
+from shoal.node.common.errors import UserError
+from shoal.node.creation.link_budget import with_budget
+from shoal.node.creation.request import MeshRequest
+from shoal.node.settings.presets import check_names, with_preset
+from shoal.training.lora import Lora
+from shoal.training.models.config import is_by_epochs
+from shoal.training.privacy.plan import plan_spending
+from shoal.training.privacy.settings import SHARD_TOKENS, Privacy
+from shoal.training.workload import Defaults
+
+# With secure aggregation, each checkpoint reveals one sum, and the features that inspect individual
+# deltas are off. Rounds are longer because each one needs consensus.
+SECURE_PARAMETERS = {"trust": False, "normalise_steps": False}
+SECURE_STEPS, SECURE_STALENESS = 10, 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class Measurements:
+    """The facts about the model, the data and this machine on which a plan depends."""
+
+    # The model's configuration, tensors, tokenizer files and adapters.
+    config: Mapping[str, Any]
+    schema: ModelSchema
+    files: Mapping[str, bytes]
+    lora: Lora | None
+    # The workload's default mesh parameters and [train] settings, and whether it fine-tunes.
+    mesh: Mapping[str, Any]
+    train: Defaults
+    is_pretrained: bool = False
+    # Each member's data source and its size; empty if programs have the data.
+    sources: Sequence[str] = ()
+    sizes: Sequence[int] = ()
+    # Sentences on the data and on the trained layers.
+    data: tuple[str, ...] = ()
+    layers: str = ""
+    # For a link speed: the duration of a step, by `muon_scale`.
+    step_seconds: Mapping[float, float] = field(default_factory=dict)
+    # For DP-SGD: each member's records, the time of one gradient, and the trained parameters.
+    records: Sequence[int] = ()
+    record_seconds: float = 0.0
+    trained: int = 0
+    # The address at which others can reach this machine, if it is known.
+    own_address: str = ""
+
+
+class NodePlan(NamedTuple):
+    """An initial member: the data size that it announces, and its node.toml by dotted name."""
+
+    directory: Path
+    address: str
+    size: int
+    settings: Mapping[str, Any]
+
+
+class MeshPlan(NamedTuple):
+    """Everything that defines a new mesh except its keys and its weights."""
+
+    directory: Path
+    nodes: list[NodePlan]
+    parameters: MeshParameters
+    privacy: Privacy | None
+    measured: Measurements
+    # How the privacy budget is spent, and the expected benefit; () without a budget.
+    spending: tuple[str, ...]
+
+
+def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
+    """Decide the mesh parameters and each node's settings. May also raise TrainingError."""
+    parameters = mesh_parameters(request, measured.config, measured.mesh, measured.is_pretrained)
+    if request.budget is not None:
+        values = measured.schema.trainable.layout.total
+        parameters = with_budget(
+            parameters, request.budget, request.nodes, values, measured.step_seconds
+        )
+    privacy, spending = request.privacy, tuple[str, ...]()
+    if request.dp is not None:
+        privacy, parameters, spending = _with_dp(request, request.dp, parameters, measured)
+    sizes = measured.sizes or [SHARD_TOKENS] * request.nodes
+    if privacy is not None:
+        # A finite run needs the mean size. Two significant digits do not reveal exact counts.
+        mean = max(1, round(float(f"{sum(sizes) / len(sizes):.2g}")))
+        sizes = [mean if parameters.ends else SHARD_TOKENS] * request.nodes
+    nodes = [_plan_node(request, measured, index, size) for index, size in enumerate(sizes)]
+    return MeshPlan(request.directory, nodes, parameters, privacy, measured, spending)
+
+
+def mesh_parameters(
+    request: MeshRequest,
+    config: Mapping[str, Any],
+    defaults: Mapping[str, Any],
+    is_pretrained: bool,
+) -> MeshParameters:
+    """Return the user's parameters on top of the workload's defaults."""
+    values, privacy = {**defaults, **request.mesh}, request.privacy
+    check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
+    # Fine-tuning ends unless the user set a round limit or a schedule. Among private meshes, only
+    # those that train in shuffled epochs can end.
+    is_open_ended = "schedule_tokens" in values or request.train.max_rounds
+    ends = bool(values.get("epochs") or (is_pretrained and not is_open_ended))
+    values.setdefault("ends", ends and (privacy is None or is_by_epochs(config)))
+    if privacy is not None and privacy.masked_sums:
+        values = _with_secure_aggregation(values, request.mesh, request.origin)
+    parameters = MeshParameters(**values)
+    if problems := parameters.problems():
+        raise UserError(f"{request.origin}: [mesh] {problems[0]}")
+    return parameters
+
+
+def _with_secure_aggregation(
+    values: Mapping[str, Any], explicit: Mapping[str, Any], origin: str
+) -> dict[str, Any]:
+    for name, value in SECURE_PARAMETERS.items():
+        if explicit.get(name, value) != value:
+            raise UserError(
+                f"{origin}: [mesh] {name} must be {json.dumps(value)} with secure aggregation, "
+                "which hides individual deltas"
+            )
+    if values.get("staleness", SECURE_STALENESS) < SECURE_STALENESS:
+        raise UserError(
+            f"{origin}: [mesh] staleness must be {SECURE_STALENESS} or more with secure "
+            "aggregation, so that updates do not expire before their sum is revealed"
+        )
+    # A finite run waits for each sum, so longer rounds would only cost accuracy.
+    steps = USUAL_STEPS if values["ends"] else SECURE_STEPS
+    return {"local_steps": steps, **values, "rounds_per_checkpoint": 1, **SECURE_PARAMETERS}
+
+
+def _with_dp(
+    request: MeshRequest, privacy: Privacy, mesh: MeshParameters, measured: Measurements
+) -> tuple[Privacy, MeshParameters, tuple[str, str]]:
+    """Fill in what the user left unset, and say what was chosen and what utility to expect."""
+    plan = plan_spending(privacy, request.privacy_table, measured.records, measured.record_seconds)
+    chosen: dict[str, Any] = {"warmup_tokens": 0, "local_steps": plan.round_steps}
+    utility = (
+        "low accuracy, because all weights receive noise; LoRA on a pretrained model (--lora) "
+        "learns far more"
+    )
+    if measured.lora is not None:
+        chosen["learning_rate"] = float(f"{mesh.learning_rate * plan.rate_times:.2g}")
+        utility = plan.gain
+    mesh = replace(
+        mesh, **{name: each for name, each in chosen.items() if name not in request.mesh}
+    )
+    choice = (
+        f"{measured.trained:,} trainable parameters, learning rate {mesh.learning_rate:g}; "
+        "adjust privacy.lot, privacy.steps or mesh.learning_rate with --set"
+    )
+    return plan.privacy, mesh, (choice, utility)
+
+
+def _plan_node(request: MeshRequest, measured: Measurements, index: int, size: int) -> NodePlan:
+    # By default, a single node gets this machine's address so that others can join it.
+    is_public = request.host is None and request.nodes == 1 and bool(measured.own_address)
+    host = measured.own_address if is_public else request.host or "127.0.0.1"
+    ports = request.ports or range(request.port, request.port + request.nodes)
+    if "{index}" in host:
+        address = f"{host.format(index=index)}:{ports[0]}"
+    elif ports[-1] <= 65535:
+        address = f"{bracketed(host)}:{ports[index]}"
+    else:
+        raise UserError(
+            f"--port {request.port}: {request.nodes} nodes need ports up to {ports[-1]}, but the "
+            "highest port is 65535; choose a lower one"
+        )
+    directory, train = (
+        request.directories[index],
+        {**measured.train.settings, **measured.train.savings},
+    )
+    if measured.sources:
+        train |= {"data": measured.sources[index], "seed": request.seed + index}
+    values = {
+        "node.name": directory.name,
+        "node.listen": everywhere(address) if is_public else address,
+        "node.advertise": address,
+        **{f"train.{name}": value for name, value in train.items()},
+    }
+    return NodePlan(
+        directory, address, size, with_preset(request.preset, values, request.node_flags)
+    )

@@ -1,0 +1,96 @@
+"""What a user asks for when creating a mesh."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from shoal.node.common.errors import UserError
+from shoal.node.settings.node_settings import TrainSettings, load_settings, setting_names
+from shoal.node.settings.presets import Preset, check_names, stored_privacy, with_preset
+from shoal.training.errors import TrainingError
+from shoal.training.privacy.settings import Privacy
+
+PORT = 7400
+
+
+@dataclass(frozen=True)
+class MeshRequest:
+    """The options of `shoal init`, whose help describes them. Properties raise UserError."""
+
+    directory: Path
+    nodes: int = 1
+    host: str | None = None
+    port: int = PORT
+    # Each node's port, if they are not consecutive.
+    ports: Sequence[int] = ()
+    data: str = "builtin"
+    # A file, a directory or hub:NAME, or a configuration itself.
+    model: Path | Mapping[str, Any] | None = None
+    task: str | None = None
+    lora: bool = False
+    labels: Sequence[str] = ()
+    layers: int | None = None
+    language: str = ""
+    seed: int = 0
+    budget: str | None = None
+    preset: Preset = field(default_factory=Preset)
+    # Settings by dotted name, which override the preset.
+    flags: Mapping[str, object] = field(default_factory=dict)
+    # Where the settings come from, for error messages.
+    origin: str = "--set"
+
+    @property
+    def directories(self) -> list[Path]:
+        """The directory of each node."""
+        return [self.directory / f"node{index}" for index in range(self.nodes)]
+
+    @property
+    def mesh(self) -> dict[str, Any]:
+        """The mesh parameters that the user set."""
+        return {**self.preset.mesh, **self._flags_of("mesh")}
+
+    @property
+    def privacy_table(self) -> dict[str, Any]:
+        """The privacy settings that the user set."""
+        return {**self.preset.privacy, **stored_privacy(self._flags_of("privacy"), "--set")}
+
+    @cached_property
+    def privacy(self) -> Privacy | None:
+        """The privacy settings with their defaults, or None."""
+        if not (table := self.privacy_table):
+            return None
+        known = ["secure_aggregation", *Privacy().to_json()]
+        check_names(f"{self.origin}: [privacy] ", table, known)
+        if self.mesh.get("evict_harmful"):
+            raise UserError(
+                f"{self.origin}: [mesh] evict_harmful cannot be combined with [privacy], because "
+                "the votes would depend on private data; remove one of the two"
+            )
+        try:
+            return Privacy.from_json(table)
+        except TrainingError as error:
+            raise UserError(f"{self.origin}: [privacy] {error}") from None
+
+    @property
+    def dp(self) -> Privacy | None:
+        """The privacy settings, if they include differential privacy."""
+        return self.privacy if self.privacy and self.privacy.has_budget else None
+
+    @cached_property
+    def node_flags(self) -> dict[str, object]:
+        """The flags that belong in node.toml."""
+        shared = ("mesh.", "privacy.")
+        flags = {name: value for name, value in self.flags.items() if not name.startswith(shared)}
+        check_names("--set ", flags, setting_names())
+        return flags
+
+    @cached_property
+    def train(self) -> TrainSettings:
+        """The [train] table before any default is derived from the model."""
+        return load_settings(None, with_preset(self.preset, {}, self.node_flags)).train
+
+    def _flags_of(self, table: str) -> dict[str, Any]:
+        parts = ((name.partition("."), value) for name, value in self.flags.items())
+        return {key: value for (first, _, key), value in parts if first == table}

@@ -1,0 +1,91 @@
+"""What `shoal init` prints about a plan or a new mesh."""
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+from shoal.node.common.addresses import is_loopback
+from shoal.node.common.memory import gib, needed_bytes
+from shoal.node.creation.create import CreatedMesh
+from shoal.node.creation.link_budget import describe_dense, describe_sparse
+from shoal.node.creation.plan import MeshPlan
+from shoal.node.settings.run_length import usual_epochs
+from shoal.node.settings.toml_file import toml_value
+from shoal.training.models.config import is_by_epochs
+
+
+def summary_facts(created: CreatedMesh) -> dict[str, Any]:
+    """Return the summary as a JSON object. After a dry run, the ids are null."""
+    plan, genesis = created
+    measured, privacy = plan.measured, plan.privacy
+    ids = (
+        [it.node_id.hex() for it in genesis.initial_members]
+        if genesis
+        else [None] * len(plan.nodes)
+    )
+    describe = describe_dense if privacy and privacy.masked_sums else describe_sparse
+    return {
+        "mesh_id": genesis and genesis.mesh_id.hex(),
+        "nodes": [
+            {"name": path.name, "node_id": node_id, "directory": str(path), "address": address}
+            for (path, address, _, _), node_id in zip(plan.nodes, ids, strict=True)
+        ],
+        "budget": describe(plan.parameters, len(ids), measured.schema.trainable.layout.total),
+        "data": measured.data,
+        # For full fine-tuning this excludes the activations of a batch.
+        "memory_bytes": needed_bytes(measured.schema.layout.total) + measured.train.step_bytes,
+        "threads": plan.nodes[0].settings.get("train.threads", 1),
+        "privacy": privacy.guarantee if privacy else "",
+        "end": _end(plan),
+        "layers": measured.layers,
+        "spending": plan.spending,
+        "parameters": asdict(plan.parameters),
+    }
+
+
+def summary_lines(created: CreatedMesh) -> list[str]:
+    """Return the summary as text, followed by the next commands."""
+    facts, plan = summary_facts(created), created.plan
+    first, savings = plan.nodes[0], _assignments(plan.measured.train.savings)
+    where = f"others reach {first.directory.name} at {first.address}; --host changes this address"
+    if all(is_loopback(node.address) for node in plan.nodes):
+        where = "on this machine only; to let other machines join, pass its address as --host"
+    threads = f"each node trains with {facts['threads']} CPU threads; train.threads changes that"
+    memory = f"a node needs about {gib(facts['memory_bytes'])}"
+    labelled = [
+        ("where", where),
+        *((name, facts[name]) for name in ("budget", "privacy")),
+        *zip(("plan", "gain"), plan.spending, strict=False),
+        *((name, facts[name]) for name in ("end", "layers")),
+        ("memory", f"{memory}, with {savings} under [train]" if savings else memory),
+        ("cores", threads if facts["threads"] > 1 else ""),
+        *(("data", line) for line in facts["data"]),
+    ]
+    lines = [f"{label + ':':7} {text}" for label, text in labelled if text]
+    if created.genesis is None:
+        train = {n[6:]: each for n, each in first.settings.items() if n.startswith("train.")}
+        tables = f"mesh:   {_assignments(facts['parameters'])}", f"train:  {_assignments(train)}"
+        return [*lines, *tables, "This was a dry run, so nothing was written."]
+    return [
+        f"mesh {facts['mesh_id']}",
+        *(f"{node['name']} {node['node_id']}" for node in facts["nodes"]),
+        *lines,
+        *(f"start:  shoal run {node.directory}" for node in plan.nodes),
+        f"invite: shoal invite {first.directory} (while it runs) prints an invitation for "
+        "another node",
+        f"backup: shoal identity export {first.directory} FILE saves its key; do this for each "
+        "node",
+    ]
+
+
+def _assignments(values: Mapping[str, object]) -> str:
+    return ", ".join(f"{name} = {toml_value(value)}" for name, value in values.items())
+
+
+def _end(plan: MeshPlan) -> str:
+    if not plan.parameters.ends:
+        return ""
+    size, shuffled = sum(node.size for node in plan.nodes), is_by_epochs(plan.measured.config)
+    epochs = plan.parameters.epochs or usual_epochs(size, shuffled=shuffled)
+    amount = "1 epoch" if epochs == 1 else f"{epochs:.3g} epochs"
+    return f"after {amount} over all members' data; --epochs changes that, and 0 means no end"

@@ -1,0 +1,96 @@
+"""`shoal join`: choose a new node's addresses, join the mesh and write its settings."""
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+
+from shoal.consensus.ledger.invitations import Invitation
+from shoal.node.common.addresses import everywhere, is_wildcard, split_address
+from shoal.node.common.errors import UserError
+from shoal.node.common.free_ports import free_address
+from shoal.node.common.own_address import own_address
+from shoal.node.membership.invitations import keep_invitation
+from shoal.node.membership.join import join_mesh, require_options
+from shoal.node.membership.whom_to_ask import JoinTarget
+from shoal.node.settings.data_sources import absolute_source
+from shoal.node.settings.hub import local_data
+from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings
+from shoal.node.settings.presets import Preset, apply_preset, load_preset
+from shoal.node.storage.genesis import load_genesis
+
+
+def join_and_configure(
+    target: JoinTarget,
+    directory: Path,
+    *,
+    data: str | None,
+    listen: str | None,
+    advertise: str,
+    preset: Path | None,
+    flags: Mapping[str, object],
+) -> Settings:
+    """Download a mesh's genesis into a directory, then write its node.toml.
+
+    Calling this again resumes an interrupted join. An existing node receives the new invitation and
+    the given settings. `data` is None for the built-in text. `flags` are further settings by dotted
+    name, which are also written to node.toml.
+
+    Raises UserError for invalid input, before any request, NotAdmittedError for an invitation from
+    another history, UnreachableError if no member answers, and the errors of `join_mesh`.
+    """
+    if data is not None:
+        local_data(data)
+        data = absolute_source(data)
+    chosen = load_preset(preset)
+    if (directory / CONFIG_NAME).exists():
+        overrides = {"train.data": data, "node.listen": listen, "node.advertise": advertise or None}
+        return _invited_again(directory, target.invitation, chosen, {**overrides, **flags})
+    listen, advertise = addresses_to_join(listen, advertise, split_address(target.address)[0])
+    addresses = {"node.listen": listen, "node.advertise": advertise}
+    load_settings(None, {**chosen.settings, **addresses, **flags})
+    asyncio.run(
+        join_mesh(
+            target.address,
+            directory,
+            listen=listen,
+            advertise=advertise,
+            data=data,
+            invitation=target.invitation,
+            contact=target.contact,
+            preset=chosen,
+            flags=flags,
+        )
+    )
+    return load_settings(directory)
+
+
+def addresses_to_join(listen: str | None, advertise: str, contact: str) -> tuple[str, str]:
+    """Return a new node's listen address and its advertised address ("" if they are equal).
+
+    `contact` is the host of the member through which it joins. If that is another machine, the new
+    node must be reachable from outside too.
+    """
+    if advertise or (listen is not None and not is_wildcard(listen)):
+        return listen or free_address(), advertise
+    host = own_address(contact)
+    if not host:
+        return listen or free_address(), ""
+    listen = listen or everywhere(f"{host}:{split_address(free_address())[1]}")
+    return listen, f"{host}:{split_address(listen)[1]}"
+
+
+def _invited_again(
+    directory: Path, invitation: Invitation, preset: Preset, flags: Mapping[str, object]
+) -> Settings:
+    """Give an existing node a new invitation and other settings; raises UserError."""
+    genesis, _, _ = load_genesis(directory / "genesis")
+    if genesis.mesh_id != invitation.mesh_id:
+        raise UserError(
+            f"{directory} is a node of mesh {genesis.mesh_id.hex()}, but the invitation is for "
+            f"{invitation.mesh_id.hex()}; use a new directory"
+        )
+    keep_invitation(directory, invitation)
+    apply_preset(preset, directory, flags)
+    settings = load_settings(directory)
+    require_options(genesis, {f"train.{key}": value for key, value in settings.train})
+    return settings

@@ -1,0 +1,97 @@
+"""The plan of a new mesh: a pure function, which `shoal init --dry-run` prints."""
+
+import json
+from copy import deepcopy
+from dataclasses import asdict, replace
+
+import pytest
+
+from shoal.gossip.schema import ModelSchema, TensorSchema
+from shoal.node.commands.main import main
+from shoal.node.creation.plan import Measurements, plan_mesh
+from shoal.node.creation.request import MeshRequest
+from shoal.node.settings.node_settings import load_settings
+from shoal.node.storage.genesis import load_genesis
+from shoal.training.workload import Defaults
+from tests.training.tasks.tiny import examples, init
+
+MEASURED = Measurements(
+    config={"model_type": "llama"},
+    schema=ModelSchema((TensorSchema("weight", (10_000, 1000), 24),)),
+    files={},
+    lora=None,
+    mesh={"learning_rate": 1e-4, "local_steps": 7, "muon_scale": 0.0},
+    train=Defaults({"sequence": 256, "batch": 4}, {"micro_batch": 1}),
+    is_pretrained=True,
+    sources=["/missing/a.txt", "/missing/b.txt"],
+    sizes=[1234, 5000],
+    step_seconds={0.0: 0.2},
+)
+
+
+def test_a_plan_follows_from_the_request_and_the_measurements_alone(tmp_path):
+    flags = {"mesh.local_steps": 10, "train.batch": 2}
+    request = MeshRequest(tmp_path / "mesh", nodes=2, seed=5, budget="16Mbit", flags=flags)
+    measured = deepcopy(MEASURED)
+    plan = plan_mesh(request, measured)
+    mesh = plan.parameters
+    assert (mesh.local_steps, mesh.learning_rate, mesh.ends) == (10, 1e-4, True)
+    # Half of 2 MB/s for ten steps of 0.2 s, on ten million parameters.
+    assert mesh.budget == pytest.approx(0.2)
+    assert [node.size for node in plan.nodes] == [1234, 5000]
+    assert plan.nodes[1].settings == {
+        "node.name": "node1",
+        "node.listen": "127.0.0.1:7401",
+        "node.advertise": "127.0.0.1:7401",
+        "train.data": "/missing/b.txt",
+        "train.seed": 6,
+        "train.sequence": 256,
+        "train.batch": 2,
+        "train.micro_batch": 1,
+    }
+    assert plan_mesh(request, measured) == plan and measured == MEASURED
+    assert not any(tmp_path.iterdir())
+
+
+def test_a_single_node_advertises_the_measured_address(tmp_path):
+    measured = replace(MEASURED, sources=["a.txt"], sizes=[1], own_address="192.0.2.7")
+    (node,) = plan_mesh(MeshRequest(tmp_path), measured).nodes
+    assert (node.address, node.settings["node.listen"]) == ("192.0.2.7:7400", "0.0.0.0:7400")
+
+
+def test_a_dry_run_prints_the_plan_of_the_real_run_and_writes_nothing(tmp_path, capsys):
+    words = ["init", str(tmp_path / "mesh"), "--nodes=2", "--epochs=2", "--set=train.batch=3"]
+    assert main([*words, "--dry-run"]) == 0
+    *summary, mesh, train, last = capsys.readouterr().out.splitlines()
+    assert last == "This was a dry run, so nothing was written."
+    assert mesh.startswith("mesh:") and "epochs = 2" in mesh
+    assert train.startswith("train:") and "batch = 3" in train
+    assert not any(tmp_path.iterdir())
+    assert main(words) == 0
+    assert summary and {*summary} < {*capsys.readouterr().out.splitlines()}
+    assert load_settings(tmp_path / "mesh/node0").train.batch == 3
+
+
+@pytest.mark.parametrize("options", [(), ("--partition", "label")])
+def test_a_dry_run_in_json_lacks_only_the_ids(tmp_path, capsys, options):
+    examples(tmp_path / "data", "text-classification")
+    words = ("--nodes", 3, "--json", *options)
+    assert init(tmp_path, "bert", *words, "--dry-run") == 0
+    planned = json.loads(capsys.readouterr().out)
+    assert {each.name for each in tmp_path.iterdir()} == {"base", "data"}
+    assert init(tmp_path, "bert", *words) == 0
+    real = json.loads(capsys.readouterr().out)
+    nodes = [node | {"node_id": None} for node in real["nodes"]]
+    assert planned == real | {"mesh_id": None, "nodes": nodes}
+    assert len(planned.get("partition", ())) == (3 if options else 0)
+    genesis, _, _ = load_genesis(tmp_path / "mesh/node0/genesis")
+    assert planned["parameters"] == asdict(genesis.parameters)
+
+
+def test_a_dry_run_prints_the_partition(tmp_path, capsys):
+    examples(tmp_path / "data", "text-classification")
+    assert init(tmp_path, "bert", "--nodes", 3, "--partition", "label", "--dry-run") == 0
+    printed = capsys.readouterr().out
+    for index in range(3):
+        assert f"split:  {tmp_path}/mesh/data/node{index} has 18 examples with 1 label" in printed
+    assert not (tmp_path / "mesh").exists()

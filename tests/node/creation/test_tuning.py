@@ -1,0 +1,138 @@
+"""A mesh that tunes a pretrained model: what `shoal init` chooses for it."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.node.creation.summary import summary_lines
+from shoal.node.daemon import daemon
+from shoal.node.settings.node_settings import load_settings
+from shoal.node.settings.run_length import run_tokens
+from shoal.node.storage.genesis import load_genesis
+from shoal.training.lm.build import count_parameters
+from shoal.training.lm.plan import tuning_defaults
+from shoal.training.lora import Lora
+from shoal.training.models.config import is_by_epochs
+from tests.node.creation.test_create_mesh import make
+from tests.training.base_models import write_base
+from tests.training.lm.test_step_memory import EIGHT_BILLION
+from tests.training.worker_process import TINY_BERT, TINY_MODEL
+
+
+def write_preset(path):
+    path.write_text('[lora]\nrank = 2\nalpha = 4\ntarget_modules = ["q_proj"]\nlayers = [1, 2]\n')
+    return path
+
+
+def test_larger_models_are_tuned_in_smaller_steps():
+    adapters = Lora(rank=8, alpha=16, target_modules=["q_proj"], base="base", base_files={})
+
+    def rate(model, lora):
+        # Adapters of a masked model have no further factor.
+        return tuning_defaults(count_parameters(model), lora, masked=True)["learning_rate"]
+
+    assert rate(TINY_MODEL, adapters) == 1e-3
+    assert rate(TINY_MODEL, None) == 1e-4
+    assert rate(EIGHT_BILLION, adapters) == 1.3e-4
+    assert rate(EIGHT_BILLION, None) == 1.3e-5
+
+
+@pytest.mark.parametrize(
+    ("model", "published"),
+    [
+        # As hubs have them: the mask token is the tokenizer's, and other code is offered.
+        (TINY_BERT, {"mask_token_id": None}),
+        (TINY_MODEL, {"auto_map": {"AutoModelForCausalLM": "modeling.Model"}}),
+    ],
+)
+def test_the_hidden_layers_of_a_published_model_get_adapters(tmp_path, model, published):
+    base = tmp_path / "base"
+    write_base(base, model)
+    config = {**model, **published}
+    config = {name: value for name, value in config.items() if value is not None}
+    (base / "config.json").write_text(json.dumps(config))
+    make(tmp_path / "mesh", nodes=1, model=base, lora=True, flags={"train.sequence": 16})
+    genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
+    assert genesis.lora is not None and len(genesis.lora.target_modules) >= 4
+    assert genesis.lora.layers is None
+    assert genesis.parameters.learning_rate == pytest.approx(1e-3 if model is TINY_BERT else 2e-3)
+
+
+@pytest.mark.parametrize(
+    ("flags", "ends", "epochs"),
+    [
+        ({}, True, 0.0),
+        ({"mesh.epochs": 3}, True, 3),
+        ({"mesh.ends": False}, False, 0.0),
+        # Who sets another end, or another schedule, has it.
+        ({"train.max_rounds": 5}, False, 0.0),
+        ({"mesh.schedule_tokens": 1000}, False, 0.0),
+    ],
+)
+def test_a_run_that_tunes_a_pretrained_model_ends(tmp_path, flags, ends, epochs):
+    base = tmp_path / "base"
+    write_base(base, TINY_MODEL)
+    made = make(tmp_path / "mesh", nodes=1, model=base, flags={"train.sequence": 16, **flags})
+    genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
+    assert (genesis.parameters.ends, genesis.parameters.epochs) == (ends, epochs)
+    assert ("--epochs changes that" in "\n".join(summary_lines(made))) == ends
+
+
+def test_a_new_model_learns_until_somebody_stops_it_unless_it_is_told_when(tmp_path):
+    make(tmp_path / "new", nodes=1, flags={})
+    make(tmp_path / "told", nodes=1, flags={"mesh.epochs": 1.5})
+    ends = [
+        load_genesis(tmp_path / name / "node0" / "genesis")[0].parameters.ends
+        for name in ("new", "told")
+    ]
+    assert ends == [False, True]
+
+
+def test_all_layers_get_adapters_unless_the_preset_names_some(tmp_path):
+    write_base(tmp_path / "base", {**TINY_MODEL, "num_hidden_layers": 4})
+    presets = {"0123": None, "12": write_preset(tmp_path / "preset.toml")}
+    for layers, preset in presets.items():
+        make(tmp_path / layers, nodes=1, model=tmp_path / "base", lora=True, preset=preset)
+        genesis, _, _ = load_genesis(tmp_path / layers / "node0" / "genesis")
+        assert {each.name.split(".layers.")[1][0] for each in genesis.schema.tensors} == set(layers)
+
+
+@pytest.mark.parametrize(
+    ("model", "by_epochs"), [(TINY_MODEL, True), (TINY_BERT, False), (None, False)]
+)
+def test_only_a_pretrained_causal_model_trains_in_shuffled_epochs(tmp_path, model, by_epochs):
+    base = None if model is None else tmp_path / "base"
+    if model is not None:
+        write_base(base, model)
+    make(tmp_path / "mesh", nodes=1, model=base, flags={"train.sequence": 16})
+    genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
+    assert is_by_epochs(genesis.model_config) == by_epochs
+
+
+def test_a_mesh_from_before_shuffled_epochs_keeps_replay_and_its_run_length(tmp_path):
+    write_base(tmp_path / "base", TINY_MODEL)
+    make(tmp_path / "mesh", nodes=1, model=tmp_path / "base", flags={"train.sequence": 16})
+    home = tmp_path / "mesh" / "node0"
+    new, _, _ = load_genesis(home / "genesis")
+    old = replace(new, model_config=TINY_MODEL)
+
+    def replay(genesis, flags):
+        return daemon.worker_configuration(load_settings(home, flags), genesis)["rehearsal"]
+
+    assert (replay(old, {}), replay(new, {})) == (0.2, 0.0)
+    assert replay(old, {"train.rehearsal": 0}) == 0 and replay(new, {"train.rehearsal": 0.3}) == 0.3
+    assert run_tokens(new.parameters, [125_000]) == 5 * 125_000
+    assert run_tokens(new.parameters, [125_000], 125_000) == 3 * 125_000
+
+
+def test_data_of_a_late_member_gets_its_epochs_after_the_first_run():
+    mesh = MeshParameters(ends=True, epochs=2)
+    first = run_tokens(mesh, [1000], 1000)
+    assert first == 2000
+    # All members train at the same speed, so each gets an equal part of what is added.
+    for late in ([1000], [1000] * 3, [10]):
+        added = run_tokens(mesh, [1000, *late], 1000) - first
+        assert added / (1 + len(late)) == 2 * late[0]
+    assert run_tokens(mesh, [1000] * 4, 4000) == 8000

@@ -1,0 +1,45 @@
+"""A node trains adapters in the memory that there is."""
+
+from pathlib import Path
+
+import pytest
+
+from shoal.node.common.memory import PROCESSES_BYTES, MemoryFacts
+from shoal.node.creation import machine
+from shoal.training.errors import TrainingError
+from shoal.training.lm.sizing import SPARE
+from shoal.training.settings import WorkloadSettings
+from shoal.training.workload import Defaults
+from shoal.training.workloads import workload_of
+from tests.training.base_models import adapters_of, write_base
+from tests.training.worker_process import TINY_MODEL
+
+pytest.importorskip("peft", reason="the extra `lora` is not installed")
+
+
+def fit(monkeypatch, directory: Path, room: float, **settings: object) -> Defaults:
+    total = PROCESSES_BYTES + int(room / (1 - SPARE))
+    monkeypatch.setattr(machine, "memory_facts", lambda: MemoryFacts(total, total))
+    lora = adapters_of(directory)
+    chosen = WorkloadSettings(model=TINY_MODEL, lora=lora, device="cpu", sequence=64, **settings)
+    return machine.node_defaults(workload_of(chosen), [], 1, ends=False)
+
+
+def test_memory_is_saved_where_it_is_short_and_no_more_than_needed(monkeypatch, tmp_path) -> None:
+    write_base(tmp_path)
+    _, savings, needed = fit(monkeypatch, tmp_path, 1 << 30)
+    assert savings == {} and needed > 1 << 20
+    less = fit(monkeypatch, tmp_path, 0.99 * needed)
+    assert less.savings == {"activation_checkpointing": True}
+    assert less.step_bytes < needed
+    least = fit(monkeypatch, tmp_path, 0.99 * less.step_bytes)
+    assert least.savings == {"activation_checkpointing": True, "micro_batch": 1}
+    with pytest.raises(TrainingError, match=r"a training step needs .* a shorter train\.sequence"):
+        fit(monkeypatch, tmp_path, 0.99 * least.step_bytes)
+
+
+def test_what_the_operator_chose_stays(monkeypatch, tmp_path) -> None:
+    write_base(tmp_path)
+    whole = fit(monkeypatch, tmp_path, 1 << 30, activation_checkpointing=False)
+    less = fit(monkeypatch, tmp_path, 0.99 * whole.step_bytes, activation_checkpointing=False)
+    assert less.savings == {"micro_batch": 1}

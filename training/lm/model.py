@@ -1,0 +1,262 @@
+"""A causal or masked language model with its loss."""
+
+import inspect
+import math
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cached_property
+from typing import Any, cast
+
+import numpy as np
+import torch
+
+from shoal.training.device import to_device
+from shoal.training.lm.activations import TokenActivations
+from shoal.training.lm.masking import mask
+from shoal.training.lm.output_loss import (
+    adding_gradient,
+    cross_entropy,
+    summed_loss,
+    tokens_at_once,
+)
+from shoal.training.lm.packing import Packed, SoftLabels
+from shoal.training.lm.shared_prefixes import attention_mask, has_shared, without_repeated_prefixes
+from shoal.training.models.config import IGNORE_INDEX, MASKED_SUFFIX
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.models.frozen import is_compact
+from shoal.training.models.inspection import (
+    context_length,
+    evaluating,
+    is_close,
+    output_layer,
+    replacing_forward,
+    text_config,
+)
+from shoal.training.scores import MASK_SEED, Score, finite
+
+# Windows of one stream of text, int64 [n, sequence + 1], or packed documents.
+Batch = torch.Tensor | Packed
+
+
+class LanguageModel(FlatModel):
+    """The loss is the mean cross-entropy in nats per predicted token."""
+
+    def __init__(self, module: torch.nn.Module, device: torch.device | None = None) -> None:
+        super().__init__(module, device)
+        self.vocabulary_size = int(getattr(text_config(module), "vocab_size", 0))
+        # The maximum number of tokens in a sequence, if limited.
+        self.context_length = context_length(module)
+        config: Any = module.config
+        is_masked = type(module).__name__.endswith(MASKED_SUFFIX)
+        self.mask_token: int | None = int(config.mask_token_id) if is_masked else None
+        end = getattr(config, "eos_token_id", None)
+        self.end_token = end if isinstance(end, int) else None
+        # Whether the loss may be computed in chunks of tokens. Hooks on the output layer or on the
+        # whole model then see only a part of the logits.
+        self.chunks_loss = False
+        # Whether to pack all documents into one row, which flash attention needs to separate them.
+        self.in_one_row = False
+        self.activations: TokenActivations | None = None
+        arguments = inspect.signature(module.forward).parameters.values()
+        # Whether the model can compute logits for selected positions only.
+        self.selects_logits = any(each.name == "logits_to_keep" for each in arguments)
+        may_cache = any(it.name == "use_cache" or it.kind is it.VAR_KEYWORD for it in arguments)
+        # Arguments of every forward pass.
+        self.no_cache = {"use_cache": False} if may_cache and not is_masked else {}
+
+    def loss(
+        self, batch: Batch, random: np.random.Generator | None = None, part: int = 0, parts: int = 1
+    ) -> torch.Tensor:
+        """A causal model predicts every next token, or the labels of a packed batch. A masked model
+        predicts tokens that `random` selects (masking.py)."""
+        # The probe calls the model, so it must run before the activation cache replaces layers.
+        self.chunks_loss = self.chunks_loss and self.ends_with_output
+        if isinstance(batch, Packed):
+            count = batch.targets
+            total = self._packed_loss(self._arranged(batch.map(lambda each: each[part::parts])))
+        else:
+            input_ids, labels = batch[:, :-1], batch[:, 1:]
+            if self.mask_token is not None:
+                assert random is not None, "a masked model needs masks"
+                input_ids, labels = mask(input_ids, random, self.mask_token, self.vocabulary_size)
+            count = int((labels != IGNORE_INDEX).sum())
+            with _declaring_packing(is_packed=False):
+                total = self._summed_loss(
+                    {"input_ids": input_ids[part::parts]}, labels[part::parts]
+                )
+        # With sparse answers, a batch may have no target at all.
+        return total * parts / max(1, count)
+
+    def score(self, batches: Iterable[Batch]) -> Score:
+        total, count, random = 0.0, 0, np.random.default_rng(MASK_SEED)
+        for batch in batches:
+            tokens = batch.targets if isinstance(batch, Packed) else batch[:, 1:].numel()
+            total += tokens * float(self.loss(batch, random))
+            count += tokens
+        return Score(finite({"loss": total / max(1, count)}), count)
+
+    def _packed_loss(self, batch: Packed) -> torch.Tensor:
+        inputs, is_packed = {"input_ids": batch.input_ids}, False
+        if self.separates:
+            is_packed = bool((batch.positions[:, 1:] == 0).any())
+            inputs["position_ids"] = batch.positions
+            if has_shared(batch.positions):
+                inputs["attention_mask"] = attention_mask(batch.positions)
+        frozen_layers: AbstractContextManager[Any] = nullcontext()
+        if batch.windows is not None and self.activations is not None:
+            with _declaring_packing(is_packed=False):
+                states = self.activations.of(batch.windows, batch.indices)
+            frozen_layers = self.activations.cache.replaying(to_device(states, self.device))
+        with _declaring_packing(is_packed=is_packed), frozen_layers:
+            return self._summed_loss(inputs, batch.labels, batch)
+
+    def _summed_loss(
+        self, inputs: dict[str, torch.Tensor], labels: torch.Tensor, packed: Packed | None = None
+    ) -> torch.Tensor:
+        """The output layer is expensive, so it runs only where there are targets, if possible."""
+        head = output_layer(self.module)
+        # A separate tensor for this gradient would be the largest allocation of a step.
+        adding = adding_gradient(head if self.adds_in_place else None)
+        inputs = to_device(inputs, self.device)
+        kept = torch.arange(labels.numel()).view_as(labels)
+        if head is None or not self.chunks_loss:
+            if packed is not None and self.selects_logits:
+                columns = _nonzero((labels != IGNORE_INDEX).any(0))
+                kept, inputs["logits_to_keep"] = kept[:, columns], to_device(columns, self.device)
+            with self.autocast(), adding:
+                logits = self.module(**inputs, **self.no_cache).logits.flatten(0, 1).float()
+            return cross_entropy(logits, self._targets(labels, packed, kept.flatten()))
+        kept = _nonzero(labels.flatten() != IGNORE_INDEX)
+        targets = self._targets(labels, packed, kept)
+        # With the output layer bypassed, the model's `logits` are its last hidden states.
+        with self.autocast(), replacing_forward(head, lambda hidden: hidden):
+            hidden = self.module(**inputs, **self.no_cache).logits.flatten(0, 1)
+        if len(kept) < len(hidden):
+            hidden = hidden.index_select(0, to_device(kept, self.device))
+        if len(kept) > (rows := tokens_at_once(head, self.vocabulary_size)):
+            with self.autocast():
+                return summed_loss(head, hidden, targets, rows)
+        with self.autocast(), adding:
+            logits = head(hidden).float()
+        return cross_entropy(logits, targets)
+
+    def _targets(
+        self, labels: torch.Tensor, packed: Packed | None, kept: torch.Tensor
+    ) -> torch.Tensor | SoftLabels:
+        """Return the targets at the indices `kept` of the flattened labels, on the device."""
+        targets: torch.Tensor | SoftLabels = labels.flatten()[kept]
+        if packed is not None and packed.replay is not None:
+            targets = packed.replay.soften(labels.flatten()[kept], packed.indices.flatten()[kept])
+        return cast(torch.Tensor | SoftLabels, to_device(targets, self.device))
+
+    def _arranged(self, batch: Packed) -> Packed:
+        """Rearrange a batch into the shape that this model and device compute fastest."""
+        if self.in_one_row:
+            return batch.map(lambda each: each.reshape(1, -1))
+        # A GPU hardly gains from less, and compiled layers want one length.
+        if self.device.type != "cpu":
+            return batch
+        # Attention windows count sequence indices, not position ids.
+        names = ("sliding_window", "attention_chunk_size")
+        window = min(getattr(text_config(self.module), name, None) or math.inf for name in names)
+        if self.separates and batch.labels.shape[1] <= window and self.shares_prefixes:
+            return without_repeated_prefixes(batch)
+        # Tokens after the last target do not affect the loss.
+        columns = (batch.labels != IGNORE_INDEX).any(0).nonzero()
+        length = int(columns[-1]) + 1 if len(columns) else batch.labels.shape[1]
+        return batch.map(lambda each: each[:, :length])
+
+    @property
+    def suits_bfloat16(self) -> bool:
+        return is_compact(self.module)
+
+    def use_bfloat16_if_faster(self) -> None:
+        super().use_bfloat16_if_faster()
+        for each in self.module.modules() if self.in_bfloat16 else ():
+            if hasattr(each, "cast_input_dtype_enabled"):
+                # peft would convert each input to float32, only for autocast to convert it back.
+                cast(Any, each).cast_input_dtype_enabled = False
+
+    def logits(self, tokens: torch.Tensor, **inputs: torch.Tensor) -> torch.Tensor:
+        """Return the logits of some tokens in float32, without gradients or dropout."""
+        # float32 is more precise, but neither flash attention nor a frozen base on a GPU has it.
+        coarse = self.device.type == "cuda" and (self.in_one_row or is_compact(self.module))
+        inputs = to_device({"input_ids": tokens, **inputs}, self.device)
+        with evaluating(self.module), torch.autocast("cuda", torch.bfloat16, enabled=coarse):
+            logits: torch.Tensor = self.module(**inputs, **self.no_cache).logits.float()
+        return logits
+
+    # transformers does not declare the following properties, so they are tested on the model.
+
+    @cached_property
+    def ends_with_output(self) -> bool:
+        """Whether the logits are the output layer's result unchanged. Some models cap them."""
+        if (head := output_layer(self.module)) is None:
+            return False
+        seen: list[tuple[torch.Tensor, int]] = []
+
+        def note(module: torch.nn.Module, inputs: Any, output: Any) -> None:
+            logits = getattr(output, "logits", output)
+            seen.append((logits, logits._version))
+
+        with head.register_forward_hook(note), self.module.register_forward_hook(note):
+            self.logits(torch.zeros((1, 8), dtype=torch.long))
+        # Comparing values is not enough, because a cap hardly changes the small logits of a new
+        # model. Require the same tensor, with no in-place change.
+        return len(seen) == 2 and seen[0][0] is seen[1][0] and seen[0][1] == seen[1][1]
+
+    @cached_property
+    def separates(self) -> bool:
+        """Whether position ids keep packed documents from attending to each other."""
+        if self.in_one_row:
+            # Flash attention always separates them, and bfloat16 is too imprecise for the test.
+            return True
+        one, other = torch.zeros((2, 1, 8), dtype=torch.long)
+        other[:, :4] = 1
+        positions = (torch.arange(8) % 4)[None]
+        try:
+            alone, beside = (self.logits(it, position_ids=positions)[0, 4:] for it in (one, other))
+        except TypeError:
+            return False
+        return bool(torch.allclose(alone, beside, rtol=1e-3, atol=1e-4))
+
+    @cached_property
+    def shares_prefixes(self) -> bool:
+        """Whether packed documents can share a common prefix with the first one."""
+        # The second document begins with the first three tokens of the first one.
+        both = torch.tensor([[1, 2, 3, 0, 0, 0, 4, 5]]) % max(1, self.vocabulary_size)
+        positions = torch.tensor([[0, 1, 2, 3, 4, 5, 3, 4]])
+        try:
+            alone = self.logits(both[:, [0, 1, 2, 6, 7]])
+            shared = self.logits(
+                both, position_ids=positions, attention_mask=attention_mask(positions)
+            )
+        except Exception:  # The model's code may raise anything.
+            return False
+        return is_close(shared[0, 6:], alone[0, 3:])
+
+
+def _nonzero(flags: torch.Tensor) -> torch.Tensor:
+    """Return the indices of the true values, at least one."""
+    return flags.nonzero().flatten() if flags.any() else torch.zeros(1, dtype=torch.long)
+
+
+@contextmanager
+def _declaring_packing(*, is_packed: bool) -> Iterator[None]:
+    """Tell transformers whether sequences are packed. Finding out would synchronise with a GPU."""
+    from transformers import masking_utils
+
+    def document_numbers(positions: torch.Tensor) -> torch.Tensor | None:
+        if not is_packed:
+            return None
+        before = torch.cat((positions[:, :1] - 1, positions[:, :-1]), dim=1)
+        return (positions != before + 1).cumsum(-1)
+
+    # A version without this function either synchronises or does not check at all.
+    masks: Any = masking_utils
+    original = getattr(masks, "find_packed_sequence_indices", None)
+    masks.find_packed_sequence_indices = document_numbers
+    try:
+        yield
+    finally:
+        masks.find_packed_sequence_indices = original

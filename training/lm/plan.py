@@ -1,0 +1,104 @@
+"""Configure a language model for a new mesh: its tokenizer, adapters and hyperparameters."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from shoal.training.errors import TrainingError
+from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
+from shoal.training.lm.document_tokens import DocumentTokens
+from shoal.training.lm.tokenizer import (
+    TOKENIZER_FILE,
+    ByteTokenizer,
+    FileTokenizer,
+    Tokenizer,
+    open_tokenizer,
+)
+from shoal.training.lm.tokenizer_files import model_files
+from shoal.training.lora import USUAL_ADAPTERS, Lora, last_layers
+from shoal.training.models.config import as_trained, default_config, is_masked_lm
+from shoal.training.models.inspection import layers_of, output_layer
+from shoal.training.privacy.plan import ADAPTERS, LAST_SHARE
+from shoal.training.workload import ModelRequest
+
+# Defaults for a pretrained model. A model pretrained with AdamW is best fine-tuned with AdamW (Liu
+# et al. 2025, 3.5), at a lower learning rate than a new model.
+TUNING = {"muon_scale": 0.0, "learning_rate": 1e-4, "warmup_tokens": 10_000}
+# Adapters start untrained, and they are small enough to be sent without sparsification.
+TUNING_ADAPTERS = {**TUNING, "learning_rate": 1e-3, "budget": 8.0}
+# Factors of that learning rate for adapters on some layers, and on all layers of a causal model.
+LAST_LAYERS_TIMES = 3
+CAUSAL_TIMES = 2
+# These learning rates suit models up to this size. For larger models they fall with the square root
+# of the parameter count, which gives 1.4e-4 for adapters of a 7B model. Dettmers et al. (2023) used
+# 2e-4 at that size, and 1e-4 from 33B on.
+TUNED_PARAMETERS = 135_000_000
+
+
+def with_tokenizer(
+    config: Mapping[str, Any] | None, directory: Path | None
+) -> tuple[dict[str, Any], Tokenizer, dict[str, bytes]]:
+    """Return the configuration with its special tokens, the tokenizer, and the tokenizer's files.
+
+    None selects the default model, or one token per byte. Raises TrainingError.
+    """
+    model = as_trained(config if config is not None else default_config())
+    tokenizer: Tokenizer = ByteTokenizer()
+    if directory is None:
+        files = ByteTokenizer().files()
+        if not is_masked_lm(model):
+            # Whatever the configuration says, documents are separated by this token.
+            model.update(bos_token_id=0, eos_token_id=0)
+    else:
+        files = model_files(directory)
+        tokenizer = open_tokenizer(files[TOKENIZER_FILE], str(directory / TOKENIZER_FILE))
+        if isinstance(tokenizer, FileTokenizer):
+            delimiters = DocumentTokens.of(tokenizer, files, model)
+            tokenizer.agree(delimiters)
+            model[DOCUMENT_TOKENS] = delimiters.to_json()
+    if is_masked_lm(model) and model.setdefault("mask_token_id", tokenizer.mask_token) is None:
+        raise TrainingError(
+            "the tokenizer has no [MASK] or <mask>; set mask_token_id in the model configuration"
+        )
+    return model, tokenizer, files
+
+
+def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: bool) -> Lora | None:
+    """Return the requested adapters, with defaults for this model; raises TrainingError."""
+    from transformers.pytorch_utils import Conv1D
+
+    # DP noise overwhelms a full model, so use adapters unless the user planned the run.
+    is_implied = request.privacy and request.base and not request.privacy_is_planned
+    if request.lora is None and not is_implied:
+        return None
+    if request.base is None:
+        raise TrainingError(
+            f"{'[lora]' if request.lora else '--lora'} needs a pretrained model; pass its "
+            "directory or hub:NAME as --model"
+        )
+    if "modules_to_save" in (request.lora or {}):
+        raise TrainingError("[lora] modules_to_save applies only to built-in tasks; remove it")
+    targets = {
+        name.rpartition(".")[2]
+        for name, each in module.named_modules()
+        if isinstance(each, torch.nn.Linear | Conv1D) and each is not output_layer(module)
+    }
+    table = {**USUAL_ADAPTERS, "target_modules": sorted(targets), "base": request.base_name}
+    if request.privacy is not None and not masked:
+        table |= ADAPTERS
+        # A [lora] table without `layers` adapts all layers.
+        if not request.lora:
+            table["layers"] = last_layers(len([*layers_of(module)]), LAST_SHARE)
+    return Lora.for_base(request.base, {**table, **(request.lora or {})})
+
+
+def tuning_defaults(parameters: int, lora: Lora | None, *, masked: bool) -> dict[str, float]:
+    """Return the mesh parameters for fine-tuning a pretrained model of this size."""
+    defaults = TUNING if lora is None else TUNING_ADAPTERS
+    share = min(1.0, (TUNED_PARAMETERS / parameters) ** 0.5)
+    rate = float(f"{defaults['learning_rate'] * share:.2g}")
+    if lora is not None:
+        rate *= LAST_LAYERS_TIMES if lora.layers else 1 if masked else CAUSAL_TIMES
+    return {**defaults, "learning_rate": rate}

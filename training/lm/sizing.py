@@ -1,0 +1,109 @@
+"""Choose the sequence length, and settings with which a step fits in memory."""
+
+import importlib.util
+import math
+
+import torch
+
+from shoal.training.device import pick_device
+from shoal.training.errors import TrainingError
+from shoal.training.lm.shuffled_epochs import default_step_tokens
+from shoal.training.lm.step_memory import step_bytes
+from shoal.training.lm.summary import Summary
+from shoal.training.models.config import is_by_epochs
+from shoal.training.settings import TrainingOptions, WorkloadSettings
+from shoal.training.workload import Defaults, Machine
+
+USUAL = TrainingOptions().sequence
+# The longest default. Longer sequences make steps much slower, so the user has to ask for them.
+LONGEST = 2048
+# The share of conversations that must fit into one sequence. The others are split, so parts of
+# their answers are trained without the prompt. It is higher in shuffled epochs, where the size of
+# a step does not grow with the sequence length.
+SHARE, EPOCHS_SHARE = 0.9, 0.99
+# Ordered from the smallest slowdown to the largest; each is tried together with those before it.
+SAVINGS: tuple[dict[str, object], ...] = (
+    {},
+    {"activation_checkpointing": True},
+    {"micro_batch": 1},
+    {"base_bits": 8},
+    {"base_bits": 4},
+)
+# The fraction left free for what torch caches between steps.
+SPARE = 0.1
+
+
+def fitting_sequence(
+    settings: WorkloadSettings, context: int | None, data: Summary | None = None
+) -> int:
+    """Return the user's sequence length, or one that suits the data and the model's context.
+
+    Raises TrainingError if the user's length exceeds the context.
+    """
+    if "sequence" in settings.model_fields_set:
+        require_context(settings.sequence, context)
+        return settings.sequence
+    length, share = USUAL, EPOCHS_SHARE if is_by_epochs(settings.model) else SHARE
+    while data and data.conversations and length < min(LONGEST, data.length_at(share)):
+        length *= 2
+    return min(length, context or length)
+
+
+def require_context(sequence: int, context: int | None) -> None:
+    """Raise TrainingError if a sequence is longer than the model's context."""
+    if context is not None and sequence > context:
+        raise TrainingError(
+            f"train.sequence is {sequence}, but the model's context length is {context} tokens; "
+            f"set it to {context} or less"
+        )
+
+
+def fit_memory(
+    settings: WorkloadSettings, machine: Machine, *, sequence: int, corpus_tokens: int = 0
+) -> Defaults:
+    """Choose savings with which a step fits; raises TrainingError if there are none.
+
+    The sequence is shortened only if it is above the default and not set by the user.
+    `corpus_tokens` is 0 if the size is unknown or the run has no end, so that batches are full.
+    """
+    chosen = settings.model_fields_set
+    is_shortest = "sequence" in chosen or sequence <= USUAL
+    if is_shortest and settings.lora is None:
+        return Defaults({"sequence": sequence})
+    step: dict[str, object] = {"sequence": sequence}
+    is_fitted = corpus_tokens and is_by_epochs(settings.model)
+    if is_fitted and not chosen & {"batch", "processes", "rehearsal"}:
+        tokens = default_step_tokens(corpus_tokens, batch=settings.batch, sequence=sequence)
+        step["batch"] = math.ceil(tokens / sequence)
+    gpu_bytes = _gpu_bytes(settings.device)
+    available = int((gpu_bytes or machine.memory_bytes) * (1 - SPARE)) // machine.nodes
+    # Quantising a large model takes minutes on a CPU.
+    quantises = settings.lora and gpu_bytes and importlib.util.find_spec("bitsandbytes")
+    savings: dict[str, object] = {}
+    for saving in (each for each in SAVINGS if quantises or "base_bits" not in each):
+        savings |= {name: value for name, value in saving.items() if name not in chosen}
+        try:
+            needed = step_bytes(settings.model_copy(update=step | savings))
+        except (RuntimeError, TrainingError):
+            # The model's code needs real tensor values, or does not support this saving.
+            return Defaults({"sequence": sequence})
+        if needed <= available:
+            return Defaults({"sequence": sequence}, savings, needed)
+    if not is_shortest:
+        shorter = max(USUAL, sequence // 2)
+        return fit_memory(settings, machine, sequence=shorter, corpus_tokens=corpus_tokens)
+    raise TrainingError(
+        f"a training step needs {needed / 2**30:.1f} GiB of memory, but only "
+        f"{available / 2**30:.1f} GiB is available; use a machine with more memory, a smaller "
+        "model or a shorter train.sequence"
+    )
+
+
+def _gpu_bytes(name: str) -> int:
+    """Return the memory of the named device, or 0 if it is the CPU."""
+    try:
+        device = pick_device(name)
+    except TrainingError:
+        # Reported when the device is used; the node may be meant for another machine.
+        return 0
+    return torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else 0

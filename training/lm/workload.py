@@ -1,0 +1,299 @@
+"""The workload of causal and masked language models."""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from shoal.training.data.conversations import Question
+from shoal.training.data.documents import FileDocuments, ReadProgress
+from shoal.training.errors import TrainingError
+from shoal.training.lm import generation, plan, sizing
+from shoal.training.lm.activations import TokenActivations
+from shoal.training.lm.build import adapted_model, build_model, load_model, outline
+from shoal.training.lm.corpus import Corpus, documents_of, load
+from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
+from shoal.training.lm.evaluation import document_batches, validation_batches
+from shoal.training.lm.model import Batch, LanguageModel
+from shoal.training.lm.preview import preview
+from shoal.training.lm.records import TextGradients
+from shoal.training.lm.replay import Replay
+from shoal.training.lm.rewording import with_rewordings
+from shoal.training.lm.shared_corpus import part_of
+from shoal.training.lm.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
+from shoal.training.lm.summary import Summary
+from shoal.training.lm.token_files import MEMORY_BYTES
+from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
+from shoal.training.lm.trial import require_learning
+from shoal.training.models.activation_cache import ActivationCache
+from shoal.training.models.build import count
+from shoal.training.models.config import BY_EPOCHS, KEPT_TENSORS, is_by_epochs, is_masked_lm
+from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
+from shoal.training.models.frozen import convert_to_float32
+from shoal.training.models.inspection import context_length, layers_of, output_layer
+from shoal.training.models.sharded_base import shard_base
+from shoal.training.models.weights_file import ADAPTER_WEIGHTS, MODEL_WEIGHTS, load_weights
+from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
+from shoal.training.settings import WorkloadSettings
+from shoal.training.workload import (
+    Defaults,
+    Evaluation,
+    Feed,
+    Machine,
+    ModelRequest,
+    Preview,
+    Proposal,
+    Workload,
+)
+
+# With `fit_batch`, an epoch has at least this many steps. With larger batches, a small dataset
+# would be repeated many times for only a few optimiser steps.
+EPOCH_STEPS = 16
+# Smaller models train hardly faster on several cores, which their nodes need for other work.
+LARGE_PARAMETERS = 50_000_000
+# The context for evaluating a model that belongs to no node on this machine.
+EVALUATION_SEQUENCE = 512
+
+
+class LanguageWorkload(Workload):
+    """Predicts the tokens of documents and conversations."""
+
+    def __init__(self, settings: WorkloadSettings) -> None:
+        self._masked = is_masked_lm(settings.model)
+        super().__init__(settings)
+        # Set only while a mesh is being created: the initial weights, and trained adapters.
+        self._pretrained: Path | None = None
+        self._adapters: Path | None = None
+        # Sequences per step, which `prepare` may reduce.
+        self._batch = settings.batch
+        # The untrained model's own answers, which the first `prepare` generates.
+        self._replays: dict[LanguageModel, Replay | None] = {}
+
+    @cached_property
+    def tokenizer(self) -> Tokenizer:
+        """The model's tokenizer."""
+        directory = self.settings.tokenizer
+        return load_tokenizer(Path(directory) if directory else None, self.settings.model)
+
+    @classmethod
+    def plan(cls, request: ModelRequest) -> Proposal:
+        config, tokenizer, files = _configured(request)
+        module, masked = outline(config), is_masked_lm(config)
+        lora = plan.plan_adapters(request, module, masked=masked)
+        if lora is None:
+            config.pop(KEPT_TENSORS, None)
+            config |= {KEPT_TENSORS: kept} if (kept := tensors_to_keep(module)) else {}
+        self = cls(request.settings(config, lora=lora, base=str(request.base) if lora else ""))
+        self.tokenizer, self._pretrained, self._adapters = tokenizer, request.base, request.adapters
+        mesh = plan.tuning_defaults(count(module), lora, masked=masked) if request.base else {}
+        return Proposal(self, files, mesh, 0 if lora else count(module))
+
+    @classmethod
+    def preview(cls, request: ModelRequest, examples: int) -> Preview:
+        config, tokenizer, _ = _configured(request)
+        source = request.locate(request.sources[0])
+        return preview(request.settings(config), tokenizer, source, examples)
+
+    def check(self, model: LanguageModel, data: Sequence[Corpus]) -> None:
+        sequence = sizing.fitting_sequence(self.settings, model.context_length)
+        require_learning(model, sequence)
+        for corpus in data:
+            corpus.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
+
+    def defaults(self, data: Sequence[Corpus], machine: Machine, *, ends: bool) -> Defaults:
+        settings, module = self.settings, outline(self.settings.model)
+        # With differential privacy, settings must not depend on the data.
+        summary = Summary.total(each.summary for each in data if settings.privacy is None)
+        sequence = sizing.fitting_sequence(settings, context_length(module), summary)
+        fit = Defaults({"sequence": sequence})
+        if settings.privacy is None:
+            tokens = summary.tokens if ends else 0
+            fit = sizing.fit_memory(settings, machine, sequence=sequence, corpus_tokens=tokens)
+        threads = machine.threads if count(module) >= LARGE_PARAMETERS else 1
+        return fit._replace(settings={**fit.settings, "threads": threads})
+
+    def describe(self, data: Sequence[Corpus]) -> tuple[str, ...]:
+        return Summary.total(each.summary for each in data).lines(self.settings.sequence)
+
+    def read(self, source: str, progress: ReadProgress | None = None) -> Corpus:
+        return load(
+            source,
+            self.tokenizer,
+            cache=self.settings.cache,
+            progress=progress,
+            one_stream=self._masked,
+            by_record=self.settings.privacy is not None,
+        )
+
+    def build(self, seed: int, device: torch.device | None = None) -> LanguageModel:
+        settings, config = self.settings, self.settings.model
+        if settings.lora is None and self._pretrained is None:
+            return LanguageModel(build_model(config, seed), device)
+        if settings.lora is None:
+            return LanguageModel(load_model(config, self._pretrained or Path()), device)
+        base, bits = Path(settings.base), settings.base_bits
+        module = adapted_model(
+            config, settings.lora, base, seed, to_train=True, bits=bits, device=device
+        )
+        if self._adapters is not None:
+            load_weights(self._adapters, shared_tensors(module))
+        if settings.shard_base and torch.distributed.is_initialized():
+            shard_base(module, device or torch.device("cpu"))
+        return LanguageModel(module, device)
+
+    def prepare(self, model: LanguageModel, data: Corpus, members: Sequence[str] = ()) -> Feed:
+        settings, sequence = self.settings, self.settings.sequence
+        sizing.require_context(sequence, model.context_length)
+        data.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
+        model.in_one_row = settings.attention.startswith("flash")
+        # FSDP gathers the output layer's shards only when the whole model is called.
+        model.chunks_loss = not settings.shard_base
+        # These probes call the model: run them before it is compiled, and in all ranks at once.
+        separates = data.marks is None or model.separates
+        _ = settings.compile and model.ends_with_output
+        step_tokens = settings.batch * sequence
+        if settings.fit_batch and settings.processes == 1:
+            size = len(data.train)
+            step_tokens = default_step_tokens(size, batch=settings.batch, sequence=sequence)
+            self._batch = max(1, min(settings.batch, size // (EPOCH_STEPS * sequence)))
+        least = sequence + 1 if self._masked else 1
+        own = part_of(data, members, one_stream=self._masked, least=least, directory=settings.cache)
+        if (replay := self._replay(model, data)) is not None:
+            own = with_rewordings(own, replay, self.tokenizer, settings.seed)
+            own = replay.appended_to(own, settings.rehearsal)
+        own, lower_layers = self._with_activation_cache(model, own)
+        # Replay is mixed in by chance, at a fixed rate.
+        in_epochs = is_by_epochs(settings.model) and own.marks is not None and replay is None
+        if in_epochs and len(data.train) <= CORPUS_TOKENS_MAX:
+            epochs = ShuffledEpochs(own, tokens=step_tokens, sequence=sequence)
+            sampler = epochs.sampler(settings.micro_batch)
+        else:
+            sampler = own.sampler(self._batch, sequence, settings.micro_batch)
+        questions = [[turns[-1]["content"], answer] for turns, answer in self._questions(own)]
+        status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
+        return Feed(own, sampler, status | {"rehearses": replay is not None})
+
+    def _replay(self, model: LanguageModel, data: Corpus) -> Replay | None:
+        settings = self.settings
+        # Only a model with new adapters gives its original answers here, since a full model has not
+        # received its weights yet. Several processes would each generate different answers, and
+        # DP-SGD has too few steps to spare.
+        is_possible = settings.lora and settings.processes == 1 and settings.privacy is None
+        # A dataset that does not fit in memory is repeated too rarely to be overfitted.
+        is_useful = data.summary.conversations and data.train.nbytes <= MEMORY_BYTES
+        if settings.rehearsal and is_possible and is_useful and model not in self._replays:
+            self._replays[model] = Replay.of(model, self.tokenizer, data, seed=settings.seed)
+        return self._replays.get(model)
+
+    def _with_activation_cache(self, model: LanguageModel, data: Corpus) -> tuple[Corpus, str]:
+        """Cache the layers below the first adapters if possible, and say whether they are."""
+        settings = self.settings
+        if settings.lora is None or not (settings.lora.layers or [0])[0]:
+            return data, ""
+        uncached = "layers below the first adapters run in each step: "
+        if settings.compile or settings.shard_base:
+            return data, uncached + "the activation cache does not work with compile or shard_base"
+        if data.marks is None:
+            return data, uncached + "the data has no document boundaries"
+        layers, head = [*layers_of(model.module)], output_layer(model.module)
+        in_layers = {id(each) for layer in layers for each in layer.parameters()}
+        at_once = settings.micro_batch or self._batch
+        try:
+            cache = ActivationCache(layers, settings.cache)
+            activations = TokenActivations(cache, model.logits, model.autocast, at_once)
+            token_bytes = activations.probe(model.vocabulary_size)
+            if not token_bytes or not in_layers.issuperset(map(id, model.trained)):
+                name = type(model.module).__name__
+                return data, f"{uncached}{name} does not support the activation cache"
+            cache.require_space(token_bytes * (len(data.train) + len(data.held_out)))
+        except OSError as error:
+            return data, f"{uncached}the activation cache cannot be stored: {error.strerror}"
+        model.activations = activations
+        if not model.in_bfloat16:
+            convert_to_float32([*layers[len(cache.layers) :], *filter(None, [head])])
+        cached = "layers below the first adapters run once for each document"
+        return data.with_windows(settings.sequence), cached
+
+    def validation_batches(self, data: Corpus, *, full: bool = False) -> Iterator[Batch]:
+        batches, sequence = self.settings.eval_batches, self.settings.sequence
+        return validation_batches(
+            data, batches=batches, batch=self._batch, sequence=sequence, full=full
+        )
+
+    def _questions(self, data: Corpus) -> list[Question]:
+        if self._masked or self.settings.shard_base:
+            return []
+        return generation.affordable(self.tokenizer, data.summary.questions)
+
+    def answers(self, model: LanguageModel, data: Corpus) -> list[str]:
+        return generation.answers(model, self.tokenizer, self._questions(data))
+
+    def continue_text(
+        self, model: LanguageModel, prompt: str, tokens: int, temperature: float
+    ) -> str:
+        return generation.sample(model, self.tokenizer, prompt, tokens, temperature)
+
+    @property
+    def privacy_obstacle(self) -> str:
+        return "a masked language model" if self._masked else ""
+
+    def record_gradients(self, model: LanguageModel, data: Corpus, clip: float) -> TextGradients:
+        return TextGradients(model, data, clip, self.settings.sequence, self.settings.micro_batch)
+
+    def synthetic(self, data: Corpus, records: int) -> Corpus:
+        document = [FIRST, *[TARGET] * min(self.settings.sequence, SYNTHETIC_TOKENS)]
+        marks = np.array(document * records, np.uint8)
+        tokens, owners = np.zeros(len(marks), np.uint8), np.arange(records, dtype=np.uint64)
+        return Corpus("a trial", tokens, tokens, marks=(marks, marks), owners=owners)
+
+    def open(self, directory: Path) -> torch.nn.Module:
+        config, lora = self.settings.model, self.settings.lora
+        module: Any
+        if not (directory / "genesis.json").is_file():
+            module = load_model(config, directory)
+        elif lora is None:
+            module = build_model(config, seed=0)
+            load_weights(directory / MODEL_WEIGHTS, shared_tensors(module))
+        else:
+            module = adapted_model(config, lora, Path(self.settings.base), seed=0)
+            load_weights(directory / ADAPTER_WEIGHTS, shared_tensors(module))
+        module.name_or_path = str(directory)
+        return module  # type: ignore[no-any-return]
+
+    def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
+        documents, model = documents_of(source), LanguageModel(module, device)
+        model.chunks_loss, sequence = True, self.settings.sequence
+        if "sequence" not in self.settings.model_fields_set:
+            sequence = min(EVALUATION_SEQUENCE, model.context_length or EVALUATION_SEQUENCE)
+        if sequence > (context := model.context_length or sequence):
+            raise TrainingError(
+                f"--sequence {sequence} exceeds the model's context of {context} tokens"
+            )
+        encoder = DocumentEncoder(self.tokenizer, one_stream=self._masked)
+        module.eval()
+        score = model.score(document_batches(documents, encoder, sequence))
+        skipped = dict(documents.report.left_out) if isinstance(documents, FileDocuments) else {}
+        skipped |= {f"{number:,} conversations": why for why, number in encoder.refused.items()}
+        if not score.count:
+            why = "".join(f": {why}" for why in [*skipped.values()][:1])
+            raise TrainingError(f"{source} holds no text that the model can be scored on{why}")
+        # A larger loss would overflow.
+        means = {**score.means, "perplexity": math.exp(min(score["loss"], 700))}
+        return Evaluation(replace(score, means=means), skipped, sequence)
+
+
+def _configured(request: ModelRequest) -> tuple[dict[str, Any], Tokenizer, dict[str, bytes]]:
+    """Like `plan.with_tokenizer`, and mark a pretrained causal model for shuffled epochs."""
+    config, tokenizer, files = plan.with_tokenizer(
+        request.config, request.base or request.tokenizer
+    )
+    # A checkpoint of another mesh may bring the mark along. DP-SGD needs its own sampling.
+    config.pop(BY_EPOCHS, None)
+    if request.base is not None and request.privacy is None and not is_masked_lm(config):
+        config[BY_EPOCHS] = True
+    return config, tokenizer, files

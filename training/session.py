@@ -1,0 +1,271 @@
+"""The training session of one node, used by the worker and by the solo baseline.
+
+optim/progress.py describes how a round changes the weights. The optimiser's state persists across
+rounds.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from shoal.training.data.documents import ReadProgress
+from shoal.training.device import device_of_rank, pick_device
+from shoal.training.errors import TrainingError
+from shoal.training.lora import require_base
+from shoal.training.models.build import set_attention
+from shoal.training.models.inspection import layers_of
+from shoal.training.models.weights_file import read_checkpoint
+from shoal.training.optim.group import Leader, shared_loss
+from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.progress import Progress
+from shoal.training.privacy.budget import Spent, Steps
+from shoal.training.privacy.private_steps import PrivateTrainer
+from shoal.training.process import transformers_lock
+from shoal.training.scores import MASK_SEED, Score
+from shoal.training.settings import SessionConfig as SessionConfig
+from shoal.training.workload import Data, Workload
+from shoal.training.workloads import workload_of
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundOrder:
+    """An order to train for `steps` steps.
+
+    `tokens_done` and `tokens_per_step` count tokens (a task's examples) of the whole mesh.
+    `schedule` replaces the learning rate schedule from this round on; None keeps the current one.
+    """
+
+    round: int
+    steps: int
+    tokens_done: int
+    tokens_per_step: int
+    schedule: Schedule | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundReport:
+    """The result of a round, besides its delta."""
+
+    round: int
+    # Mean over the steps of the batch's loss before the step.
+    loss: float
+    steps: int
+    tokens: int
+    seconds: float
+    # With differential privacy, the budget spent by all rounds so far.
+    spent: Spent | None = None
+    # Further metrics that a user program reported, by name.
+    metrics: Mapping[str, float] | None = None
+
+
+def read_data(config: SessionConfig, progress: ReadProgress | None = None) -> tuple[Workload, Data]:
+    """Choose the workload and read its data, but do not build the model. Raises TrainingError.
+
+    This also checks that the base model and the task match the mesh, before the node contacts any
+    peer.
+    """
+    if config.lora is not None:
+        require_base(config.lora, config.base, named="as base under [train] in node.toml")
+    with transformers_lock:
+        workload = workload_of(config)
+        return workload, workload.read(config.data, progress)
+
+
+class TrainingSession:
+    """The model, data and optimiser of one node."""
+
+    def __init__(
+        self,
+        config: SessionConfig,
+        loaded: tuple[Workload, Data] | None = None,
+        clock: Callable[[], float] = time.perf_counter,
+        *,
+        rank: int = 0,
+    ) -> None:
+        """`loaded` is the result of `read_data`, or None to read it here. `rank` is the index of
+        this process among those that share each batch."""
+        self._config, self._clock = config, clock
+        self.workload, self._all_data = loaded or read_data(config)
+        device = device_of_rank(config.device, rank) if config.processes > 1 else config.device
+        self.model = model = self.workload.build(config.seed, pick_device(device))
+        # P, the number of values in a vector of weights.
+        self.parameters = model.size
+        if config.privacy is None:
+            model.use_bfloat16_if_faster()
+        if config.attention != "auto":
+            set_attention(model.module, config.attention)
+        if config.activation_checkpointing:
+            model.checkpoint_activations()
+        self.data, sampler, self.status = self.workload.prepare(model, self._all_data)
+        # Compiling the whole model would take minutes, and be repeated for each number of targets.
+        for layer in layers_of(model.module) if config.compile else ():
+            layer.compile()
+        # Dropout uses torch's global random state.
+        torch.manual_seed(config.seed + rank)
+        self._progress = Progress(model.flat[: model.delta_size])
+        self._has_frozen_weights = self._moved = False
+        self._leader: Leader | None = None
+        schedule = Schedule(
+            learning_rate=config.learning_rate,
+            warmup_tokens=config.warmup_tokens,
+            schedule_tokens=config.schedule_tokens,
+        )
+        options: dict[str, Any] = config.model_dump(include={"weight_decay", "muon_scale"})
+        if config.privacy is not None:
+            gradients = self.workload.record_gradients(model, self.data, config.privacy.clip)
+            spent = [Steps(*each) for each in config.spent]
+            self.trainer: LocalTrainer = PrivateTrainer(
+                model, gradients, schedule, privacy=config.privacy, spent=spent, **options
+            )
+            return
+        if config.processes == 1 and model.device.type == "cpu":
+            model.add_gradients_in_place()
+        self.trainer = LocalTrainer(model, sampler, schedule, seed=config.seed, **options)
+
+    def lead(self, leader: Leader) -> None:
+        """Start data-parallel training with the ranks of `leader`. Raises TrainingError."""
+        self._leader = leader
+        self.trainer.loss = shared_loss(self.model, shard_base=self._config.shard_base)
+
+    def share_data(self, members: Sequence[str]) -> None:
+        """Switch to this node's partition of a shared dataset. This node is first in `members`."""
+        with self._together("share", members=[*members]):
+            feed = self.workload.prepare(self.model, self._all_data, members)
+        self.data, self.trainer.sampler, self.status = feed
+
+    @property
+    def lower_layers(self) -> str:
+        """A sentence on whether frozen lower layers are cached; "" if there is nothing to say."""
+        return str(self.status.get("lower_layers", ""))
+
+    @property
+    def step_tokens(self) -> int:
+        """Number of tokens, or of a task's examples, per step."""
+        return self.trainer.sampler.step_tokens
+
+    def allows(self, steps: int) -> bool:
+        """Whether the privacy budget, if there is one, covers these steps."""
+        trainer = self.trainer
+        return not isinstance(trainer, PrivateTrainer) or trainer.budget.steps_left >= steps
+
+    def rebase(self, weights: torch.Tensor, newer: Sequence[torch.Tensor] = ()) -> None:
+        """Move to a new starting point, as in `Progress.rebase`.
+
+        The frozen tensors are taken from the first starting point only.
+        """
+        size = self.model.delta_size
+        if not self._has_frozen_weights:
+            self.model.flat[size:] = weights[size:]
+        self._moved = self._has_frozen_weights = True
+        self._progress.rebase(weights[:size], [delta[:size] for delta in newer])
+
+    def run_round(
+        self, order: RoundOrder, delta: torch.Tensor, before_step: Callable[[], None]
+    ) -> RoundReport:
+        """Run one round and write base - x to `delta` (float32 [P], on any device).
+
+        `before_step` is called before each step and may call `rebase`. Raises TrainingError if the
+        loss or the weights are no longer finite.
+        """
+        assert order.steps > 0, "a round needs steps"
+        if order.schedule is not None:
+            self.trainer.schedule = order.schedule
+        started = self._clock()
+        spending = None
+        if isinstance(self.trainer, PrivateTrainer):
+            spending = self.trainer.spend(order.steps)
+        delta = delta[: self.model.delta_size]
+        self._progress.begin(delta)
+        total = torch.zeros((), device=self.model.device)
+        for step in range(order.steps):
+            before_step()
+            tokens = order.tokens_done + step * order.tokens_per_step
+            if self._leader is not None and self._moved:
+                self._leader.share_weights(self.model.flat)
+            self._moved, where = False, {"round": order.round, "step": step, "tokens": tokens}
+            with self._together("step", **where, schedule=asdict(self.trainer.schedule)):
+                total += self.trainer.step(**where)
+        if self._leader is not None:
+            total = self._leader.mean(total)
+        loss = float(total) / order.steps
+        if not (self._progress.end(delta) and math.isfinite(loss)):
+            raise TrainingError(
+                f"the loss of round {order.round} is not a finite number: training has diverged; "
+                f"lower learning_rate (now {self._config.learning_rate:g}) and restart from "
+                "the last checkpoint"
+            )
+        return RoundReport(
+            round=order.round,
+            loss=loss,
+            steps=order.steps,
+            tokens=order.steps * self.step_tokens,
+            seconds=self._clock() - started,
+            spent=None if spending is None else spending.result(),
+        )
+
+    def evaluate(
+        self, weights: torch.Tensor, data: Data | None = None, *, full: bool = False
+    ) -> Score:
+        """Score `weights` [P] on a sample of the validation data, or with `full` on all of it."""
+        with self._evaluating("evaluate", weights, full=full):
+            return self.workload.evaluate(self.model, data or self.data, full=full)
+
+    def evaluate_file(self, path: Path | None, *, full: bool = False) -> Score:
+        """Score a checkpoint, or the current weights for None; raises FileNotFoundError."""
+        with self._weights_of(path) as weights:
+            return self.evaluate(weights, full=full)
+
+    def answers(self, path: Path | None) -> list[str]:
+        """Return the answers to the sample questions. `path` is as in `evaluate_file`."""
+        with self._weights_of(path) as weights, self.model.holding(weights):
+            return self.workload.answers(self.model, self.data)
+
+    def batch_losses(self, weights: torch.Tensor) -> list[float]:
+        """Return the loss of `weights` [P] on each validation batch, for paired comparisons.
+
+        Invalid weights give losses that are not finite.
+        """
+        random, batches = np.random.default_rng(MASK_SEED), self.workload.validation_batches
+        with self._evaluating("batch-losses", weights):
+            return [float(self.model.loss(each, random)) for each in batches(self.data)]
+
+    @contextmanager
+    def _weights_of(self, path: Path | None) -> Iterator[torch.Tensor]:
+        """Yield the weights of a checkpoint.
+
+        They are loaded into the gradient buffer, which is unused between steps, so that a large
+        model needs no memory for another copy.
+        """
+        gradient = self.model.gradient
+        size = self.model.delta_size if self._has_frozen_weights else self.model.size
+        free = gradient.device.type == "cpu" and len(gradient) == size
+        weights = gradient if free else torch.empty(size)
+        try:
+            if path is None:
+                weights.copy_(self.model.flat[:size])
+            else:
+                read_checkpoint(path, weights)
+            yield weights
+        finally:
+            if free:
+                gradient.zero_()
+
+    def _together(self, command: str, **arguments: Any) -> AbstractContextManager[None]:
+        return self._leader.together(command, **arguments) if self._leader else nullcontext()
+
+    @contextmanager
+    def _evaluating(self, command: str, weights: torch.Tensor, **arguments: Any) -> Iterator[None]:
+        """Load the weights, in all ranks if the base model is sharded across them."""
+        is_sharded = self._leader is not None and self._config.shard_base
+        with self._together(command, **arguments) if is_sharded else nullcontext():
+            if is_sharded:
+                torch.distributed.broadcast(weights.to(self.model.device), 0)
+            with self.model.holding(weights):
+                yield

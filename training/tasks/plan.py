@@ -1,0 +1,112 @@
+"""Configure a built-in task for a new mesh: its labels, files and trainable layers."""
+
+import json
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from shoal.training.errors import TrainingError
+from shoal.training.lora import USUAL_ADAPTERS, Lora
+from shoal.training.models.config import (
+    BUILTIN_TASK,
+    BY_EPOCHS,
+    BY_PROGRAMS,
+    GENERATION_CONFIG,
+    KEPT_TENSORS,
+    as_trained,
+    labels_of,
+)
+from shoal.training.models.flat_model import tensors_to_keep
+from shoal.training.privacy.plan import ADAPTERS
+from shoal.training.tasks.base import BuiltinTask
+from shoal.training.tasks.modules import head_of, last_layers, linear_layers
+from shoal.training.tasks.registry import task_of
+from shoal.training.workload import ModelRequest
+
+LABELS_MAX = 4096
+# The configuration key with the default batch size, so that members who join use the same one.
+BATCH = "shoal_batch"
+# Configuration keys that describe the model's previous task.
+_PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
+_PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH}
+
+
+def requested_task(request: ModelRequest) -> BuiltinTask:
+    """Return the task on the pretrained model, without labels yet; raises TrainingError."""
+    if request.config is None or request.base is None:
+        raise TrainingError(f"--task {request.task} needs a pretrained --model")
+    if request.sources[0].startswith("builtin"):
+        raise TrainingError(f"{request.task} has no built-in data; pass your examples with --data")
+    if request.adapters is not None:
+        raise TrainingError(
+            f"{request.adapters.parent} holds LoRA adapters, but this task needs a full model; "
+            "merge the adapters into a full model with `shoal export --transformers` and pass that "
+            "as --model"
+        )
+    config = {
+        name: each for name, each in as_trained(request.config).items() if name not in _PREVIOUS
+    }
+    return task_of(config | {BUILTIN_TASK: request.task}, request.base)
+
+
+def pretrained_labels(task: BuiltinTask) -> list[str]:
+    """Return the labels of the pretrained model's own head, in its order."""
+    return [*labels_of(json.loads((task.files / "config.json").read_bytes()))]
+
+
+def with_labels(task: BuiltinTask, labels: Sequence[str]) -> BuiltinTask:
+    """Return the task with these labels; raises TrainingError."""
+    outputs = task.outputs_for([*dict.fromkeys(labels)])
+    if not 2 <= len(outputs) <= LABELS_MAX:
+        raise TrainingError(
+            f"a mesh needs 2 to {LABELS_MAX:,} labels, but found {len(outputs):,}; list the "
+            "labels of all current and future members with --labels A,B,C"
+        )
+    if sorted(pretrained := pretrained_labels(task)) == sorted(outputs):
+        # The model already has a head for these labels, whose rows are in this order.
+        outputs = pretrained
+    names = {
+        "id2label": {str(number): label for number, label in enumerate(outputs)},
+        "label2id": {label: number for number, label in enumerate(outputs)},
+    }
+    return task_of({**task.config, **names}, task.files)
+
+
+def processor_files(task: BuiltinTask) -> dict[str, bytes]:
+    """Return the processor's files as it saves them, so that they name their own classes."""
+    with tempfile.TemporaryDirectory() as directory:
+        task.processor.save_pretrained(directory)
+        paths = [*Path(directory).iterdir(), *task.files.glob(GENERATION_CONFIG)]
+        return {each.name: each.read_bytes() for each in paths if each.is_file()}
+
+
+def select_trained(
+    request: ModelRequest, module: Any, count: int | None, output: str | None
+) -> tuple[Lora | None, list[str]]:
+    """Return the adapters, if any, and the names of the kept tensors; raises TrainingError.
+
+    Args:
+        count: The number of top layers to train; None for the whole model.
+        output: The name of the fixed output layer, if there is one.
+    """
+    layers, head = last_layers(module, count or 0), head_of(module)
+    fixed = [] if output is None else [name for name, _ in _weights_of(module, output)]
+    if request.lora is None and request.privacy is None:
+        for name in ("", *layers, *head) if count else ():
+            module.get_submodule(name).requires_grad_(bool(name))
+        for name in fixed:
+            module.get_parameter(name).requires_grad_(False)
+        return None, tensors_to_keep(module)
+    table = {**USUAL_ADAPTERS, "target_modules": [*linear_layers(layers)], "modules_to_save": head}
+    if request.privacy is not None:
+        table |= ADAPTERS
+        # The noise of the head's weights below its last layer outweighs their use.
+        weights = (each for part in head for each in _weights_of(module, part))
+        fixed = [name for name, each in weights if len(each) != module.config.num_labels]
+    table |= {"base": request.base_name, **(request.lora or {})}
+    return Lora.for_base(request.base or Path(), table), fixed
+
+
+def _weights_of(module: Any, part: str) -> Any:
+    return module.get_submodule(part).named_parameters(prefix=part)

@@ -1,0 +1,62 @@
+"""Default hyperparameters of a built-in task, from the size of its data and of its model."""
+
+from collections.abc import Sequence
+from itertools import chain
+from typing import Any, Literal, NamedTuple
+
+from shoal.training.data.examples import Example
+from shoal.training.tasks.base import BuiltinTask
+
+Trains = Literal["all", "top", "adapters"]
+
+# A run has enough epochs to train on EXAMPLES examples, within these bounds.
+EXAMPLES, EPOCHS_MIN, EPOCHS_MAX = 2560, 3, 10
+# Members train in parallel, so each takes fewer steps than pooled training would. The batch is
+# made small enough for this many steps.
+MEMBER_STEPS = 200
+# A batch grows beyond the task's usual size only up to this much text, which bounds its memory.
+BATCH_CHARACTERS = 16_000
+# Typical peak learning rates for fine-tuning all layers, the top layers, and LoRA adapters.
+RATES: dict[Trains, float] = {"all": 1e-4, "top": 3e-4, "adapters": 2e-3}
+# Below a fixed output layer the features must move further, so the rate is this many times higher.
+# Above this hidden size it falls in proportion, since a step then changes the activations more.
+CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
+# In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on
+# non-IID data, so these pay for dense 2-bit deltas among 8 members, or 32 with adapters.
+BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
+# For a run without an end. The default warm-up counts tokens, not examples.
+WARMUP_EXAMPLES = 128
+
+
+class Recipe(NamedTuple):
+    """The mesh parameters, and each member's default batch size."""
+
+    mesh: dict[str, Any]
+    batch: int
+
+
+def task_recipe(
+    task: BuiltinTask, members: Sequence[Sequence[Example]], *, width: int | None, trains: Trains
+) -> Recipe:
+    """`members` has each initial member's examples. `width` is the hidden size, if any."""
+    examples = sum(map(len, members))
+    characters = sum(len(each.inputs) for each in chain(*members) if isinstance(each.inputs, str))
+    epochs = round(min(max(EXAMPLES / examples, EPOCHS_MIN), EPOCHS_MAX))
+    fitting = round(epochs * examples / (len(members) * MEMBER_STEPS))
+    least, limit = task.batch_range
+    affordable = max(task.batch, BATCH_CHARACTERS * examples // max(1, characters))
+    batch = min(max(fitting, least), limit, affordable)
+    rate = RATES[trains] * task.rate_share
+    if task.labels and width and trains != "adapters":
+        rate *= CLASSIFIER_FACTOR * min(1.0, CLASSIFIER_WIDTH / width)
+    mesh = {
+        "muon_scale": 0.0,
+        "learning_rate": float(f"{rate:.2g}"),
+        "budget": ADAPTERS_BUDGET if trains == "adapters" else BUDGET,
+        "epochs": float(epochs),
+        # Honest members with different labels pull in opposite directions. Trust scores would mute
+        # one of them, and the model would forget its labels.
+        "trust": not task.labels,
+        "warmup_tokens": WARMUP_EXAMPLES,
+    }
+    return Recipe(mesh, batch)

@@ -1,0 +1,57 @@
+"""DP-SGD for classifiers. Examples with the same record ID form one record."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+
+import torch
+
+from shoal.training.data.examples import Example
+from shoal.training.privacy.record_gradients import STATES, Numbers, RecordGradients, Tensors
+from shoal.training.scores import batched
+from shoal.training.tasks.model import BuiltinModel
+
+
+def by_record(examples: Iterable[Example]) -> list[list[Example]]:
+    """Group examples by record. An example without a record ID is a record by itself."""
+    records = defaultdict[str | int, list[Example]](list)
+    for number, each in enumerate(examples):
+        records[each.record or number].append(each)
+    return [*records.values()]
+
+
+class ExampleGradients(RecordGradients):
+    """The loss of a record is that of one of its examples, chosen at random."""
+
+    _model: BuiltinModel
+
+    def __init__(
+        self, model: BuiltinModel, examples: Iterable[Example], clip: float, at_once: int = 0
+    ) -> None:
+        super().__init__(model, clip, at_once, model.task.batch)
+        self._records = by_record(examples)
+        self.count = len(self._records)
+
+    def groups(self, records: Numbers) -> Iterator[Tensors]:
+        # Texts of equal length need no attention mask, which Transformers inspects in ways that
+        # vmap does not support.
+        by_length = defaultdict[int, list[Example]](list)
+        for record, draw in zip(records, self._random.uniform(len(records)), strict=True):
+            example = self._records[record][int(draw * len(self._records[record]))]
+            by_length[self._length(example)].append(example)
+        for examples in (
+            part for each in by_length.values() for part in batched(each, self.at_once)
+        ):
+            group = self._model.encode(examples)
+            group.pop("attention_mask", None)
+            states = self._model.cached_states(examples, group)
+            yield group if states is None else group | {STATES: states}
+
+    def _length(self, example: Example) -> int:
+        if not isinstance(example.inputs, str):
+            return 0
+        return int(self._model.task.tokenized([example.inputs])["input_ids"].numel())
+
+    def _loss(self, values: Tensors, record: Tensors) -> torch.Tensor:
+        tensors = {name: each[None] for name, each in record.items()}
+        with self._model.replaying(tensors.pop(STATES, None)):
+            return self._model.task.loss(self._output(values, **tensors), tensors)

@@ -1,0 +1,210 @@
+"""The workload of built-in tasks, such as classification. base.py defines what a task provides."""
+
+from collections.abc import Iterator, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from shoal.training.data.documents import ReadProgress
+from shoal.training.data.examples import Example
+from shoal.training.errors import TrainingError, task_errors
+from shoal.training.models.build import seeded
+from shoal.training.models.config import ADAPTER_PREFIX, BY_EPOCHS, KEPT_TENSORS, is_by_epochs
+from shoal.training.models.flat_model import shared_tensors
+from shoal.training.models.inspection import evaluating, layers_of
+from shoal.training.models.weights_file import ADAPTER_WEIGHTS, load_weights
+from shoal.training.optim.local_steps import Sampler, in_sequence
+from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
+from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
+from shoal.training.settings import WorkloadSettings
+from shoal.training.task import Cursor
+from shoal.training.tasks import fixed_head, plan
+from shoal.training.tasks.dataset import Dataset, describe, preview, read_examples
+from shoal.training.tasks.model import BuiltinModel
+from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
+from shoal.training.tasks.recipe import Trains, task_recipe
+from shoal.training.tasks.records import ExampleGradients
+from shoal.training.tasks.registry import task_of
+from shoal.training.tasks.shuffled_examples import shuffled_batches
+from shoal.training.workload import (
+    Defaults,
+    Evaluation,
+    Feed,
+    Machine,
+    ModelRequest,
+    Preview,
+    Proposal,
+    Workload,
+)
+
+# Generation is slow, so a full evaluation generates only this many times the usual number of texts.
+FULL_PREDICTED_TIMES = 4
+
+
+class BuiltinWorkload(Workload):
+    """Fine-tunes a pretrained transformers model on examples."""
+
+    def __init__(self, settings: WorkloadSettings) -> None:
+        self.task = task_of(settings.model, Path(settings.tokenizer))
+        super().__init__(settings)
+        # The directory of the initial weights, or None if the mesh supplies them all.
+        self._weights = Path(settings.base) if settings.lora else None
+        # Set only while a mesh is being created: the output layer to initialise.
+        self._new_output: str | None = None
+        self._datasets: dict[str, Dataset] = {}
+
+    @classmethod
+    def plan(cls, request: ModelRequest) -> Proposal:
+        task, is_private = plan.requested_task(request), request.privacy is not None
+        # This refuses a task or an option that rules out differential privacy.
+        cls(request.settings(task.config))
+        if request.labels:
+            task = plan.with_labels(task, request.labels)
+        elif is_private:
+            raise TrainingError(
+                "with differential privacy, list the labels with --labels A,B,C; reading them "
+                "from the data could reveal a record that has a unique label"
+            )
+        sources = [*map(request.locate, request.sources)]
+        with task_errors(task.name):
+            files = plan.processor_files(task)
+            datasets = {source: read_examples(task, source) for source in dict.fromkeys(sources)}
+        if not task.labels and (labels := {n for each in datasets.values() for n in each.labels}):
+            # Sorted, so that the order does not reveal which member has which label.
+            task = plan.with_labels(task, sorted(labels))
+        module, members = module_of(task, task.files), [datasets[n].examples for n in sources]
+        config, remark = task.configure(module, members[0], files, request.language)
+        config |= {UNTIED: not is_tied(module)} if module.can_generate() else {}
+        total = len([*layers_of(module)])
+        count = (
+            max(1, round(task.trained_share * total)) if request.layers is None else request.layers
+        )
+        top = count if 0 < count < total else None
+        # DP-SGD samples its own batches, and has too few steps to train features for a fixed head.
+        output = None if is_private else fixed_head.output_layer_name(module, head_of(module))
+        lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, output)
+        trains: Trains = "adapters" if lora else "top" if top else "all"
+        width = getattr(module.config, "hidden_size", None)
+        recipe = task_recipe(task, members, width=width, trains=trains)
+        config |= {} if is_private else {BY_EPOCHS: True, plan.BATCH: recipe.batch}
+        config = {**task.config, **config, "architectures": [type(module).__name__]}
+        base = str(task.files)
+        self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))
+        self._weights, self._datasets = task.files, datasets
+        self._new_output = None if task.labels == plan.pretrained_labels(task) else output
+        which = f"the top {top} of {total} layers" if top else f"all {total} layers"
+        layers = f"{'LoRA on ' if lora else ''}{which}, for {task.name}{remark}"
+        hint = "change the number with --layers (0 for all)"
+        return Proposal(self, files, recipe.mesh, layers=f"{layers}; {hint}")
+
+    @classmethod
+    def preview(cls, request: ModelRequest, examples: int) -> Preview:
+        return preview(plan.requested_task(request), request.locate(request.sources[0]), examples)
+
+    def check(self, model: BuiltinModel, data: Sequence[Dataset]) -> None:
+        model.loss(data[0].train[:1])
+
+    def defaults(self, data: Sequence[Dataset], machine: Machine, *, ends: bool) -> Defaults:
+        # The configuration may come from another member, so its value is bounded.
+        batch = self.task.config.get(plan.BATCH)
+        is_valid = isinstance(batch, int) and 1 <= batch <= self.task.batch_range[1]
+        return Defaults(
+            {"batch": batch if is_valid else self.task.batch, "threads": machine.threads}
+        )
+
+    def describe(self, data: Sequence[Dataset]) -> tuple[str, ...]:
+        return describe(data)
+
+    def read(self, source: str, progress: ReadProgress | None = None) -> Dataset:
+        with task_errors(self.task.name):
+            return self._datasets.get(source) or read_examples(self.task, source)
+
+    def build(self, seed: int, device: torch.device | None = None) -> BuiltinModel:
+        lora = self.settings.lora
+        with seeded(seed), task_errors(self.task.name):
+            module = module_of(self.task, self._weights, lora)
+            if self._new_output is not None:
+                fixed_head.initialise(module.get_submodule(self._new_output))
+        return BuiltinModel(self.task, module, device, has_adapters=lora is not None)
+
+    def prepare(self, model: BuiltinModel, data: Dataset, members: Sequence[str] = ()) -> Feed:
+        examples, size, status = data.train, self.settings.batch, {}
+        try:
+            model.cache_activations(examples[0], self.settings.cache)
+        except OSError as error:
+            why = f"the activation cache cannot be stored: {error.strerror}"
+            status["lower_layers"] = f"frozen layers run in each step: {why}"
+
+        @cache
+        def length(index: int) -> int:
+            # Images and audio are resized or padded to one shape, so only text has a length.
+            text = examples[index].inputs
+            return len(self.task.processor.tokenize(text)) if isinstance(text, str) else 0
+
+        shuffled = in_sequence(
+            lambda seed: shuffled_batches(len(examples), size, length, np.random.default_rng(seed))
+        )
+
+        def draw(cursor: Cursor) -> list[Example]:
+            in_epochs = is_by_epochs(self.task.config)
+            indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
+            return [examples[index] for index in indices]
+
+        return Feed(data, Sampler(draw, size), status)
+
+    def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:
+        """The examples that get predictions come first."""
+        size = self.settings.batch
+        limit = max(FULL_EXAMPLES_MAX if full else 0, self.settings.eval_batches * size)
+        examples = [data.held_out[index] for index in _spaced(len(data.held_out), limit)]
+        first = {*_spaced(len(examples), self._predicted(full) or limit)}
+        for is_first in (True, False):
+            group = (each for at, each in enumerate(examples) if (at in first) == is_first)
+            yield from batched(sorted(group, key=_length), size)
+
+    def evaluate(self, model: BuiltinModel, data: Dataset, *, full: bool = False) -> Score:
+        return model.score(self.validation_batches(data, full=full), self._predicted(full))
+
+    def _predicted(self, full: bool) -> int | None:
+        limit = self.task.predicted_max
+        return limit and limit * (FULL_PREDICTED_TIMES if full else 1)
+
+    @property
+    def privacy_obstacle(self) -> str:
+        return "" if self.task.supports_privacy else self.task.name
+
+    def record_gradients(self, model: BuiltinModel, data: Dataset, clip: float) -> ExampleGradients:
+        return ExampleGradients(model, data.train, clip, self.settings.micro_batch)
+
+    def synthetic(self, data: Dataset, records: int) -> Dataset:
+        example, synthetic = data.train[0]._replace(record=""), Dataset(data.report)
+        if isinstance(example.inputs, str):
+            example = example._replace(inputs="a " * SYNTHETIC_TOKENS)
+        synthetic.train = [example] * records
+        return synthetic
+
+    def open(self, directory: Path) -> torch.nn.Module:
+        lora = self.settings.lora
+        module: torch.nn.Module = module_of(self.task, self._weights or directory, lora)
+        if lora is not None:
+            load_weights(directory / ADAPTER_WEIGHTS, shared_tensors(module, prefix=ADAPTER_PREFIX))
+        return module
+
+    def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
+        data, model = self.read(source), BuiltinModel(self.task, module, device, has_adapters=False)
+        with evaluating(module):
+            score = model.score(batched(sorted(data.examples, key=_length), self.task.batch))
+        return Evaluation(score, data.report.left_out)
+
+
+def _length(example: Example) -> int:
+    """A sort key: texts of similar length need little padding."""
+    return len(example.inputs) if isinstance(example.inputs, str) else 0
+
+
+def _spaced(count: int, limit: int) -> list[int]:
+    """Return up to `limit` evenly spaced indices below `count`."""
+    return [int(index) for index in np.linspace(0, count - 1, min(count, limit)).round()]

@@ -1,0 +1,238 @@
+"""The interface between Shoal and whatever a mesh trains.
+
+There are four workloads: language models (lm/), built-in tasks (tasks/), and a user's `shoal.Task`
+or training program (user/). workloads.py chooses among them, and all other code calls the methods
+below. Every method may raise TrainingError.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import torch
+
+from shoal.training.data.documents import ReadProgress
+from shoal.training.data.report import Report
+from shoal.training.errors import TrainingError
+from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.local_steps import Sampler
+from shoal.training.privacy.record_gradients import RecordGradients
+from shoal.training.privacy.settings import Privacy
+from shoal.training.scores import Score
+from shoal.training.settings import TrainingOptions, WorkloadSettings
+
+THREADS_MAX = 32
+
+
+class Data(Protocol):
+    """One member's data, split for training and validation. Its unit is tokens or examples."""
+
+    @property
+    def train(self) -> Sized:
+        """The training split."""
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether several members have the same data and divide it among themselves."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelRequest:
+    """What the user asks a new mesh to train."""
+
+    # The configuration of a transformers model or a custom task; None for the default model.
+    config: Mapping[str, Any] | None = None
+    # The directory and the public name of a pretrained model.
+    base: Path | None = None
+    base_name: str = ""
+    # The tokenizer directory of a model that is trained from scratch.
+    tokenizer: Path | None = None
+    task: str | None = None
+    # Each initial member's data source, and a function that downloads one if necessary.
+    sources: Sequence[str] = ()
+    locate: Callable[[str], str] = str
+    # The user's [lora] table, {} for the default adapters, or None for no LoRA.
+    lora: Mapping[str, Any] | None = None
+    # A file of trained adapters to start from.
+    adapters: Path | None = None
+    labels: Sequence[str] = ()
+    # The number of top layers to fine-tune; 0 for all.
+    layers: int | None = None
+    language: str = ""
+    # The DP-SGD settings, and whether the user chose the batch size or the steps among them.
+    privacy: Privacy | None = None
+    privacy_is_planned: bool = False
+    options: TrainingOptions = TrainingOptions()  # noqa: RUF009 - it is immutable
+
+    def settings(self, model: Mapping[str, Any], **values: Any) -> WorkloadSettings:
+        """Return the settings of the workload that trains a model with this configuration."""
+        return WorkloadSettings.of(self.options, model=model, privacy=self.privacy, **values)
+
+
+class Proposal(NamedTuple):
+    """A new workload, whose `build` returns the initial weights, and its defaults."""
+
+    workload: "Workload"
+    # The tokenizer or processor files of every checkpoint.
+    files: Mapping[str, bytes]
+    # Default mesh parameters.
+    mesh: Mapping[str, Any]
+    # The size of the flat vector, if it is known before the model is built.
+    parameters: int = 0
+    # A sentence on which layers are trained.
+    layers: str = ""
+
+
+class Machine(NamedTuple):
+    """The main memory and the CPU cores that `nodes` nodes share."""
+
+    memory_bytes: int
+    cores: int
+    nodes: int = 1
+
+    @property
+    def threads(self) -> int:
+        """The CPU threads for each node of a large model."""
+        return max(1, min(self.cores // self.nodes, THREADS_MAX))
+
+
+class Defaults(NamedTuple):
+    """Values for [train] that suit the model, the data and the machine."""
+
+    settings: Mapping[str, object]
+    # Further values, without which a step would not fit in memory.
+    savings: Mapping[str, object] = {}
+    # The estimated memory of a step; 0 if it is unknown.
+    step_bytes: int = 0
+
+
+class Feed(NamedTuple):
+    """Data that is ready for training, its batches, and facts for the worker's `ready` event."""
+
+    data: Any
+    sampler: Sampler
+    status: Mapping[str, Any] = {}
+
+
+class Preview(NamedTuple):
+    """What `shoal data` shows, as text and as JSON."""
+
+    lines: list[str]
+    facts: dict[str, Any]
+    report: Report
+    # The parts of each example's text, with whether they are training targets.
+    examples: list[list[tuple[str, bool]]]
+
+
+class Evaluation(NamedTuple):
+    """A score on a whole source. `skipped` says for each file why rows were unusable."""
+
+    score: Score
+    skipped: Mapping[str, str] = {}
+    # The context length, if the score counts tokens.
+    sequence: int = 0
+
+
+class Workload(ABC):
+    """A model, its data format, its loss and its metrics.
+
+    `model` and `data` arguments are results of the same workload's `build` and `read`. The loss is
+    `FlatModel.loss` of that model.
+    """
+
+    def __init__(self, settings: WorkloadSettings) -> None:
+        self.settings = settings
+        if settings.privacy is None:
+            return
+        conflicts = {
+            self.privacy_obstacle: self.privacy_obstacle,
+            "train.processes": settings.processes > 1,
+            "train.activation_checkpointing": settings.activation_checkpointing,
+            "train.compile": settings.compile,
+        }
+        if conflict := next((name for name, is_set in conflicts.items() if is_set), ""):
+            raise TrainingError(
+                f"{conflict} cannot be combined with differential privacy, which needs per-record "
+                "gradients"
+            )
+
+    # Creating and joining a mesh.
+
+    @classmethod
+    @abstractmethod
+    def plan(cls, request: ModelRequest) -> Proposal:
+        """Configure the model of a new mesh."""
+
+    @classmethod
+    def preview(cls, request: ModelRequest, examples: int) -> Preview:
+        """Read the request's first source as training would, and show its first examples."""
+        raise TrainingError(f"--task {request.task} is not a built-in task, so it has no preview")
+
+    def check(self, model: Any, data: Sequence[Any]) -> None:  # noqa: B027 - optional
+        """Fail before a mesh is created if this model cannot train on this data."""
+
+    def defaults(self, data: Sequence[Any], machine: Machine, *, ends: bool) -> Defaults:
+        """Choose settings. `data` is empty if it is unknown; `ends` is set for a finite run."""
+        return Defaults({})
+
+    def describe(self, data: Sequence[Any]) -> tuple[str, ...]:
+        """Summarise in a few lines what the data contains and what was skipped."""
+        return ()
+
+    # Training.
+
+    @abstractmethod
+    def read(self, source: str, progress: ReadProgress | None = None) -> Data:
+        """Read a data source and split it."""
+
+    @abstractmethod
+    def build(self, seed: int, device: torch.device | None = None) -> FlatModel:
+        """Return the model, with new weights initialised from `seed`."""
+
+    @abstractmethod
+    def prepare(self, model: Any, data: Any, members: Sequence[str] = ()) -> Feed:
+        """Prepare for training. If `members` share the data, select the first one's partition."""
+
+    @abstractmethod
+    def validation_batches(self, data: Any, *, full: bool = False) -> Iterable[Any]:
+        """Return a fixed sample of the validation data, or with `full` all of it up to a limit."""
+
+    def evaluate(self, model: Any, data: Any, *, full: bool = False) -> Score:
+        """Score the model's current weights on the validation batches."""
+        score: Score = model.score(self.validation_batches(data, full=full))
+        return score
+
+    def answers(self, model: Any, data: Any) -> list[str]:
+        """Answer the sample questions that `prepare` announced."""
+        return []
+
+    def continue_text(self, model: Any, prompt: str, tokens: int, temperature: float) -> str:
+        """Generate up to `tokens` tokens after a prompt."""
+        raise TrainingError("this model does not generate text")
+
+    # Differential privacy.
+
+    @property
+    def privacy_obstacle(self) -> str:
+        """What prevents DP-SGD; "" if the two methods below are implemented."""
+        return "a custom task"
+
+    def record_gradients(self, model: Any, data: Any, clip: float) -> RecordGradients:
+        """Return the computation of clipped per-record gradients."""
+        raise AssertionError("the constructor refuses differential privacy")
+
+    def synthetic(self, data: Any, records: int) -> Any:
+        """Return records for timing, since settings that depend on the time become public."""
+        raise AssertionError("the constructor refuses differential privacy")
+
+    # Checkpoints.
+
+    @abstractmethod
+    def open(self, directory: Path) -> torch.nn.Module:
+        """Load a checkpoint on the CPU."""
+
+    @abstractmethod
+    def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
+        """Score an opened checkpoint on all of a source."""

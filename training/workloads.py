@@ -1,0 +1,137 @@
+"""Choose the workload of a mesh. No other file tests which one it is. Does not import torch."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any, Literal
+
+from shoal.training.errors import TrainingError
+from shoal.training.models.config import (
+    BUILTIN_TASK,
+    BY_PROGRAMS,
+    is_by_epochs,
+    is_masked_lm,
+    labels_of,
+)
+from shoal.training.settings import WorkloadSettings
+from shoal.training.task_name import TaskName
+from shoal.training.tasks.registry import TASKS
+
+if TYPE_CHECKING:
+    from shoal.training.workload import ModelRequest, Workload
+
+# They are imported on first use, because most commands need only `describe`.
+_LANGUAGE_MODEL = "shoal.training.lm.workload:LanguageWorkload"
+_BUILTIN_TASK = "shoal.training.tasks.workload:BuiltinWorkload"
+_CUSTOM_TASK = "shoal.training.user.task_workload:TaskWorkload"
+_PROGRAM = "shoal.training.user.program_workload:ProgramWorkload"
+# The built-in task of a plain transformers model, by the end of its class name.
+_TASKS_BY_CLASS = {
+    "ForSequenceClassification": "text-classification",
+    "ForTokenClassification": "token-classification",
+    "ForImageClassification": "image-classification",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Description:
+    """What the node needs to know about a workload without loading it."""
+
+    implementation: str
+    # What the size of the data and the length of a run are counted in.
+    unit: Literal["tokens", "examples"] = "examples"
+    # The name of a built-in or custom task.
+    task: str = ""
+    # The task's name on the Hugging Face Hub, if checkpoints open with transformers.
+    pipeline: str = ""
+    # The labels by output index, and their names in metrics: B-DRUG counts for the entity DRUG.
+    labels: tuple[str, ...] = ()
+    scored_labels: tuple[str, ...] = ()
+    # Whether Shoal reads `train.data`. Otherwise the user's code interprets or ignores it.
+    reads_data: bool = False
+    # Whether loading the workload imports a user's code.
+    runs_user_code: bool = False
+    generates_text: bool = False
+    # Whether `shoal serve` offers the prediction API instead of the text generation API.
+    predicts: bool = False
+    # Whether deltas are dense, so that trust can be measured on fewer parameters.
+    has_dense_deltas: bool = False
+
+
+def describe(config: Mapping[str, Any]) -> Description:
+    """Identify the workload from a model configuration; raises TrainingError if it is invalid."""
+    if (custom := TaskName.of(config)) is not None:
+        return Description(_CUSTOM_TASK, task=custom.name, runs_user_code=True)
+    if BUILTIN_TASK in config:
+        task, labels = str(config[BUILTIN_TASK]), labels_of(config)
+        prefix = "B-" if task == "token-classification" else ""
+        return Description(
+            _BUILTIN_TASK,
+            task=task,
+            pipeline=task,
+            labels=labels,
+            scored_labels=tuple(label.removeprefix(prefix) for label in labels),
+            reads_data=True,
+            predicts=True,
+            has_dense_deltas=is_by_epochs(config),
+        )
+    if config.get(BY_PROGRAMS) is True:
+        return Description(_PROGRAM)
+    is_causal = not is_masked_lm(config)
+    return Description(
+        _LANGUAGE_MODEL,
+        unit="tokens",
+        pipeline="text-generation" if is_causal else "fill-mask",
+        reads_data=True,
+        generates_text=is_causal,
+    )
+
+
+def workload_of(settings: WorkloadSettings) -> "Workload":
+    """Return the workload of an existing mesh or checkpoint; raises TrainingError."""
+    workload: Workload = resolve_name(describe(settings.model).implementation)(settings)
+    return workload
+
+
+def require_compatible(task: str | None, *, has_model: bool) -> None:
+    """Raise TrainingError if a custom task is combined with adapters or a model directory."""
+    if task not in (None, *TASKS) and has_model:
+        raise TrainingError(
+            f"--task {task}: a custom task builds its own model, so it takes neither [lora] nor a "
+            "model directory; --model may only be the task's JSON configuration file"
+        )
+
+
+def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelRequest"]:
+    """Choose the workload for a request, and fill in the task if it has been detected."""
+    from shoal.training.tasks.detection import detect_task
+
+    task = request.task
+    if task is None and request.base is not None and request.config is not None:
+        task = detect_task(request.config, request.locate(request.sources[0]))
+    if task not in TASKS and (request.labels or request.layers is not None or request.language):
+        raise TrainingError(
+            "--labels, --layers and --language do not apply to language models; remove them, or "
+            f"pass a pretrained --model and choose a --task: {', '.join(TASKS)}"
+        )
+    name = _LANGUAGE_MODEL if task is None else _BUILTIN_TASK if task in TASKS else _CUSTOM_TASK
+    return resolve_name(name), replace(request, task=task)
+
+
+def with_known_loss(config: Mapping[str, Any], task: str | None = None) -> Mapping[str, Any]:
+    """Assign one of Shoal's own workloads to a plain transformers model or a program's model.
+
+    `task` names a built-in task; by default the model's class decides. Raises TrainingError.
+    """
+    described = describe(config)
+    if described.implementation == _CUSTOM_TASK:
+        return config
+    if task is not None and task not in TASKS:
+        raise TrainingError(f"--task {task} is not a built-in task; use one of {', '.join(TASKS)}")
+    architecture = "".join(map(str, config.get("architectures") or ()))
+    by_class = (name for end, name in _TASKS_BY_CLASS.items() if architecture.endswith(end))
+    if task := described.task or task or next(by_class, None):
+        return {**config, BUILTIN_TASK: task}
+    if architecture.endswith(("LM", "LMHeadModel")):
+        return {name: value for name, value in config.items() if name != BY_PROGRAMS}
+    return config
