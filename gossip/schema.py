@@ -32,7 +32,7 @@ DOMAIN = b"SHOAL-SCHEMA\x01"
 FRACTION_BITS_BELOW = {4.0: 24, 64.0: 22, 256.0: 20, 1024.0: 18}
 
 
-def choose_fraction_bits(max_abs: float) -> int:
+def choose_fraction_bits(max_abs: float, *, is_frozen: bool = False) -> int:
     """Return the scale for a tensor whose largest magnitude is `max_abs`.
 
     Raises ValueError if the magnitude is not finite or does not fit.
@@ -40,6 +40,9 @@ def choose_fraction_bits(max_abs: float) -> int:
     for below, bits in FRACTION_BITS_BELOW.items():
         if max_abs < below:
             return bits
+    if is_frozen and max_abs < 2**FRACTION_BITS_MAX:
+        # It needs no room to grow. A regression model's output layer has the scale of its targets.
+        return FRACTION_BITS_MAX - int(max_abs).bit_length()
     raise ValueError(
         f"a weight of magnitude {max_abs:.4g} is too large for the fixed-point shared model; "
         f"weights must be below {below:.0f}"

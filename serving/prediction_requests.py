@@ -54,7 +54,7 @@ class ClassifierParameters(Parameters):
     """The parameters of text and image classification."""
 
     top_k: Count = None
-    function_to_apply: Literal["softmax"] | None = None
+    function_to_apply: Literal["softmax", "sigmoid", "none"] | None = None
 
 
 class TaggerParameters(Parameters):
@@ -90,6 +90,25 @@ def check_parameters(task: str, content: Mapping[str, Any]) -> Parameters:
     # "options" controls only caching and waiting for the model.
     beside = {name: content[name] for name in content if name not in ("parameters", "options")}
     return check_request(_PARAMETERS.get(task, Parameters), beside | nested)
+
+
+def check_pairs(value: object) -> list[tuple[str, ...]]:
+    """Return the sentence pairs in "inputs", or [] if it has none; raises RequestError.
+
+    A pair is {"text": ..., "text_pair": ...} as for `pipeline`, or two texts in an inner list.
+    """
+    items = value if isinstance(value, list) else [value]
+    pairs = [
+        [each["text"], each["text_pair"]]
+        if isinstance(each, dict) and each.keys() == {"text", "text_pair"}
+        else each
+        for each in items
+    ]
+    if not all(isinstance(each, list) and len(each) == 2 for each in pairs):
+        return []
+    if len(pairs) > INPUTS_MAX:
+        raise RequestError(f'"inputs" may have at most {INPUTS_MAX} pairs', parameter="inputs")
+    return [tuple(check_texts(each, "inputs")) for each in pairs]
 
 
 def check_texts(value: object, name: str) -> list[str]:

@@ -29,6 +29,7 @@ from shoal.serving.prediction_requests import (
     EmbeddingRequest,
     Parameters,
     TranscriptionRequest,
+    check_pairs,
     check_parameters,
     check_texts,
 )
@@ -45,8 +46,9 @@ SORTING, EMBEDDING, HEARING = (
 class Predictor(NamedTuple):
     """A model for a built-in task.
 
-    answer: predicts for one text or the bytes of one file; blocks, and raises ValueError. tokens:
+    answer: predicts for one text, pair of texts or file; blocks, and raises ValueError. tokens:
     counts the tokens that the model reads of a text. options: the keyword arguments of `answer`.
+    function: what turns a classifier's logits into its scores.
     """
 
     task: str
@@ -55,6 +57,7 @@ class Predictor(NamedTuple):
     tokens: Callable[[str], int]
     origin: Origin
     options: Collection[str] = ()
+    function: str = "softmax"
 
 
 # Returns a model's predictions for a sequence of inputs; keyword arguments are its options.
@@ -132,7 +135,11 @@ async def _predict(request: Request, body: bytes, model: Predictor, ask: Ask) ->
         return JSONResponse((await ask([body]))[0])
     content = read_object(body)
     inputs = content.pop("inputs", None)
-    texts, parameters = check_texts(inputs, "inputs"), check_parameters(model.task, content)
+    pairs = check_pairs(inputs) if model.task == SORTING else []
+    texts: list[Any] = pairs or check_texts(inputs, "inputs")
+    parameters = check_parameters(model.task, content)
+    if getattr(parameters, "function_to_apply", None) not in (None, model.function):
+        raise unsupported("function_to_apply")
     answers = await ask([*map(base64.b64decode, texts)] if model.takes_files else texts)
     answers = [_with_parameters(each, parameters) for each in answers]
     # Clients expect the labels of a single text within a list too.
@@ -190,9 +197,6 @@ def _with_parameters(answer: Any, parameters: Parameters) -> Any:
         vector = _shortened(answer, parameters.dimensions)
         return _normalized(vector) if parameters.normalize else vector
     if isinstance(parameters, ClassifierParameters):
-        is_softmax = math.isclose(sum(each["score"] for each in answer), 1, abs_tol=0.01)
-        if parameters.function_to_apply and not is_softmax:
-            raise unsupported("function_to_apply")
         return answer[: parameters.top_k]
     return answer
 

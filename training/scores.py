@@ -1,12 +1,14 @@
 """Evaluation results that can be combined across members. Pure, and without torch."""
 
 import math
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
-from statistics import fmean
+from statistics import StatisticsError, correlation, fmean
 from typing import Any, NamedTuple, TypeVar
 
 from shoal.training.errors import TrainingError
@@ -17,6 +19,11 @@ T = TypeVar("T")
 MASK_SEED = 0
 # A full evaluation of more examples than this uses an evenly spaced sample of this size.
 FULL_EXAMPLES_MAX = 10_000
+# The means of x, y, xx, yy and xy for predictions x and references y. Unlike Pearson's correlation,
+# which follows from them, they can be averaged across members. They are not shown as metrics.
+MOMENTS = tuple(f"moment/{name}" for name in ("x", "y", "xx", "yy", "xy"))
+# A variance below this share of the mean square is a rounding error.
+VARIANCE_MIN = 1e-12
 
 
 class LabelCounts(NamedTuple):
@@ -51,7 +58,10 @@ class Score(Mapping[str, float]):
 
     @cached_property
     def _metrics(self) -> dict[str, float]:
-        """The means, macro F1, and each label's F1 from worst to best."""
+        """The means, Pearson's correlation, macro F1, and each label's F1 from worst to best."""
+        if all(name in self.means for name in MOMENTS):
+            shown = {name: each for name, each in self.means.items() if name not in MOMENTS}
+            return shown | _pearson(*(self.means[name] for name in MOMENTS))
         present = sorted((each.f1, name) for name, each in self.labels.items() if each.references)
         if not present:
             return dict(self.means)
@@ -105,11 +115,29 @@ def count_labels(
     }
 
 
+def regression_score(
+    predictions: Sequence[float], references: Sequence[float], centre: float, scale: float
+) -> Score:
+    """Return errors and correlations. All members use the same `centre` and `scale` for moments."""
+    errors = [one - other for one, other in zip(predictions, references, strict=True)]
+    means = {
+        "rmse": math.sqrt(fmean(each * each for each in errors)),
+        "mae": fmean(map(abs, errors)),
+    }
+    # A correlation is undefined for constant values.
+    with suppress(StatisticsError):
+        means["spearman"] = correlation(_ranks(predictions), _ranks(references))
+    xs, ys = ([(value - centre) / scale for value in each] for each in (predictions, references))
+    products = ((x, y, x * x, y * y, x * y) for x, y in zip(xs, ys, strict=True))
+    return Score(means | dict(zip(MOMENTS, map(fmean, zip(*products, strict=True)), strict=True)))
+
+
 def combine(scores: Sequence[Score]) -> Score:
     """Return the score on the union of the data behind one or more scores.
 
     Means are weighted by sample size, or equally if a size is unknown, and only those that all
-    scores have are kept. Label counts are summed, so F1 is exact.
+    scores have are kept. F1, RMSE and Pearson's correlation are exact. Spearman's correlation needs
+    the ranks in all of the data, so its mean gets another name.
     """
     is_counted = all(each.count for each in scores)
     sizes = [each.count if is_counted else 1 for each in scores]
@@ -119,6 +147,10 @@ def combine(scores: Sequence[Score]) -> Score:
         for name in scores[0].means
         if all(name in each.means for each in scores)
     }
+    if "rmse" in means:
+        means["rmse"] = math.sqrt(fmean([each.means["rmse"] ** 2 for each in scores], predictions))
+    if "spearman" in means and len(scores) > 1:
+        means["mean_spearman"] = means.pop("spearman")
     labels = {
         name: _summed([each.labels[name] for each in scores if name in each.labels])
         for name in sorted({name for each in scores for name in each.labels})
@@ -141,6 +173,19 @@ def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
     """Yield lists of `size` items; the last may be shorter."""
     remaining = iter(items)
     return iter(lambda: [*islice(remaining, size)], [])
+
+
+def _pearson(x: float, y: float, xx: float, yy: float, xy: float) -> dict[str, float]:
+    variances = xx - x * x, yy - y * y
+    if min(variances) <= VARIANCE_MIN * max(xx, yy, 1):
+        return {}
+    return {"pearson": max(-1, min((xy - x * y) / math.sqrt(math.prod(variances)), 1))}
+
+
+def _ranks(values: Sequence[float]) -> list[float]:
+    """Return each value's rank. Equal values share the mean of their ranks."""
+    ordered = sorted(values)
+    return [(bisect_left(ordered, each) + bisect_right(ordered, each)) / 2 for each in values]
 
 
 def _summed(counts: Sequence[LabelCounts]) -> LabelCounts:

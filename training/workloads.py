@@ -15,7 +15,7 @@ from shoal.training.models.config import (
 )
 from shoal.training.settings import WorkloadSettings
 from shoal.training.task_name import TaskName
-from shoal.training.tasks.registry import TASKS
+from shoal.training.tasks.registry import TASKS, pipeline_of
 
 if TYPE_CHECKING:
     from shoal.training.workload import ModelRequest, Workload
@@ -30,6 +30,11 @@ _TASKS_BY_CLASS = {
     "ForSequenceClassification": "text-classification",
     "ForTokenClassification": "token-classification",
     "ForImageClassification": "image-classification",
+}
+
+_TASKS_BY_PROBLEM = {
+    "multi_label_classification": "multi-label-classification",
+    "regression": "text-regression",
 }
 
 
@@ -68,7 +73,7 @@ def describe(config: Mapping[str, Any]) -> Description:
         return Description(
             _BUILTIN_TASK,
             task=task,
-            pipeline=task,
+            pipeline=pipeline_of(task),
             labels=labels,
             scored_labels=tuple(label.removeprefix(prefix) for label in labels),
             reads_data=True,
@@ -130,7 +135,10 @@ def with_known_loss(config: Mapping[str, Any], task: str | None = None) -> Mappi
         raise TrainingError(f"--task {task} is not a built-in task; use one of {', '.join(TASKS)}")
     architecture = "".join(map(str, config.get("architectures") or ()))
     by_class = (name for end, name in _TASKS_BY_CLASS.items() if architecture.endswith(end))
-    if task := described.task or task or next(by_class, None):
+    if (usual := next(by_class, None)) == "text-classification":
+        problem = "regression" if len(labels_of(config)) == 1 else config.get("problem_type")
+        usual = _TASKS_BY_PROBLEM.get(str(problem), usual)
+    if task := described.task or task or usual:
         return {**config, BUILTIN_TASK: task}
     if architecture.endswith(("LM", "LMHeadModel")):
         return {name: value for name, value in config.items() if name != BY_PROGRAMS}

@@ -136,7 +136,8 @@ def anchor_of(
     tensors = []
     for (name, shape), piece in zip(named, pieces, strict=True):
         try:
-            bits = choose_fraction_bits(float(piece.abs().max()))
+            is_frozen = len(tensors) >= len(named) - frozen
+            bits = choose_fraction_bits(float(piece.abs().max()), is_frozen=is_frozen)
         except ValueError as error:
             raise TrainingError(f"tensor {name}: {error}") from None
         tensors.append(TensorSchema(name, tuple(shape), bits))

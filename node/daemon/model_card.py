@@ -101,7 +101,7 @@ def _metadata(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply)
 def _overview(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply) -> Iterator[str]:
     yield f"# Checkpoint {checkpoint.height} of mesh {reply.mesh_id[:12]}"
     yield "This model was trained with Shoal by peer-to-peer federated learning."
-    task = genesis.workload.pipeline or genesis.workload.task
+    task = genesis.workload.task or genesis.workload.pipeline
     facts = [f"Task: {_code(task)}" if task else "Task: defined by a user program"]
     if architectures := genesis.model_config.get("architectures"):
         facts.append(f"Architecture: {_code(architectures[0])}")

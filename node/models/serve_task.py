@@ -41,7 +41,8 @@ def open_predictor(
     options = inspect.getfullargspec(task.predict).kwonlyargs
     # A task that extends another one answers in that one's format.
     *_, api = (vars(each)["name"] for each in type(task).__mro__ if "name" in vars(each))
-    return Predictor(api, bool(task.columns.media), predict, tokens, origin, options)
+    function = getattr(task, "function", "")
+    return Predictor(api, bool(task.columns.media), predict, tokens, origin, options, function)
 
 
 async def run(

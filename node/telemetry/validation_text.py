@@ -24,7 +24,9 @@ def metrics_of(messages: Iterable[MetricReply]) -> dict[str, float]:
 def metric_title(name: str) -> str:
     """Return a metric's name as it is usually written."""
     titles = {"macro_f1": "macro F1", "micro_f1": "micro F1", "chrf": "chrF"}
-    return name.upper() if name in ("bleu", "wer", "cer") else titles.get(name, name)
+    titles |= {"pearson": "Pearson", "spearman": "Spearman", "exact_match": "exact match"}
+    titles |= {"mean_spearman": "mean Spearman of members"}
+    return name.upper() if name in ("bleu", "wer", "cer", "rmse", "mae") else titles.get(name, name)
 
 
 def describe_metrics(metrics: Mapping[str, float]) -> str:
@@ -59,7 +61,7 @@ def member_rows(reply: StatusReply) -> list[list[str]]:
     validation = reply.validation
     if len(validation.by_member) < 2:
         return []
-    names = [*metrics_of(validation.metrics)]
+    names = [name.replace("mean_spearman", "spearman") for name in metrics_of(validation.metrics)]
     rows = []
     for member in validation.by_member:
         values = metrics_of(member.metrics)

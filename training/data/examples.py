@@ -4,7 +4,7 @@ They come from two columns of a table, from folders named after their labels, or
 with a transcript next to each.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
@@ -14,9 +14,12 @@ from typing import Any, NamedTuple
 from shoal.training.data.column_names import LABEL
 from shoal.training.data.columns import ExampleColumns, cell, find_column
 from shoal.training.data.report import NoColumns, Report, Unreadable
-from shoal.training.data.rows import FORMATS, HEAD_ROWS, DataFile, Rows, suffix_of
+from shoal.training.data.rows import FORMATS, HEAD_ROWS, DataFile, Row, Rows, suffix_of
 from shoal.training.data.source import DataSource
 from shoal.training.errors import TrainingError
+
+# A task that arranges the columns itself judges them by this many rows.
+LAYOUT_ROWS = 5000
 
 
 class Example(NamedTuple):
@@ -29,15 +32,25 @@ class Example(NamedTuple):
     record: str = ""
 
 
+class Layout(NamedTuple):
+    """Functions that return the input and the target of a row, and a note for the user."""
+
+    inputs: Callable[[Row], Any]
+    target: Callable[[Row], Any]
+    note: str = ""
+
+
 class Columns(NamedTuple):
     """The default names of the input and target columns, in order of preference.
 
     `media` lists the extensions of the files that the input column refers to; it is empty for text.
+    `arrange` is for tasks that need more than two cells: it chooses a layout from the first rows.
     """
 
     inputs: Sequence[str]
     target: Sequence[str]
     media: Sequence[str] = ()
+    arrange: Callable[[Sequence[Row], DataSource], Layout] | None = None
 
 
 class ExampleReader:
@@ -47,7 +60,7 @@ class ExampleReader:
         self.source = source
         self.report = Report()
         self._source = parsed = DataSource.parse(source)
-        self._media = columns.media
+        self._media, self._arrange = columns.media, columns.arrange
         self._columns = ExampleColumns(parsed.columns, parsed.label, columns.inputs, columns.target)
 
     def __iter__(self) -> Iterator[Example]:
@@ -97,7 +110,7 @@ class ExampleReader:
             (number, inner if isinstance(inner := row.get("translation"), dict) else row)
             for number, row in rows
         )
-        head = [*islice(rows, HEAD_ROWS)]
+        head = [*islice(rows, LAYOUT_ROWS if self._arrange else HEAD_ROWS)]
         if not head:
             raise Unreadable("the table has no rows")
         first, record = [row for _, row in head], self._source.record
@@ -105,15 +118,19 @@ class ExampleReader:
             record = record and find_column(record, tuple(dict.fromkeys(chain(*first))))
         except NoColumns as error:
             raise TrainingError(f"{path}: {error}") from None
-        inputs, target, note = self._columns.detect(first, record)
+        inputs, target, note = self._layout(first, record)
         if note:
             self.report.notes[name] = note
         self.report.files += 1
         for number, row in chain(head, rows):
-            value = resolve_media(cell(row, inputs), path) if self._media else cell(row, inputs)
-            yield Example(
-                value, cell(row, target), path, number, record and f"={cell(row, record)}"
-            )
+            value = resolve_media(inputs(row), path) if self._media else inputs(row)
+            yield Example(value, target(row), path, number, record and f"={cell(row, record)}")
+
+    def _layout(self, rows: Sequence[Row], record: str) -> Layout:
+        if self._arrange:
+            return self._arrange(rows, self._source)
+        inputs, target, note = self._columns.detect(rows, record)
+        return Layout(partial(cell, name=inputs), partial(cell, name=target), note)
 
     def _media_example(self, path: Path) -> Example:
         """Pair a media file with its folder's name if the task has labels, else its transcript."""

@@ -15,18 +15,34 @@ from shoal.training.scores import Score
 
 # Longer texts are truncated, because attention memory grows quadratically.
 TOKENS_MAX = 512
+# Marks a mesh whose data may spell a label in any letter case.
+ANY_CASE = "shoal_labels_in_any_case"
 Tensors = dict[str, torch.Tensor]
+
+
+class _AnyCase(dict[str, int]):
+    """Label numbers that are also found by a name in another letter case."""
+
+    @cached_property
+    def _folded(self) -> dict[str, int]:
+        return {label.casefold(): number for label, number in self.items()}
+
+    def __missing__(self, label: str) -> int:
+        return self._folded[label.casefold()]
+
+    def __contains__(self, label: object) -> bool:
+        return str(label).casefold() in self._folded
 
 
 class BuiltinTask(ABC):
     """A built-in task, together with a model's processor and labels."""
 
-    # The task's name on the Hugging Face Hub and in `pipeline`.
+    # The task's name, which is that on the Hugging Face Hub if it has one.
     name: ClassVar[str]
     # The Transformers auto classes for the model and its processor.
     auto_model: ClassVar[str]
     auto_processor: ClassVar[str] = "AutoTokenizer"
-    columns: ClassVar[Columns]
+    columns: Columns
     # The default fraction of layers to fine-tune, counted from the top.
     trained_share: ClassVar[float] = 1 / 3
     # A factor on the default learning rate.
@@ -44,7 +60,8 @@ class BuiltinTask(ABC):
         """`files` is the directory that contains the processor's files."""
         self.config, self.files = config, files
         self.labels = [*labels_of(config)]
-        self.label_numbers = {label: number for number, label in enumerate(self.labels)}
+        numbers = {label: number for number, label in enumerate(self.labels)}
+        self.label_numbers = _AnyCase(numbers) if config.get(ANY_CASE) else numbers
 
     @cached_property
     def processor(self) -> Any:
@@ -61,9 +78,23 @@ class BuiltinTask(ABC):
         """Return further configuration for a new mesh, and a remark on it. May change `files`."""
         return {}, ""
 
+    def prepare(self, module: Any) -> None:  # noqa: B027 - optional
+        """Change a module that has just been built or loaded."""
+
+    def suits_output(self, module: Any, examples: Sequence[Example]) -> bool:
+        """Return whether a new mesh can keep a pretrained output layer with the right labels."""
+        return True
+
+    def adjust_new_output(self, layer: torch.nn.Linear) -> None:  # noqa: B027 - optional
+        """Change the initial weights of a new fixed output layer."""
+
     def validated(self, inputs: Any, target: Any) -> tuple[Any, Any]:
         """Validate and normalise an example; raises ValueError if it is unusable."""
         return text_of(inputs), text_of(target)
+
+    def target_text(self, target: Any) -> str:
+        """Return a validated target as `shoal data` shows it."""
+        return str(target)
 
     def labels_in(self, target: Any) -> Sequence[str]:
         """Return the labels that occur in an example."""
@@ -112,7 +143,7 @@ class BuiltinTask(ABC):
             padding=True,
             padding_side="right",
             truncation=True,
-            max_length=limit,
+            max_length=min(limit, options.pop("max_length", None) or limit),
             return_tensors="pt",
             **options,
         )

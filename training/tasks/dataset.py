@@ -99,15 +99,15 @@ def preview(task: BuiltinTask, source: str, count: int) -> Preview:
         *(f"label:     {label}: {number:,}" for label, number in data.labels.most_common()),
     ]
     facts = {"task": task.name, "documents": len(data.examples), "labels": dict(data.labels)}
-    return Preview(lines, facts, data.report, [*map(_segments, data.examples[:count])])
+    return Preview(lines, facts, data.report, [_segments(task, n) for n in data.examples[:count]])
 
 
-def _segments(example: Example) -> list[tuple[str, bool]]:
+def _segments(task: BuiltinTask, example: Example) -> list[tuple[str, bool]]:
     inputs, target = example.inputs, example.target
     text = f"{example.file}, row {example.row}" if isinstance(inputs, bytes) else str(inputs)
     if isinstance(target, list):
         target = "; ".join(f"{label}: {text[start:end]}" for label, start, end in target)
-    return [(f"{text}\n", False), (target, True)]
+    return [(f"{text}\n", False), (task.target_text(target), True)]
 
 
 def _require_known(task: BuiltinTask, labels: Iterable[str]) -> None:

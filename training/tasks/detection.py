@@ -15,6 +15,7 @@ from shoal.training.models.config import is_masked_lm
 from shoal.training.tasks.classification import ImageClassifier, TextClassifier
 from shoal.training.tasks.embedding import Embedder
 from shoal.training.tasks.seq2seq import SpeechToText, TextToText
+from shoal.training.tasks.text_detection import detect_table_task
 from shoal.training.tasks.token_classification import OUTSIDE, TokenClassifier
 
 
@@ -37,20 +38,22 @@ def detect_task(config: Mapping[str, Any], source: str) -> str | None:
     if names_text or model_type not in modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES:
         return None
     try:
-        return _of_encoder(source, is_masked=is_masked_lm(config))
+        return _of_encoder(config, source)
     except TrainingError:
         # The source is not a table. The text reader will report any problem with it.
         return None
 
 
-def _of_encoder(source: str, *, is_masked: bool) -> str | None:
+def _of_encoder(config: Mapping[str, Any], source: str) -> str | None:
     tagged = ExampleReader(source, TokenClassifier.columns)
     if tagged.are_named() and any(_has_tags(each.target) for each in islice(tagged, HEAD_ROWS)):
         return TokenClassifier.name
+    if task := detect_table_task(config, source):
+        return task
     if ExampleReader(source, TextClassifier.columns).are_named():
         return TextClassifier.name
     # For a masked language model, question-answer pairs are plain training text.
-    pairs = Columns((), ("positive",)) if is_masked else Embedder.columns
+    pairs = Columns((), ("positive",)) if is_masked_lm(config) else Embedder.columns
     return Embedder.name if ExampleReader(source, pairs).are_named() else None
 
 

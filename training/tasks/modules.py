@@ -38,6 +38,7 @@ def module_of(task: BuiltinTask, weights: Path | None, lora: Lora | None = None)
         for layer in module.modules():
             if isinstance(layer, torch.nn.Dropout):
                 layer.p = 0.0
+    task.prepare(module)
     if lora is not None:
         add_adapters(module, lora)
     if module.can_generate() and (task.files / GENERATION_CONFIG).is_file():

@@ -1,6 +1,5 @@
 """Configure a built-in task for a new mesh: its labels, files and trainable layers."""
 
-import json
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,12 +14,12 @@ from shoal.training.models.config import (
     GENERATION_CONFIG,
     KEPT_TENSORS,
     as_trained,
-    labels_of,
 )
 from shoal.training.models.flat_model import tensors_to_keep
 from shoal.training.privacy.plan import ADAPTERS
-from shoal.training.tasks.base import BuiltinTask
+from shoal.training.tasks.base import ANY_CASE, BuiltinTask
 from shoal.training.tasks.modules import head_of, last_layers, linear_layers
+from shoal.training.tasks.pretrained_head import in_declared_order
 from shoal.training.tasks.registry import task_of
 from shoal.training.workload import ModelRequest
 
@@ -50,27 +49,19 @@ def requested_task(request: ModelRequest) -> BuiltinTask:
     return task_of(config | {BUILTIN_TASK: request.task}, request.base)
 
 
-def pretrained_labels(task: BuiltinTask) -> list[str]:
-    """Return the labels of the pretrained model's own head, in its order."""
-    return [*labels_of(json.loads((task.files / "config.json").read_bytes()))]
-
-
-def with_labels(task: BuiltinTask, labels: Sequence[str]) -> BuiltinTask:
-    """Return the task with these labels; raises TrainingError."""
-    outputs = task.outputs_for([*dict.fromkeys(labels)])
+def with_labels(task: BuiltinTask, labels: Sequence[str], *, widen: bool = False) -> BuiltinTask:
+    """Return the task with these labels; raises TrainingError. See `in_declared_order`."""
+    outputs = in_declared_order(task, task.outputs_for([*dict.fromkeys(labels)]), widen=widen)
     if not 2 <= len(outputs) <= LABELS_MAX:
         raise TrainingError(
             f"a mesh needs 2 to {LABELS_MAX:,} labels, but found {len(outputs):,}; list the "
             "labels of all current and future members with --labels A,B,C"
         )
-    if sorted(pretrained := pretrained_labels(task)) == sorted(outputs):
-        # The model already has a head for these labels, whose rows are in this order.
-        outputs = pretrained
     names = {
         "id2label": {str(number): label for number, label in enumerate(outputs)},
         "label2id": {label: number for number, label in enumerate(outputs)},
     }
-    return task_of({**task.config, **names}, task.files)
+    return task_of({**task.config, **names, ANY_CASE: True}, task.files)
 
 
 def processor_files(task: BuiltinTask) -> dict[str, bytes]:

@@ -1,4 +1,4 @@
-"""The built-in tasks, by their names on the Hugging Face Hub. Each is imported on first use."""
+"""The built-in tasks, by name. Each is imported on first use."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,12 +13,24 @@ if TYPE_CHECKING:
 
 TASKS = {
     "text-classification": "classification:TextClassifier",
+    "text-pair-classification": "classification:PairClassifier",
+    "multi-label-classification": "multi_label:MultiLabelClassifier",
+    "multi-label-pair-classification": "multi_label:MultiLabelPairClassifier",
+    "text-regression": "regression:TextRegressor",
+    "text-pair-regression": "regression:PairRegressor",
     "token-classification": "token_classification:TokenClassifier",
     "text2text-generation": "seq2seq:TextToText",
     "automatic-speech-recognition": "seq2seq:SpeechToText",
     "image-classification": "classification:ImageClassifier",
     "feature-extraction": "embedding:Embedder",
 }
+# On the Hugging Face Hub and in `pipeline`, the tasks of these names count as text classification.
+_TEXT_CLASSIFICATION = ("text-pair-", "multi-label-", "text-regression")
+
+
+def pipeline_of(task: str) -> str:
+    """Return the name of the transformers pipeline that opens a task's checkpoints."""
+    return "text-classification" if task.startswith(_TEXT_CLASSIFICATION) else task
 
 
 def task_of(config: Mapping[str, Any], files: Path) -> "BuiltinTask":

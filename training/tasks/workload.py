@@ -21,7 +21,7 @@ from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
 from shoal.training.settings import WorkloadSettings
 from shoal.training.task import Cursor
-from shoal.training.tasks import fixed_head, plan
+from shoal.training.tasks import fixed_head, plan, pretrained_head
 from shoal.training.tasks.dataset import Dataset, describe, preview, read_examples
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
@@ -54,6 +54,7 @@ class BuiltinWorkload(Workload):
         self._weights = Path(settings.base) if settings.lora else None
         # Set only while a mesh is being created: the output layer to initialise.
         self._new_output: str | None = None
+        self._kept_rows: pretrained_head.KeptRows | None = None
         self._datasets: dict[str, Dataset] = {}
 
     @classmethod
@@ -74,9 +75,11 @@ class BuiltinWorkload(Workload):
             datasets = {source: read_examples(task, source) for source in dict.fromkeys(sources)}
         if not task.labels and (labels := {n for each in datasets.values() for n in each.labels}):
             # Sorted, so that the order does not reveal which member has which label.
-            task = plan.with_labels(task, sorted(labels))
+            task = plan.with_labels(task, sorted(labels), widen=True)
         module, members = module_of(task, task.files), [datasets[n].examples for n in sources]
-        config, remark = task.configure(module, members[0], files, request.language)
+        # The configuration is public, so it may not depend on private records.
+        examples = [] if is_private else [each for member in members for each in member]
+        config, remark = task.configure(module, examples, files, request.language)
         config |= {UNTIED: not is_tied(module)} if module.can_generate() else {}
         total = len([*layers_of(module)])
         count = (
@@ -94,11 +97,22 @@ class BuiltinWorkload(Workload):
         base = str(task.files)
         self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))
         self._weights, self._datasets = task.files, datasets
-        self._new_output = None if task.labels == plan.pretrained_labels(task) else output
+        remark += self._choose_output(module, output, examples)
         which = f"the top {top} of {total} layers" if top else f"all {total} layers"
         layers = f"{'LoRA on ' if lora else ''}{which}, for {task.name}{remark}"
         hint = "change the number with --layers (0 for all)"
         return Proposal(self, files, recipe.mesh, layers=f"{layers}; {hint}")
+
+    def _choose_output(self, module: Any, output: str | None, examples: list[Example]) -> str:
+        """Decide what remains of a pretrained output layer, and return a remark on it."""
+        task = self.task
+        if pretrained_head.has_declared_outputs(task) and task.suits_output(module, examples):
+            return ", keeping the model's labels and output layer"
+        self._new_output = output
+        self._kept_rows = pretrained_head.kept_rows(task, output) if output else None
+        if self._kept_rows:
+            return f", keeping the model's output layer for {len(self._kept_rows.positions)} labels"
+        return ", replacing the model's output layer" * bool(pretrained_head.declared_labels(task))
 
     @classmethod
     def preview(cls, request: ModelRequest, examples: int) -> Preview:
@@ -124,10 +138,13 @@ class BuiltinWorkload(Workload):
 
     def build(self, seed: int, device: torch.device | None = None) -> BuiltinModel:
         lora = self.settings.lora
-        with seeded(seed), task_errors(self.task.name):
+        with seeded(seed), task_errors(self.task.name), torch.no_grad():
             module = module_of(self.task, self._weights, lora)
             if self._new_output is not None:
-                fixed_head.initialise(module.get_submodule(self._new_output))
+                fixed_head.initialise(layer := module.get_submodule(self._new_output))
+                self.task.adjust_new_output(layer)
+                if self._kept_rows:
+                    self._kept_rows.copy_to(layer)
         return BuiltinModel(self.task, module, device, has_adapters=lora is not None)
 
     def prepare(self, model: BuiltinModel, data: Dataset, members: Sequence[str] = ()) -> Feed:

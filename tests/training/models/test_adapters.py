@@ -158,7 +158,10 @@ def test_without_peft_it_says_what_to_install(
             {"base_files": {"../model.safetensors": "0" * 64}},
             r"base_files.* = '\.\./model.safetensors': its format is invalid",
         ),
-        ({"base_files": {"model.safetensors": "0"}}, r"base_files.model.safetensors = '0': its format is invalid"),
+        (
+            {"base_files": {"model.safetensors": "0"}},
+            r"base_files.model.safetensors = '0': its format is invalid",
+        ),
         ({"dropout": 0.1}, "dropout is not a known setting"),
     ],
 )
