@@ -41,7 +41,7 @@ def choose_fraction_bits(max_abs: float, *, is_frozen: bool = False) -> int:
         if max_abs < below:
             return bits
     if is_frozen and max_abs < 2**FRACTION_BITS_MAX:
-        # It needs no room to grow. A regression model's output layer has the scale of its targets.
+        # It does not grow. A regression model's output layer has the scale of its targets.
         return FRACTION_BITS_MAX - int(max_abs).bit_length()
     raise ValueError(
         f"a weight of magnitude {max_abs:.4g} is too large for the fixed-point shared model; "

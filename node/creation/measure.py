@@ -133,7 +133,7 @@ def anchor_of(
             f"{PARAMETERS_MAX:,}; use --lora or a smaller model"
         )
     pieces = torch.split(flat, [math.prod(shape) for _, shape in named])
-    tensors = []
+    tensors: list[TensorSchema] = []
     for (name, shape), piece in zip(named, pieces, strict=True):
         try:
             is_frozen = len(tensors) >= len(named) - frozen

@@ -125,7 +125,7 @@ def test_predict_follows_its_parameters(task, answer, fields, expected):
     ("task", "field"),
     [
         (SORTING, {"function_to_apply": "sigmoid"}),
-        (SORTING, {"function_to_apply": "softmax"}),
+        (SORTING, {"function_to_apply": "none"}),
         (SORTING, {"candidate_labels": ["a"]}),
         (EMBEDDING, {"normalize": False}),
         (EMBEDDING, {"top_k": 1}),

@@ -46,7 +46,7 @@ def in_declared_order(task: BuiltinTask, outputs: Sequence[str], *, widen: bool)
     names = _names_of(declared, outputs)
     if not (rows := _rows(names, outputs)):
         return [*outputs]
-    # A tagger's labels may follow a scheme, such as BILOU, that the task does not produce.
+    # An NER model's labels may follow a scheme, such as BILOU, that the task does not produce.
     producible = task.outputs_for([*names, *(name.partition("-")[2] for name in names)])
     if widen and len(rows) == len(outputs) and {*names} <= {*producible}:
         return names
@@ -65,7 +65,8 @@ def kept_rows(task: BuiltinTask, output: str) -> KeptRows | None:
     declared = declared_labels(task)
     if len(declared) < 2 or not (rows := _rows(_names_of(declared, task.labels), task.labels)):
         return None
-    config = {**task.config, "id2label": dict(enumerate(declared)), "label2id": None}
+    names = {str(row): label for row, label in enumerate(declared)}
+    config = {**task.config, "id2label": names, "label2id": None}
     layer = module_of(task_of(config, task.files), task.files).get_submodule(output)
     weight, bias = (
         None if each is None else each.detach()[[*rows.values()]]

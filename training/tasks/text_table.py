@@ -197,7 +197,8 @@ class TextTable:
             parts = [{*filter(None, map(str.strip, each.split(separator)))} for each in cells]
             counts = Counter(part for each in parts for part in each)
             recur = [counts[part] > 1 for each in parts if len(each) > 1 for part in each]
-            if 2 * sum(recur) > len(recur):
+            # Commas are common in the names of classes, so they need more evidence.
+            if recur and sum(recur) / len(recur) > (0.5 if separator == "," else 0.25):
                 return separator
         return ""
 

@@ -55,7 +55,7 @@ def test_labels_and_rows(tmp_path, monkeypatch, capsys, declared, in_data, optio
     assert f"{'keeping' if rows else 'replacing'} the model's" in "".join(capsys.readouterr())
 
 
-def test_a_tagger_keeps_entities_that_the_data_lacks(tmp_path, monkeypatch):
+def test_an_ner_model_keeps_entities_that_the_data_lacks(tmp_path, monkeypatch):
     model = tuned(hf.BertForTokenClassification, id2label=dict(enumerate(TAGS)))
     table = "tokens,tags\n" + "".join(f"a red {n},O B-colour O\n" for n in tiny.THINGS)
     labels, weight, examples = created(tmp_path, monkeypatch, model, table)

@@ -7,6 +7,7 @@ import pytest
 
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import BUILTIN_TASK
+from shoal.training.tasks.base import ANY_CASE
 from shoal.training.tasks.dataset import read_examples
 from shoal.training.tasks.detection import detect_task
 from shoal.training.tasks.registry import task_of
@@ -124,7 +125,7 @@ def test_a_tuned_model_decides_if_the_data_fits_two_tasks(tmp_path):
 
 def test_a_member_reads_the_label_columns_of_the_mesh(tmp_path):
     source = table(tmp_path, "text,checked,RED", "{a},{tent},{red}")
-    data = read(source, MULTI, id2label={"0": "blue", "1": "red"})[-1]
+    data = read(source, MULTI, id2label={"0": "blue", "1": "red"}, **{ANY_CASE: True})[-1]
     assert (len(data.examples), data.labels.total()) == (len(PHRASES), len(PHRASES) // 3)
 
 
