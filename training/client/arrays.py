@@ -12,12 +12,15 @@ ipc.py implements the node's side and describes the protocol.
 import logging
 import math
 import mmap
+import os
 import socket
+import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet, WeakValueDictionary
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -26,9 +29,32 @@ from shoal.training.client.ipc import POLL_S, Channel, socket_path
 
 log = logging.getLogger("shoal")
 
-# Seconds to wait for the node before logging a warning.
-WARN_AFTER_S = 3.0
+# Seconds to wait for a connection, and for weights, before logging a warning.
+WARN_AFTER_S, WARN_IDLE_AFTER_S = 3.0, 30.0
 MeasureArrays = Callable[[dict[str, NDArray[np.float32]]], float | Mapping[str, float]]
+
+_channels: WeakSet[Channel] = WeakSet()
+_clients: WeakValueDictionary[object, Any] = WeakValueDictionary()
+
+
+def _after_fork() -> None:
+    # Otherwise a DataLoader worker would keep the connection open after the program is killed.
+    for channel in _channels:
+        channel.socket.close()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+def supersede(client: object, directory: str | Path) -> Any:
+    """Register a client, and return the previous one of its type for this node and thread, if any.
+
+    A node serves one program at a time. A connection that an interrupted Trainer or notebook cell
+    has left open would therefore block the next one forever.
+    """
+    key = type(client), Path(directory).resolve(), os.getpid(), threading.get_ident()
+    previous, _clients[key] = _clients.get(key), client
+    return previous
 
 
 class Diverged(ValueError):
@@ -61,6 +87,9 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         self.frozen: list[str] = []
         # Whether `shared` holds weights to train. If not, the node may be using that memory.
         self.has_weights = False
+        if previous := supersede(self, directory):
+            previous.close()
+        self._is_closed = False
         self._channel = self._connect()
 
     def __exit__(self, *exception: object) -> None:
@@ -104,15 +133,25 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
 
     def await_weights(self) -> bool:
         """Wait until `shared` holds the next or the final weights; returns whether they are new."""
+        if self._is_closed:
+            raise ValueError(
+                f"this connection to the node in {self._directory} was closed, or replaced by a "
+                "later call of `join_training`"
+            )
         if self.has_weights:
             return False
         while not self.has_weights and (not self.done or self._channel.peek()):
+            if not self._channel.poll(WARN_IDLE_AFTER_S):
+                log.warning(
+                    "waiting for weights from the node; `shoal status %s` shows what it is doing",
+                    self._directory,
+                )
             match self._channel.receive():
                 case None:
                     log.warning(
                         "the node in %s has stopped; waiting for it to restart", self._directory
                     )
-                    self._channel.socket.close()
+                    self._channel.close()
                     self._channel = self._connect()
                 case {"word": "train", "steps": steps}:
                     self.steps, self.done, self.has_weights = int(steps), False, True
@@ -143,8 +182,8 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
 
     def close(self) -> None:
         """Disconnect. The node keeps running and waits for the next program."""
-        self._channel.socket.close()
-        self.shared = {}
+        self._channel.close()
+        self.shared, self.has_weights, self._is_closed = {}, False, True
 
     def _evaluate(self) -> dict[str, float]:
         if self._measure is None:
@@ -164,11 +203,18 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         warn_at = time.monotonic() + WARN_AFTER_S
         while True:
             channel = Channel(socket.socket(socket.AF_UNIX))
+            _channels.add(channel)
             with suppress(OSError), socket_path(self._directory) as path:
                 channel.socket.connect(path)
+                if not channel.poll(WARN_AFTER_S):
+                    log.warning(
+                        "another program is connected to the node in %s; waiting until it "
+                        "disconnects",
+                        self._directory,
+                    )
             if hello := channel.receive():
                 break
-            channel.socket.close()
+            channel.close()
             if time.monotonic() > warn_at:
                 warn_at = math.inf
                 log.warning(

@@ -89,6 +89,12 @@ class Channel:
         except OSError as error:
             return None if isinstance(error, BlockingIOError) else b""
 
+    def close(self) -> None:
+        """End the connection, even if a forked process still has a copy of the socket."""
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+        self.socket.close()
+
 
 class ProgramServer:
     """The node's side of the socket. A background thread accepts one program at a time."""
@@ -158,7 +164,7 @@ class ProgramServer:
         """Close a program's connection. The next program may already be connected."""
         with self._changed:
             if program is not None:
-                program.socket.close()
+                program.close()
             if self._program is program:
                 self._program = None
             self._changed.notify_all()

@@ -21,7 +21,11 @@ def join_training(
 
 @overload
 def join_training(
-    directory: str | Path, module: "Module", measure: "Measure | None" = None
+    directory: str | Path,
+    module: "Module",
+    measure: "Measure | None" = None,
+    *,
+    processor: Any = None,
 ) -> "ModuleTraining": ...
 
 
@@ -29,6 +33,8 @@ def join_training(
     directory: str | Path,
     module: "Module | None" = None,
     measure: Callable[[Any], float | Mapping[str, float]] | None = None,
+    *,
+    processor: Any = None,
 ) -> "ArrayTraining | ModuleTraining":
     """Connect your own training loop to a node. Use the result as a context manager.
 
@@ -40,9 +46,13 @@ def join_training(
 
     `measure` evaluates the module, or the arrays, on held-out data. It returns the loss, or a
     dictionary with "loss" and other metrics, and is used to rank checkpoints.
+
+    `processor` is the tokenizer or processor that the program uses with the module. Raises
+    ValueError if it differs from the mesh's, or if the module's tensors, labels, adapters or base
+    model do.
     """
     if module is None:
         return ArrayTraining(directory, measure)
     from shoal.training.client.modules import ModuleTraining
 
-    return ModuleTraining(directory, module, measure)
+    return ModuleTraining(directory, module, measure, processor)

@@ -13,9 +13,11 @@ from shoal.training.client.modules import Measure, ModuleTraining
 if TYPE_CHECKING or "lightning" in sys.modules or "pytorch_lightning" not in sys.modules:
     from lightning.pytorch import Callback
     from lightning.pytorch.utilities.data import extract_batch_size
+    from lightning.pytorch.utilities.exceptions import MisconfigurationException
 else:
     from pytorch_lightning import Callback
     from pytorch_lightning.utilities.data import extract_batch_size
+    from pytorch_lightning.utilities.exceptions import MisconfigurationException
 
 
 class LightningCallback(Callback):
@@ -26,20 +28,23 @@ class LightningCallback(Callback):
         directory: str | Path,
         module: torch.nn.Module | None = None,
         measure: Measure | None = None,
+        *,
+        processor: Any = None,
     ) -> None:
-        """`directory` and `measure` are as in `shoal.join_training`.
+        """`directory`, `measure` and `processor` are as in `shoal.join_training`.
 
         `module` is the submodule that the mesh was created from. The default is the whole
         LightningModule.
         """
         self._directory, self._module, self._measure = directory, module, measure
+        self._processor = processor
         self._mesh: ModuleTraining | None = None
         self._steps = self._examples = 0
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Load the mesh's weights."""
         module = pl_module if self._module is None else self._module
-        self._mesh = ModuleTraining(self._directory, module, self._measure)
+        self._mesh = ModuleTraining(self._directory, module, self._measure, self._processor)
         self._steps, self._examples = trainer.global_step, 0
 
     def on_train_batch_end(
@@ -47,7 +52,7 @@ class LightningCallback(Callback):
     ) -> None:
         """Count a step, unless gradients are still being accumulated."""
         assert self._mesh is not None, "training has begun"
-        self._examples += extract_batch_size(batch)
+        self._examples += _batch_size(batch, trainer.train_dataloader)
         if trainer.global_step == self._steps:
             return
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
@@ -60,6 +65,13 @@ class LightningCallback(Callback):
         if self._mesh.done:
             trainer.should_stop = True
 
+    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        """Exchange the last steps before another callback replaces the weights with an average."""
+        is_last = trainer.current_epoch + 1 == trainer.max_epochs
+        is_last |= trainer.global_step == trainer.max_steps
+        if self._mesh is not None and (is_last or trainer.should_stop):
+            self._mesh.flush()
+
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Exchange the remaining steps and disconnect."""
         if self._mesh is not None:
@@ -69,3 +81,14 @@ class LightningCallback(Callback):
         """Disconnect, also on Ctrl-C."""
         if self._mesh is not None:
             self._mesh.close(finish=False)
+
+
+def _batch_size(batch: Any, loader: Any) -> int:
+    """Return the number of examples in a batch, or 0 if it is unknown."""
+    if isinstance(batch, list) and all(isinstance(each, str) for each in batch):
+        return len(batch)
+    try:
+        return extract_batch_size(batch)
+    except (MisconfigurationException, RecursionError):
+        # The batch has no tensors.
+        return getattr(loader, "batch_size", None) or 0

@@ -5,10 +5,9 @@ torch.distributed distributes the weights, whether they are replicated (DDP) or 
 """
 
 import math
-import re
 import time
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -21,16 +20,19 @@ from numpy.typing import NDArray
 from torch import distributed
 from torch.utils.hooks import RemovableHandle
 
-from shoal.training.client.arrays import ArrayTraining, log
-from shoal.training.models.config import ADAPTER_PART, is_statistic, name_in_files
+from shoal.training.client.arrays import ArrayTraining, log, supersede
+from shoal.training.client.compatibility import check_compatible
+from shoal.training.client.hooks import Hook
+from shoal.training.client.jumps import JumpDetector
+from shoal.training.client.tensor_names import shared_tensors
+from shoal.training.models.config import is_statistic
 
-# Prefixes that wrappers add to a module's parameter names.
-WRAPPERS = re.compile(
-    r"(^|(?<=\.))(module|_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module)\."
-)
 # The number of exchanges that are timed, the fraction of a round above which they are too costly,
 # and the fraction to aim for.
 TIMED_EXCHANGES, COST_MAX, COST_TARGET = 7, 0.25, 0.02
+# A mesh that was created from a `state_dict` has a copy of a tied tensor for each name. The copies
+# are compressed separately, so they may differ by this fraction of their norm.
+TIED_DISTANCE_MAX = 0.25
 Measure = Callable[[torch.nn.Module], float | Mapping[str, float]]
 
 
@@ -42,28 +44,25 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
     """
 
     def __init__(
-        self, directory: str | Path, module: torch.nn.Module, measure: Measure | None
+        self,
+        directory: str | Path,
+        module: torch.nn.Module,
+        measure: Measure | None,
+        processor: Any = None,
     ) -> None:
         """Take the arguments of `join_training`.
 
-        Raises ValueError if the module's trainable parameters do not match the mesh's.
+        Raises ValueError if the module or the processor does not match the mesh's.
         """
+        if previous := supersede(self, directory):
+            previous.close(finish=False)
         self._module = module
         self._is_distributed = distributed.is_available() and distributed.is_initialized()
         self._group = _new_group() if self._is_distributed else None
         self._directory = directory
         self._client: ArrayTraining | None = None
-        if not self._is_distributed or distributed.get_rank() == 0:
-            evaluate = measure and partial(self._evaluate, measure)
-            self._client = ArrayTraining(directory, None if self._is_distributed else evaluate)
-        shapes = self._client and {name: each.shape for name, each in self._client.shared.items()}
-        try:
-            self._tensors = shared_tensors(module, self._broadcast(shapes))
-        except ValueError:
-            # Otherwise a retry, as in a notebook, would wait for this connection forever.
-            if self._client is not None:
-                self._client.close()
-            raise
+        # Removes the hooks from the module.
+        self._hooks = ExitStack()
         self._local_steps, self._examples = 0, 0
         self._reported_losses: list[torch.Tensor] = []
         self._output_losses: list[torch.Tensor] = []
@@ -72,19 +71,24 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         self._metrics: dict[str, Any] = {}
         # The duration of the first exchanges, in units of one step.
         self._costs: list[float] = []
-        frozen = {id(each) for name, each in self._tensors.items() if is_statistic(name)}
-        self._hooks = [module.register_forward_hook(self._record_loss, with_kwargs=True)]
-        self._hooks += [
-            layer.register_forward_pre_hook(_keep_in_eval_mode)
-            for layer in module.modules()
-            if not frozen.isdisjoint(map(id, layer.buffers(recurse=False)))
-        ]
-        self._hooks += self._freeze(self._broadcast(self._client and self._client.frozen))
+        self._jump_count, self._is_replaced = 0, False
         self.steps = 1
         """The number of local steps between two exchanges with the node."""
         self.done = False
         """Whether the run has reached its end. It may be extended later."""
-        self._load_weights()
+        try:
+            self._on_rank_0(partial(self._connect, measure, processor))
+            shapes = {name: each.shape for name, each in self._shared.items()}
+            self._shapes, self._frozen = self._broadcast(
+                (shapes, self._client and self._client.frozen)
+            )
+            self._attach(shared_tensors(module, self._shapes))
+            self._await_weights()
+            self._on_rank_0(lambda: _check_ties(self._tensors, self._shared))
+            self._load_weights()
+        except BaseException:
+            self.close(finish=False)
+            raise
         self._exchanged_at = time.perf_counter()
 
     def __exit__(self, error_type: object, *details: object) -> None:
@@ -96,11 +100,16 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         `examples` is the number of examples that this process used in the step, which weights its
         update. `loss` is their mean loss; omit it for a Transformers model, whose loss is read from
         its output.
+
+        If the program has replaced the weights, for example with `load_state_dict`, they are reset
+        to those of the last exchange, and a warning is logged.
         """
         self._local_steps += 1
         self._examples += examples or 0
         if loss is not None:
             self._reported_losses.append(torch.as_tensor(loss).detach())
+        if self._has_jumped(after_step=True) or self._is_replaced:
+            self._load_weights()
         if self._local_steps >= self.steps:
             self._exchange()
 
@@ -109,21 +118,80 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         for name, value in metrics.items():
             self._metrics[name] = value.detach() if isinstance(value, torch.Tensor) else value
 
-    def close(self, *, finish: bool = True) -> None:
-        """Disconnect from the node.
+    def flush(self) -> None:
+        """Exchange the steps of an unfinished round now, for example before loading a checkpoint.
 
-        With `finish`, first exchange the remaining steps, so that the module ends with the mesh's
-        current weights.
+        If the program has already replaced the weights, they are kept and nothing is sent.
         """
-        if finish and self._local_steps:
+        if not self._local_steps:
+            return
+        if self._has_jumped(after_step=False):
+            # The next step must not train on from the replaced weights.
+            self._is_replaced = True
+            self._begin_round()
+        else:
             self._exchange()
-        for hook in self._hooks:
-            hook.remove()
+
+    def close(self, *, finish: bool = True) -> None:
+        """Disconnect from the node. With `finish`, call `flush` first."""
+        if finish:
+            self.flush()
+        self._begin_round()
+        self._hooks.close()
         if self._client is not None:
             self._client.close()
         if self._group is not None and distributed.is_initialized():
             distributed.destroy_process_group(self._group)
         self._group = None
+
+    @property
+    def _shared(self) -> Mapping[str, NDArray[np.float32]]:
+        """The weights in shared memory, which only rank 0 has."""
+        return {} if self._client is None else self._client.shared
+
+    def _connect(self, measure: Measure | None, processor: Any) -> None:
+        check_compatible(Path(self._directory), self._module, processor)
+        evaluate = measure and partial(self._evaluate, measure)
+        self._client = ArrayTraining(self._directory, None if self._is_distributed else evaluate)
+
+    def _attach(self, tensors: dict[str, torch.Tensor]) -> None:
+        """Synchronise these tensors of the module from now on."""
+        self._hooks.close()
+        self._tensors = tensors
+        hooks = [self._module.register_forward_hook(Hook(self._record_loss), with_kwargs=True)]
+        statistics = {id(each) for name, each in tensors.items() if is_statistic(name)}
+        hooks += [
+            layer.register_forward_pre_hook(_keep_in_eval_mode)
+            for layer in self._module.modules()
+            if not statistics.isdisjoint(map(id, layer.buffers(recurse=False)))
+        ]
+        for hook in (*hooks, *self._freeze(self._frozen)):
+            self._hooks.enter_context(hook)
+        self._jumps = JumpDetector(self._module, tensors, self._any_rank)
+        self._hooks.callback(self._jumps.close)
+
+    def _has_jumped(self, *, after_step: bool) -> bool:
+        """Return whether the weights were replaced instead of trained, and tell the user."""
+        was_loaded = self._jumps.was_loaded
+        name = self._jumps.check(after_step=after_step)
+        if was_loaded and not self._is_distributed:
+            # `load_state_dict(assign=True)` puts other tensor objects into the module.
+            tensors = shared_tensors(self._module, self._shapes)
+            if new := [key for key, each in tensors.items() if each is not self._tensors[key]]:
+                name = new[0]
+                self._attach(tensors)
+        if name is None or self.done:
+            return False
+        self._jump_count += 1
+        if self._client is not None and self._jump_count.bit_count() == 1:
+            log.warning(
+                "%s was replaced outside an optimiser step (occurrence %d). Sending that change "
+                "could undo other members' updates, so it is discarded, together with the steps "
+                "since the last exchange",
+                name,
+                self._jump_count,
+            )
+        return True
 
     def _record_loss(self, module: torch.nn.Module, args: Any, kwargs: Any, output: Any) -> None:
         loss = output.get("loss") if isinstance(output, Mapping) else None
@@ -136,7 +204,9 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         losses = self._reported_losses or self._output_losses
         is_summed = self._accumulates and not self._reported_losses
         count = self._local_steps if is_summed else len(losses)
-        return float(torch.stack(losses).float().sum()) / count if losses else None
+        # The replicas of DataParallel compute their losses on different devices.
+        on_one_device = [each.to(losses[0].device) for each in losses]
+        return float(torch.stack(on_one_device).float().sum()) / count if losses else None
 
     def _freeze(self, names: list[str]) -> list[RemovableHandle]:
         """Zero the gradients of tensors that the mesh keeps frozen but the module would train.
@@ -168,12 +238,16 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             self._client.hand_over(
                 steps=self._local_steps, examples=examples, loss=loss, metrics=self._metrics
             )
-        self._local_steps = self._examples = 0
-        self._reported_losses, self._output_losses, self._metrics = [], [], {}
-        self._load_weights()
+        self._begin_round()
+        if self._await_weights():
+            self._load_weights()
         self._exchanged_at = time.perf_counter()
         if self._client is not None and len(self._costs) < TIMED_EXCHANGES:
             self._warn_if_costly((self._exchanged_at - trained_at) / step_s)
+
+    def _begin_round(self) -> None:
+        self._local_steps = self._examples = 0
+        self._reported_losses, self._output_losses, self._metrics = [], [], {}
 
     def _warn_if_costly(self, cost: float) -> None:
         """Warn once if rounds are too short. `cost` is an exchange's duration in steps."""
@@ -202,24 +276,45 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             for layer, mode in modes:
                 layer.training = mode
 
-    def _load_weights(self) -> None:
-        """Load the weights to continue training from."""
+    def _await_weights(self) -> bool:
+        """Wait for the next weights; returns False if there are none because the run has ended."""
         is_new = False
         if self._client is not None:
             is_new = self._client.await_weights()
             self.steps, self.done = self._client.steps, self._client.done
         self.steps, self.done, is_new = self._broadcast((self.steps, self.done, is_new))
-        if not is_new:
-            # The run has ended, and this program continues on its own.
-            return
-        shared = self._client.shared if self._client else {}
+        return is_new
+
+    def _load_weights(self) -> None:
+        """Set the module to the weights at the start of this round."""
         with torch.no_grad():
             for name, tensor in self._tensors.items():
-                values = torch.from_numpy(shared[name]) if shared else None
+                values = torch.from_numpy(self._shared[name]) if self._shared else None
                 if self._is_distributed:
                     _broadcast_tensor(tensor, values, self._group)
                 elif values is not None:
                     tensor.copy_(values)
+        self._jumps.reset()
+        self._is_replaced = False
+
+    def _on_rank_0(self, action: Callable[[], None]) -> None:
+        """Run an action in the first process, and raise its error in all processes."""
+        error = None
+        if not self._is_distributed or distributed.get_rank() == 0:
+            try:
+                action()
+            except (ValueError, OSError) as raised:
+                error = raised
+        if error := self._broadcast(error):
+            raise error
+
+    def _any_rank(self, flags: torch.Tensor) -> torch.Tensor:
+        """Return the elementwise disjunction of a boolean tensor over all processes."""
+        if not self._is_distributed:
+            return flags
+        counts = flags.int()
+        distributed.all_reduce(counts, group=self._group)
+        return counts > 0
 
     def _broadcast(self, values: Any) -> Any:
         """Broadcast the values of rank 0 to all processes."""
@@ -248,38 +343,18 @@ def _keep_in_eval_mode(layer: torch.nn.Module, args: Any) -> None:
     layer.training = False
 
 
-def shared_tensors(
-    module: torch.nn.Module, shapes: Mapping[str, tuple[int, ...]]
-) -> dict[str, torch.Tensor]:
-    """Return a module's tensors under the names that the mesh uses.
-
-    `shapes` has the mesh's shapes. Raises ValueError if the module lacks one of these tensors or
-    trains another one.
-    """
-    tensors: dict[str, torch.Tensor] = {}
-    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-        bare = WRAPPERS.sub("", name)
-        # A mesh uses the names of the module, or those in Transformers and PEFT files.
-        aliases = (name, bare, ADAPTER_PART.sub("", bare), name_in_files(bare))
-        key = next((alias for alias in aliases if alias in shapes), None)
-        if key is not None:
-            if tensor.shape != shapes[key]:
+def _check_ties(tensors: Mapping[str, torch.Tensor], weights: Mapping[str, Any]) -> None:
+    """Raise ValueError if the module ties two tensors that are independent in the mesh."""
+    first_names: dict[int, str] = {}
+    for name, tensor in tensors.items():
+        first = first_names.setdefault(id(tensor), name)
+        if first != name:
+            distance = np.linalg.norm(weights[name] - weights[first])
+            if distance > TIED_DISTANCE_MAX * np.linalg.norm(weights[first]):
                 raise ValueError(
-                    f"{name} has shape {tuple(tensor.shape)} in the module but {shapes[key]} in "
-                    "the mesh; use the model that the mesh was created from"
+                    f"the module ties {name} to {first}, but they are separate tensors in the "
+                    "mesh; use the model that the mesh was created from"
                 )
-            tensors[key] = tensor
-        elif tensor.requires_grad:
-            raise ValueError(
-                f"the module trains {name}, which is not part of the mesh's model; freeze it with "
-                "requires_grad_(False), or create a mesh from this module"
-            )
-    if missing := sorted(shapes.keys() - tensors.keys()):
-        raise ValueError(
-            f"the module lacks the mesh's tensor {missing[0]}; use the model that the mesh was "
-            "created from"
-        )
-    return {name: tensors[name] for name in shapes}
 
 
 def _write(trained: torch.Tensor, shared: torch.Tensor) -> None:

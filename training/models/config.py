@@ -14,6 +14,9 @@ MASKED_SUFFIX = "ForMaskedLM"
 KEPT_TENSORS = "kept_tensors"
 # Marks a model that only user programs can train.
 BY_PROGRAMS = "shoal_by_programs"
+# In such a model: the settings of the Transformers models inside a custom module, and the scales of
+# its LoRA adapters, by name. Joining programs are compared with them (client/compatibility.py).
+SUBMODELS, ADAPTER_SCALES = "shoal_submodels", "shoal_adapter_scales"
 # Holds the name of the built-in task (tasks/), if the model is not a language model.
 BUILTIN_TASK = "shoal_kind"
 # Marks a mesh that fine-tunes a pretrained model in shuffled epochs (shuffled_epochs.py and

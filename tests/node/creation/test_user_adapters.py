@@ -9,7 +9,7 @@ from transformers import AutoModelForCausalLM
 import shoal
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.client.modules import shared_tensors
+from shoal.training.client.tensor_names import shared_tensors
 from shoal.training.settings import WorkloadSettings
 from shoal.training.workloads import workload_of
 from tests.training.base_models import write_base
@@ -60,7 +60,7 @@ def test_a_mesh_begins_with_the_adapters_of_a_program(tmp_path, base, layers):
     [
         ({"use_dora": True}, "use_dora = True"),
         ({"bias": "all"}, "bias = 'all'"),
-        ({"modules_to_save": ["norm"]}, "modules_to_save = "),
+        ({"trainable_token_indices": [1]}, "trainable_token_indices = "),
         ({"target_modules": ".*q_proj"}, "a list of names"),
     ],
 )

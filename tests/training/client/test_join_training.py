@@ -14,7 +14,7 @@ from numpy.testing import assert_allclose
 import shoal
 from shoal.training.client import command as file_program
 from shoal.training.client.arrays import ArrayTraining, Diverged
-from shoal.training.client.modules import shared_tensors
+from shoal.training.client.tensor_names import shared_tensors
 from shoal.training.errors import TrainingError
 from shoal.training.session import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
