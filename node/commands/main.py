@@ -301,14 +301,17 @@ def run(
             # Loads torch, which takes seconds.
             from shoal.node.daemon.daemon import run as run_daemon
 
-            with _running_program(loaded.node.directory, program) if program else nullcontext():
-                raise typer.Exit(run_daemon(loaded, child, until_done=until_done, epochs=epochs))
+            with _running_program(loaded.node.directory, program) as process:
+                code = run_daemon(
+                    loaded, child, until_done=until_done, epochs=epochs, program=process
+                )
+                raise typer.Exit(code)
 
 
-def _running_program(directory: Path, program: Sequence[str]) -> AbstractContextManager[None]:
+def _running_program(directory: Path, program: Sequence[str] | None) -> AbstractContextManager[Any]:
     from shoal.training.client.command import running_command
 
-    return running_command(directory, program)
+    return running_command(directory, program) if program else nullcontext()
 
 
 @app.command()

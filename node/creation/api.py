@@ -49,8 +49,8 @@ def create_mesh(
 
     - `directory`: where to create the nodes, as `node0`, `node1` and so on.
     - `model`: a PyTorch module, a dictionary of arrays, a .safetensors file, a `save_pretrained`
-      directory, or `hub:NAME`. For a PEFT model only the adapters are shared, and each member needs
-      its own copy of the base model.
+      directory, or `hub:NAME`. For a PEFT model only the adapters and new or resized layers are
+      shared, and each member needs its own copy of the base model.
     - `processor`: the model's tokenizer or processor. It is saved with every checkpoint, so that
       `pipeline` can load the checkpoint.
     - `nodes`, `host`, `port`: as in `shoal init`.

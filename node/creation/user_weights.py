@@ -13,13 +13,16 @@ from safetensors.torch import load_file
 
 from shoal.node.common.errors import UserError
 from shoal.node.creation.model_source import read_model_config
-from shoal.node.creation.user_adapters import user_adapters
+from shoal.node.creation.user_adapters import UserAdapters, embeddings_of, user_adapters
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG
 from shoal.serving.generation_settings import GENERATION_CONFIG
+from shoal.training.client.compatibility import describe
+from shoal.training.client.tensor_names import named_tensors, plain_name, saved_name, unwrapped
 from shoal.training.lm.plan import with_tokenizer
 from shoal.training.lm.tokenizer_files import has_tokenizer, model_files
 from shoal.training.lora import Lora
+from shoal.training.models.build import QUANTIZATION
 from shoal.training.models.config import BY_PROGRAMS, as_trained
 from shoal.training.user.program_workload import class_of
 
@@ -48,7 +51,7 @@ class UserWeights(NamedTuple):
 def user_weights(model: Model, processor: Saves | None) -> UserWeights:
     """Read a model; raises UserError or TrainingError."""
     if isinstance(model, torch.nn.Module):
-        weights = _of_module(model)
+        weights = _of_module(unwrapped(model))
     elif isinstance(model, Mapping):
         weights = _of_arrays(model)
     else:
@@ -77,26 +80,66 @@ def _of_arrays(arrays: Mapping[str, Any]) -> UserWeights:
 
 
 def _of_module(module: Any) -> UserWeights:
+    if any(hasattr(each, "device_mesh") for each in module.parameters()):
+        raise UserError("the model is sharded; create the mesh before calling fully_shard")
     if (adapters := user_adapters(module)) is not None:
-        lora, base, tensors = adapters
+        return _of_adapters(adapters)
+    # Transformers restores the ties that a model declares. A checkpoint needs a copy for any other.
+    declared = getattr(module, "all_tied_weights_keys", None)
+    buffers = {id(each) for each in module.state_dict(keep_vars=True).values()}
+    tensors, seen = {}, set()
+    for full_name, each in named_tensors(module):
+        name = saved_name(module, full_name)
+        needs_copy = declared is not None and name not in (*declared, *declared.values())
+        is_saved = isinstance(each, torch.nn.Parameter) or id(each) in buffers
+        if is_saved and (id(each) not in seen or needs_copy):
+            tensors[name] = each
+        seen.add(id(each))
+    config = _config(module) | describe(module)
+    return UserWeights(_of_arrays(tensors).tensors, config, _generation_file(module))
+
+
+def _of_adapters(adapters: UserAdapters) -> UserWeights:
+    model, lora, base, tensors = adapters
+    is_language_model = type(model).__name__.endswith(("LM", "LMHeadModel"))
+    if is_language_model and all(".lora_" in name for name in tensors):
+        # Members may also train these adapters with Shoal's own loop.
         config, _, files = with_tokenizer(read_model_config(base / "config.json"), base)
         return UserWeights(tensors, config, files, lora, base)
-    saved = module.state_dict().keys()
-    buffers = {name: each for name, each in module.named_buffers() if name in saved}
+    config, embeddings = _config(model), embeddings_of(model)
+    config.pop(QUANTIZATION, None)
+    files = _generation_file(model)
+    if not {*map(id, embeddings)} & {*map(id, tensors.values())}:
+        # Otherwise the base model's tokenizer may lack tokens.
+        files = _files(base) | files
+    elif len(embeddings) == 2:
+        config["tie_word_embeddings"] = embeddings[0] is embeddings[1]
+    return UserWeights(tensors, config, files, lora, base)
+
+
+def _config(module: Any) -> dict[str, Any]:
     config = {"architectures": [type(module).__name__], BY_PROGRAMS: True}
-    if hasattr(getattr(module, "config", None), "to_json_string"):
-        config = as_trained(json.loads(module.config.to_json_string(use_diff=False))) | config
+    if not hasattr(getattr(module, "config", None), "to_json_string"):
+        return config
+    return as_trained(json.loads(module.config.to_json_string(use_diff=False))) | config
+
+
+def _generation_file(module: Any) -> dict[str, bytes]:
     generation = getattr(module, "generation_config", None)
-    files = {} if generation is None else {GENERATION_CONFIG: generation.to_json_string().encode()}
-    return UserWeights(_of_arrays(dict(module.named_parameters()) | buffers).tensors, config, files)
+    return {} if generation is None else {GENERATION_CONFIG: generation.to_json_string().encode()}
 
 
 def _of_path(path: Path) -> UserWeights:
     if (path / ADAPTER_CONFIG).is_file():
         from peft import AutoPeftModel, AutoPeftModelForCausalLM, PeftConfig
 
-        is_causal = PeftConfig.from_pretrained(str(path)).task_type == "CAUSAL_LM"
-        opener: Any = AutoPeftModelForCausalLM if is_causal else AutoPeftModel
+        task = PeftConfig.from_pretrained(str(path)).task_type
+        if task not in (None, "CAUSAL_LM"):
+            raise UserError(
+                f"the adapters in {path} do not describe their model's head; load them with "
+                "PeftModel.from_pretrained(model, PATH, is_trainable=True) and pass the result"
+            )
+        opener: Any = AutoPeftModelForCausalLM if task else AutoPeftModel
         return _of_module(opener.from_pretrained(str(path), is_trainable=True))
     parts = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
     if not parts:
@@ -105,13 +148,25 @@ def _of_path(path: Path) -> UserWeights:
     try:
         if (model_class := class_of(config)) is not None:
             # Tensor names in the files may differ from those in the module that programs train.
-            weights = _of_module(model_class.from_pretrained(path, local_files_only=True))
+            weights = _of_module(_load(model_class, path, parts))
         else:
             weights = _of_arrays({n: each for part in parts for n, each in load_file(part).items()})
             weights = weights._replace(config={**as_trained(config), **weights.config})
     except (OSError, SafetensorError) as error:
         raise UserError(f"{path} cannot be read as safetensors: {error}") from None
     return weights._replace(files={**weights.files, **_files(path)})
+
+
+def _load(model_class: Any, directory: Path, parts: list[Path]) -> Any:
+    """Load a Transformers model, which may have been saved from inside a wrapper."""
+    module, report = model_class.from_pretrained(
+        directory, local_files_only=True, output_loading_info=True
+    )
+    if all(plain_name(name) == name for name in report["unexpected_keys"]):
+        return module
+    # Transformers has not recognised these names, and has left the weights random.
+    tensors = {plain_name(n): each for part in parts for n, each in load_file(part).items()}
+    return model_class.from_pretrained(None, config=module.config, state_dict=tensors)
 
 
 def _files(directory: Path) -> dict[str, bytes]:

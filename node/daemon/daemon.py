@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import median_low
+from subprocess import Popen
 from typing import Any
 
 import structlog
@@ -58,6 +59,7 @@ from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
 from shoal.node.telemetry.trackers import open_trackers
+from shoal.training.client.command import INTERRUPTED
 from shoal.training.models.config import is_by_epochs
 from shoal.training.process import return_large_blocks
 from shoal.training.settings import TrainingOptions
@@ -79,6 +81,7 @@ def run(
     *,
     until_done: bool = False,
     epochs: float | None = None,
+    program: "Popen[bytes] | None" = None,
 ) -> int:
     """Run a node until SIGINT or SIGTERM, and return the exit code. Raises UserError.
 
@@ -86,6 +89,7 @@ def run(
         child: The training process, or None for a node that does not train.
         until_done: Also stop when the run has finished.
         epochs: Vote to change the length of the run to this many epochs.
+        program: The process that runs a training command. The node stops if it fails.
     """
     configure_logging(
         level=settings.log.level, output_format=settings.log.format, node=settings.node.name
@@ -96,7 +100,9 @@ def run(
     torch.set_num_threads(1)
     # Before the event loop runs, since these libraries load slowly.
     trackers = open_trackers(settings)
-    return uvloop.run(run_node(settings, child, trackers, until_done=until_done, epochs=epochs))
+    return uvloop.run(
+        run_node(settings, child, trackers, until_done=until_done, epochs=epochs, program=program)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +202,7 @@ async def run_node(
     *,
     until_done: bool = False,
     epochs: float | None = None,
+    program: "Popen[bytes] | None" = None,
 ) -> int:
     """Build a node from its directory, run it, and close everything in order."""
     opened = await open_node(settings)
@@ -227,7 +234,13 @@ async def run_node(
         async with recording(node.state, opened.database.boots, trackers or {}) as recorder:
             node.rows.readers.append(recorder.tell)
             await _serve(
-                node, settings, trainer, configuration, until_done=until_done, epochs=epochs
+                node,
+                settings,
+                trainer,
+                configuration,
+                until_done=until_done,
+                epochs=epochs,
+                program=program,
             )
     finally:
         await opened.database.close()
@@ -314,6 +327,7 @@ async def _serve(
     *,
     until_done: bool,
     epochs: float | None,
+    program: "Popen[bytes] | None",
 ) -> None:
     server = Server(node, node.links, node.meters)
     places = settings.node
@@ -343,6 +357,8 @@ async def _serve(
         stop = asyncio.create_task(stopping.wait(), name="signals")
         end = _reach_end(node, settings, until_done=until_done, epochs=epochs)
         ends = {work, stop, asyncio.create_task(end, name="end")}
+        if program is not None:
+            ends.add(asyncio.create_task(_watch(program), name="program"))
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         for each in ends - {work}:
             if each.done():
@@ -378,6 +394,15 @@ async def _reach_end(
         reply, settings.node.directory, generates_text=node.state.genesis.workload.generates_text
     )
     print("\n".join(lines), flush=True)
+
+
+async def _watch(program: "Popen[bytes]") -> None:
+    """Raise UserError once the training command has failed. Never returns."""
+    while program.poll() in (None, 0, INTERRUPTED):  # noqa: ASYNC110 - Popen has no event
+        await asyncio.sleep(run_end.CHECK_S)
+    raise UserError(
+        "the training command failed, so the node has stopped; the cause is printed above"
+    )
 
 
 def _raise_first(work: "asyncio.Task[None]") -> None:

@@ -48,6 +48,10 @@ def open_checkpoint(
     elif config.get("model_type") == low_rank.TYPE:
         module = low_rank.build(config)
         load_weights(directory / MODEL_WEIGHTS, shared_tensors(module))
+    elif lora is not None:
+        # Only the workload that trained adapters knows which other tensors are stored with them.
+        stored = settings.model_copy(update={"model": dict(read_configuration(directory))})
+        module = workload_of(stored).open(directory)
     else:
         module = workload.open(directory)
     return workload, module.eval()
@@ -105,7 +109,7 @@ def load(directory: str | Path, task: str | None = None) -> torch.nn.Module:
         directory: A checkpoint directory, or a node directory for its best checkpoint (the newest
             if none has been evaluated).
         task: `module:Class` to import, if the mesh trains a task that no installed package
-            registers.
+            registers. The default is `task` under `[train]` in the node's node.toml.
 
     Returns:
         The model with the checkpoint's weights. A language model is a Transformers model whose
@@ -116,7 +120,9 @@ def load(directory: str | Path, task: str | None = None) -> torch.nn.Module:
             has another version.
     """
     with reading(Path(directory)) as place:
-        module: Any = open_checkpoint(place, own_base(place, None), task=task or "")[1]
+        settings = own_settings(place)
+        task = task or (settings.train.task if settings else "")
+        module: Any = open_checkpoint(place, own_base(place, None), task=task)[1]
         if hasattr(module, "generation_config") and (place / GENERATION_CONFIG).is_file():
             module.generation_config = module.generation_config.from_pretrained(place)
     assert isinstance(module, torch.nn.Module)
@@ -136,5 +142,7 @@ def own_base(directory: Path, named: Path | None) -> Path | None:
 def own_settings(directory: Path) -> Settings | None:
     """Return the settings of a node directory, or of the node that a checkpoint belongs to."""
     place = directory.resolve()
-    nodes = (each for each in (place, place.parent.parent) if (each / CONFIG_NAME).exists())
+    # The files in a checkpoint come from other members, so a node.toml among them does not count.
+    candidates = (place, place.parent.parent)[(place / "genesis.json").exists() :]
+    nodes = (each for each in candidates if (each / CONFIG_NAME).exists())
     return next(map(load_settings, nodes), None)

@@ -155,3 +155,22 @@ def test_a_node_with_a_program_stops_when_all_is_learned(tmp_path):
         finally:
             program.kill()
     assert b"Training finished" in said and b"The model is in" in said
+
+
+@pytest.mark.parametrize(
+    ("program", "cause"),
+    [
+        (["sh", "-c", "exit 3"], "the training command sh exited with code 3"),
+        (["sh", "-c", 'echo text > "$1"'], "is not in safetensors format"),
+        (["./no-such-program"], "no-such-program"),
+    ],
+    ids=["fails", "writes text", "missing"],
+)
+def test_a_node_stops_when_its_command_fails(tmp_path, program, cause):
+    (node,) = shoal.create_mesh(
+        tmp_path, {"w": torch.zeros(99)}, host="127.0.0.1", port=free_ports(1)[0]
+    )
+    argv = command("run", node, "--", *program, "{weights}", "{result}")
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode and cause in done.stderr
+    assert "the training command failed" in done.stderr and "Traceback" not in done.stderr

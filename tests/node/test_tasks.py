@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 import subprocess
 import sys
 from collections import deque
@@ -136,8 +137,14 @@ def test_four_nodes_learn_to_read_digits(tmp_path: Path, monkeypatch: pytest.Mon
         UserError, match=r'of the task "shoal_digits:Digits", which does not generate text'
     ):
         continue_text(checkpoint, "a", base=None, tokens=1, temperature=0.0, seed=0)
+    # The node's own settings allow the task. A file that comes with a checkpoint does not.
+    for allowed in (directories[2], checkpoint, str(checkpoint)):
+        assert type(shoal.load(allowed)) is type(module)
+    copied = shutil.copytree(checkpoint, tmp_path / "elsewhere/copy")
+    shutil.copy(directories[2] / "node.toml", copied)
     with pytest.raises(ValueError, match="only with your consent"):
-        shoal.load(checkpoint)
+        shoal.load(copied)
+    assert type(shoal.load(copied, DIGITS_TASK)) is type(module)
 
 
 def test_initial_members_of_an_installed_task_need_no_more_options(

@@ -5,6 +5,7 @@ COMMAND...`, which runs the command once per round. In the command, {weights} an
 the two safetensors files, and {steps} for the number of steps that the mesh expects.
 """
 
+import signal
 import subprocess
 import sys
 import tempfile
@@ -13,20 +14,25 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import torch
+from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 from shoal.training.client.arrays import ArrayTraining
 from shoal.training.errors import TrainingError
 
+INTERRUPTED = 130
+
 
 def main() -> int:
     """Run the command until the mesh's run ends; returns the exit code."""
     directory, *command = sys.argv[1:]
+    # The exception also makes `subprocess.run` end the command.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with ArrayTraining(directory) as mesh, tempfile.TemporaryDirectory() as scratch:
             train(mesh, command, Path(scratch))
     except KeyboardInterrupt:
-        return 130
+        return INTERRUPTED
     except (TrainingError, OSError, ValueError) as error:
         print(f"error: {' '.join(str(error).split())}", file=sys.stderr)
         return 1
@@ -52,7 +58,12 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
                 if code
                 else f"the training command {argv[0]} did not write the file {{result}}"
             )
-        trained = load_file(result)
+        try:
+            trained = load_file(result)
+        except SafetensorError as error:
+            raise TrainingError(
+                f"the file {{result}} is not in safetensors format: {error}"
+            ) from None
         result.unlink()
         if missing := sorted(start.keys() - trained.keys()):
             raise TrainingError(
@@ -64,12 +75,12 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
 
 
 @contextmanager
-def running_command(directory: Path, command: Sequence[str]) -> Iterator[None]:
+def running_command(directory: Path, command: Sequence[str]) -> Iterator["subprocess.Popen[bytes]"]:
     """Run the command alongside a node until the `with` block ends."""
     argv = [sys.executable, "-m", "shoal.training.client.command", str(directory), *command]
     program = subprocess.Popen(argv)
     try:
-        yield
+        yield program
     finally:
         program.terminate()
         program.wait()

@@ -210,13 +210,20 @@ def _check_tokenizer(tokenizer: Any, model: Any, shared: Path) -> None:
     if differing := [index for index in indices if ours.get(index) != theirs.get(index)]:
         index = min(differing)
         difference = f"token {index} is {ours.get(index)!r}, but {theirs.get(index)!r} in the mesh"
-    elif (tokens := tokenizer.tokenize(PROBE)) != expected.tokenize(PROBE):
-        difference = f"it splits a text into {tokens}, the mesh's into {expected.tokenize(PROBE)}"
+    elif _split(tokenizer) != _split(expected):
+        difference = (
+            f"it splits a text into {_split(tokenizer)}, but the mesh's into {_split(expected)}"
+        )
     else:
         return
     if is_given:
         raise ValueError(f"the tokenizer differs from the mesh's: {difference}; {advice}")
     log.warning("the tokenizer in %s differs from the mesh's: %s; %s", source, difference, advice)
+
+
+def _split(tokenizer: Any) -> Any:
+    ids = tokenizer.encode(PROBE, add_special_tokens=False, verbose=False)
+    return tokenizer.convert_ids_to_tokens(ids)
 
 
 def _load_tokenizer(directory: Path, model: Any) -> Any:

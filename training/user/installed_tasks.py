@@ -92,7 +92,8 @@ def _import(name: str, named: str | None) -> type[Task]:
     if named != name:
         raise TrainingError(
             f'this mesh trains the task "{name}", which Shoal imports only with your consent; if '
-            f'you trust it, pass --task {name} or set task = "{name}" under [train] in node.toml'
+            f'you trust it, set task = "{name}" under [train] in node.toml, or pass that name as '
+            "--task or as the `task` argument of shoal.load"
         )
     module, _, attribute = name.partition(":")
     try:

@@ -1,5 +1,6 @@
 """The workload of a model that only user programs train (client/). Shoal can just open it."""
 
+import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
@@ -7,7 +8,11 @@ from typing import Any, NoReturn
 import torch
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.weights_file import MODEL_WEIGHTS
+from shoal.training.lora import Lora
+from shoal.training.models.adapters import add_adapters
+from shoal.training.models.build import parsed_config
+from shoal.training.models.config import ADAPTER_PREFIX, name_in_files
+from shoal.training.models.weights_file import ADAPTER_WEIGHTS, MODEL_WEIGHTS, load_weights
 from shoal.training.workload import Defaults, Machine, Workload
 
 
@@ -31,12 +36,37 @@ class ProgramWorkload(Workload):
         config = self.settings.model
         if (model_class := class_of(config)) is None:
             named = "".join(f" of the module {name}" for name in config.get("architectures") or ())
+            weights = MODEL_WEIGHTS if self.settings.lora is None else ADAPTER_WEIGHTS
             raise TrainingError(
                 f"{directory} is a checkpoint{named} trained by a user program; build the model in "
-                f"that program and load {MODEL_WEIGHTS} with "
+                f"that program and load {weights} with "
                 "load_state_dict(safetensors.torch.load_file(FILE), strict=False)"
             )
+        if self.settings.lora is not None:
+            return self._with_adapters(model_class, self.settings.lora, directory)
         module: torch.nn.Module = model_class.from_pretrained(directory, local_files_only=True)
+        return module
+
+    def _with_adapters(self, model_class: Any, lora: Lora, directory: Path) -> torch.nn.Module:
+        """Load the base model. The checkpoint also has the layers that are new or were resized."""
+        module: torch.nn.Module = model_class.from_pretrained(
+            self.settings.base,
+            config=parsed_config(self.settings.model),
+            dtype=torch.float32,
+            ignore_mismatched_sizes=True,
+            use_safetensors=True,
+            local_files_only=True,
+        )
+        add_adapters(module, lora)
+        genesis = json.loads((directory / "genesis.json").read_bytes())
+        shared = {each["name"] for each in genesis["schema"]}
+        tensors = {
+            ADAPTER_PREFIX + name_in_files(name).removeprefix(ADAPTER_PREFIX): each
+            for name, each in module.named_parameters(remove_duplicate=False)
+        }
+        if unknown := sorted(shared - tensors.keys()):
+            raise TrainingError(f"{model_class.__name__} has no tensor {unknown[0]:.200}")
+        load_weights(directory / ADAPTER_WEIGHTS, {name: tensors[name] for name in shared})
         return module
 
 

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 import torch
 
+from shoal.training.session import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
-from shoal.training.worker.session import RoundOrder
 
 # What the other member adds to each weight in each round.
 OTHERS = 1.0

@@ -72,13 +72,18 @@ def test_a_model_inside_a_custom_module_is_compared(tmp_path):
 )
 def test_another_tokenizer_is_refused(classifier_node, settings, why):
     with pytest.raises(ValueError, match=why):
-        shoal.join_training(classifier_node, bert(id2label=CLASSIFIER), processor=tokenizer(**settings))
+        shoal.join_training(
+            classifier_node, bert(id2label=CLASSIFIER), processor=tokenizer(**settings)
+        )
 
 
 @pytest.mark.parametrize("argument", ["processing_class", "data_collator"])
 def test_the_tokenizer_of_a_trainer_is_compared(classifier_node, tmp_path, argument):
     other = tokenizer(SWAPPED)
-    values = {"processing_class": other, "data_collator": transformers.DataCollatorWithPadding(other)}
+    values = {
+        "processing_class": other,
+        "data_collator": transformers.DataCollatorWithPadding(other),
+    }
     trainer = transformers.Trainer(
         bert(id2label=CLASSIFIER),
         transformers.TrainingArguments(str(tmp_path), disable_tqdm=True),
@@ -139,7 +144,9 @@ def test_another_base_model_is_refused(tmp_path, lora_node, base):
         shoal.join_training(lora_node, adapted(other))
 
 
-def test_the_base_model_may_have_another_precision_or_other_files(tmp_path, lora_node, base, caplog):
+def test_the_base_model_may_have_another_precision_or_other_files(
+    tmp_path, lora_node, base, caplog
+):
     check_compatible(lora_node, adapted(base, torch.bfloat16), None)
     check_compatible(lora_node, adapted(saved(tmp_path, llama().half(), "copy")), None)
     assert "mesh" not in caplog.text
