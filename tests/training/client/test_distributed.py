@@ -40,9 +40,13 @@ if kind == "FSDP2":
 optimizer = torch.optim.SGD(module.parameters(), 0.1)
 data = torch.randn(100, 8, {SIZE}, generator=torch.Generator().manual_seed(7))
 with shoal.join_training(directory, module) as training:
-    for batch in data:
+    for step, batch in enumerate(data):
         if training.done:
             break
+        if step == 1 and rank == count - 1:
+            # All processes discard a replacement that only one of them has made.
+            with torch.no_grad():
+                next(module.parameters()).add_(100)
         loss = (module(batch[rank::count]) ** 2).mean()
         loss.backward()
         optimizer.step()
@@ -93,6 +97,6 @@ def deltas(directory: Path, kind: str) -> torch.Tensor:
 
 def test_copies_and_parts_of_a_model_learn_what_one_learns(tmp_path: Path) -> None:
     alone = deltas(tmp_path / "alone", "one process")
-    assert alone.abs().max() > 0.01
+    assert 0.01 < alone.abs().max() < 50
     for kind in ("DDP", "FSDP2"):
         torch.testing.assert_close(deltas(tmp_path / kind, kind), alone, rtol=1e-4, atol=1e-6)
