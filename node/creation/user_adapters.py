@@ -74,7 +74,8 @@ def embeddings_of(model: Any) -> list[torch.Tensor]:
     """Return the weights of a model's input and output embeddings, as far as it has them."""
     try:
         layers = model.get_input_embeddings(), model.get_output_embeddings()
-    except NotImplementedError:
+    except RuntimeError:
+        # Transformers finds no embeddings in some audio and image models.
         return []
     return [layer.weight for layer in layers if hasattr(layer, "weight")]
 

@@ -190,6 +190,7 @@ def _check_base(model: Any, genesis: Mapping[str, Any], node: Path) -> None:
 
 def _check_tokenizer(tokenizer: Any, model: Any, shared: Path) -> None:
     is_given = hasattr(tokenizer, "get_vocab")
+    source: Any = None
     if not is_given:
         # Most programs use the tokenizer that was saved with their model.
         source = model and local_directory(model.name_or_path)

@@ -24,7 +24,7 @@ from shoal.training.client.arrays import log
 from shoal.training.client.hooks import Hook
 
 # The number of sampled values in all, and the minimum for each parameter.
-SAMPLES, SAMPLES_MIN = 1 << 15, 32
+SAMPLES, SAMPLES_MIN = 1 << 13, 32
 # Rounding errors of this size remain when a program changes weights and reverses the change.
 ROUNDING = 1e-6
 # A change that recurs in this many consecutive steps, such as a normalisation, is part of training.
@@ -57,6 +57,8 @@ class JumpDetector:
         self._has_optimizer = False
         # Whether `load_state_dict` was called since the last check.
         self.was_loaded = False
+        # Whether the next gradient begins a step, as it does without an optimiser or in a closure.
+        self._awaits_gradient = True
         self.reset()
         on_load, on_gradient = Hook(self._on_load), Hook(self._on_gradient)
         # The optimiser hooks are global, so they must not keep an abandoned model alive.
@@ -103,13 +105,13 @@ class JumpDetector:
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Note which parameters were moved since the previous step of an optimiser."""
         if self._trains_module(optimizer):
-            self._has_optimizer = True
+            self._has_optimizer = self._awaits_gradient = True
             self._begin_step()
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Accept what an optimiser has done."""
         if self._trains_module(optimizer):
-            sample = self._sample()
+            sample, self._awaits_gradient = self._sample(), False
             if self._is_load_unchecked:
                 # The optimiser's closure has loaded weights.
                 self._moved_before |= self._moved(sample)
@@ -120,9 +122,8 @@ class JumpDetector:
         return any(id(each) in self._ids for group in groups for each in group["params"])
 
     def _on_gradient(self, gradient: torch.Tensor) -> None:
-        # A step also begins here if it has no optimiser, or runs in an optimiser's closure.
-        if self._is_load_unchecked or not self._has_gradient:
-            self._has_gradient = True
+        if self._is_load_unchecked or self._awaits_gradient:
+            self._awaits_gradient = False
             self._begin_step()
 
     def _on_load(self, *details: object) -> None:
@@ -130,7 +131,8 @@ class JumpDetector:
 
     def _begin_interval(self) -> None:
         self._moved_before = torch.zeros_like(self._recurs, device=self._device)
-        self.was_loaded = self._is_load_unchecked = self._has_gradient = False
+        self.was_loaded = self._is_load_unchecked = False
+        self._awaits_gradient = not self._has_optimizer
 
     def _begin_step(self) -> None:
         sample = self._sample()

@@ -283,7 +283,7 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
             is_new = self._client.await_weights()
             self.steps, self.done = self._client.steps, self._client.done
         self.steps, self.done, is_new = self._broadcast((self.steps, self.done, is_new))
-        return is_new
+        return bool(is_new)
 
     def _load_weights(self) -> None:
         """Set the module to the weights at the start of this round."""

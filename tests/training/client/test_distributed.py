@@ -97,6 +97,6 @@ def deltas(directory: Path, kind: str) -> torch.Tensor:
 
 def test_copies_and_parts_of_a_model_learn_what_one_learns(tmp_path: Path) -> None:
     alone = deltas(tmp_path / "alone", "one process")
-    assert 0.01 < alone.abs().max() < 50
+    assert 0.01 < alone[0].abs().max() < 50
     for kind in ("DDP", "FSDP2"):
         torch.testing.assert_close(deltas(tmp_path / kind, kind), alone, rtol=1e-4, atol=1e-6)
