@@ -13,11 +13,11 @@ from safetensors.numpy import load_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 
 import shoal
-from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.telemetry.run_events import RoundDone
 from shoal.node.telemetry.run_store import rows_of, runs_of
+from shoal.training.errors import TrainingError
 from testing.forks.python import PYTHON
 from testing.processes import command, run_node, wait_until
 
@@ -85,7 +85,7 @@ def test_a_loop_with_batch_norm_and_lightning(tmp_path):
     last = rounds(tmp_path, 1)[-1]
     assert last.metrics["accuracy"] > 0.5 and 0 < last.loss < 1
     with pytest.raises(
-        UserError, match=r"module Sequential trained by a user program; .* load model\.safe"
+        TrainingError, match=r"module Sequential trained by a user program; .* load model\.safe"
     ):
         shoal.load(tmp_path / "together" / "node0")
 

@@ -11,9 +11,9 @@ from shoal.training.client.modules import Measure, ModuleTraining
 
 # Lightning has two package names, and a Trainer accepts only callbacks from its own package.
 if TYPE_CHECKING or "lightning" in sys.modules or "pytorch_lightning" not in sys.modules:
+    from lightning.fabric.utilities.exceptions import MisconfigurationException
     from lightning.pytorch import Callback
     from lightning.pytorch.utilities.data import extract_batch_size
-    from lightning.fabric.utilities.exceptions import MisconfigurationException
 else:
     from pytorch_lightning import Callback
     from pytorch_lightning.utilities.data import extract_batch_size
