@@ -67,7 +67,7 @@ def test_found_mesh_is_an_alias():
 RELEASED = {
     "shoal.node.membership.own_model": ["found_mesh"],
     "shoal.training.kinds": [],
-    "shoal.training.kinds.media": ["picture", "sound"],
+    "shoal.training.kinds.media": ["sound"],
     "shoal.training.kinds.writers": ["SpeechToText", "TextToText"],
     "shoal.training.lightning_callback": ["LightningCallback"],
     "shoal.training.own_module": ["ModuleTraining"],
