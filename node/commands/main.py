@@ -152,7 +152,11 @@ def init(
         ),
     ] = None,
     language: Annotated[
-        str, typer.Option(help="Language code of the audio, such as de. Default: auto-detect.")
+        str,
+        typer.Option(
+            help="Language code of the audio, such as de (default: auto-detect), or SOURCE:TARGET "
+            "for a multilingual translation model."
+        ),
     ] = "",
     lora: Annotated[
         bool, typer.Option("--lora", help="Train LoRA adapters instead of the full model.")

@@ -101,6 +101,7 @@ def copy_what_is_no_weights(checkpoint: Path, made: Path) -> Genesis:
     if genesis.lora is not None:
         names.append(ADAPTER_CONFIG)
     for name in names:
+        (made / name).parent.mkdir(exist_ok=True)
         shutil.copyfile(checkpoint / name, made / name)
     # The mean is float32, and transformers would round it to the type given here.
     config = {name: each for name, each in genesis.model_config.items() if name not in DTYPES}

@@ -39,6 +39,7 @@ def write_whole(
             {"format": "pt"},
         )
         for name in ("config.json", *files):
+            (made / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(checkpoint / name, made / name)
         made.rename(directory)
     return proof

@@ -28,7 +28,7 @@ from shoal.training.lora import INDEX, SHARDS, WHOLE
 PREFIX = "hub:"
 # Weights, configuration and tokenizer, but no pickles or code. Some repositories also have copies
 # of the weights for other libraries or precisions, which these patterns leave out.
-MODEL_FILES = (WHOLE, SHARDS, "*.json", "*.txt", "*.model", "*.jinja")
+MODEL_FILES = (WHOLE, SHARDS, "*.json", "*.txt", "*.model", "*.spm", "*.jinja", f"*_Dense/{WHOLE}")
 # The dataset card, which is never used as training data.
 PAGE = "README.md"
 # Loading scripts are excluded.

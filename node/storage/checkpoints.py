@@ -295,13 +295,14 @@ class CheckpointStore:
             **tokenizer,
         }
         for name, data in contents.items():
+            (temporary / name).parent.mkdir(exist_ok=True)
             _write(temporary / name, data)
         weights = MODEL_WEIGHTS if adapter_config is None else ADAPTER_WEIGHTS
         write_model(temporary / weights, anchor, files.height, manifest.root)
         _write_list(temporary / "epochs.bin", files.links)
         if deltas is not None:
             _write_list(temporary / "deltas.bin", deltas)
-        sync_directory(temporary / "chunks")
-        sync_directory(temporary)
+        for folder in (*filter(Path.is_dir, temporary.iterdir()), temporary):
+            sync_directory(folder)
         temporary.rename(final)
         sync_directory(self._directory)

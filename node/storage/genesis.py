@@ -31,7 +31,7 @@ from shoal.node.identity.identity import verify
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.training.lora import Lora
-from shoal.training.models.config import is_by_epochs
+from shoal.training.models.config import MODULE_FILE, is_by_epochs
 from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import Description, describe
 
@@ -309,7 +309,9 @@ def parse_document(document: bytes) -> Genesis:
 def check_tokenizer_names(names: Collection[str]) -> None:
     """Raise PeerError unless files of these names fit into a checkpoint directory."""
     if len(names) > TOKENIZER_FILES_MAX or any(
-        not name or Path(name).name != name or name.startswith(".") for name in names
+        not name or Path(name).name != name or name.startswith(".")
+        for name in names
+        if not MODULE_FILE.fullmatch(name)
     ):
         raise PeerError(
             "genesis-tokenizer",
@@ -389,6 +391,7 @@ def write_genesis(
     if anchor is not None:
         write_durably(directory / "anchor.bin", anchor_to_bytes(anchor))
     for name, data in tokenizer.items():
+        (directory / "tokenizer" / name).parent.mkdir(exist_ok=True)
         write_durably(directory / "tokenizer" / name, data)
     write_durably(directory / "genesis.json", genesis.document)
 

@@ -334,7 +334,9 @@ def check_nothing_else(directory: Path, genesis: Genesis) -> None:
     if genesis.adapters is None:
         others.add("adapter_config.json")
     known = {*OURS, *genesis.tokenizer} - {"anchor.bin"} - others
-    extra = sorted(set(os.listdir(directory)) - known)
+    folders = {name.partition("/")[0] for name in genesis.tokenizer if "/" in name}
+    inner = {f"{folder}/{name}" for folder in folders for name in os.listdir(directory / folder)}
+    extra = sorted({*os.listdir(directory), *inner} - known - folders)
     if extra:
         names = ", ".join(f"{name!r}" for name in extra[:8])
         raise Refused(

@@ -38,6 +38,8 @@ TENSORS_MAX = 2048
 PARAMETERS_MAX = 1 << 33
 # For people to read; never trusted.
 UNTRUSTED = "checkpoint.json"
+# The files of sentence-transformers' modules, which are the only ones in a folder.
+_MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safetensors)")
 # Names that a tokenizer's file must not have.
 OURS = (
     "genesis.json",
@@ -371,7 +373,10 @@ def parse_genesis(document: bytes) -> Genesis:
             and 1 <= len(keys) <= VALIDATORS_MAX
             and len(set(keys)) == len(keys)
             and {len(key) for key in keys} == {32}
-            and all(Path(name).name == name and name[0] != "." for name in genesis.tokenizer)
+            and all(
+                (Path(name).name == name and name[0] != ".") or _MODULE_FILE.fullmatch(name)
+                for name in genesis.tokenizer
+            )
             and not any(name.lower() in OURS for name in genesis.tokenizer)
         )
     except (ValueError, KeyError, TypeError, AttributeError, IndexError, RecursionError) as error:

@@ -23,6 +23,8 @@ BUILTIN_TASK = "shoal_kind"
 # tasks/shuffled_examples.py), with the run length and the defaults that go with them. Older meshes
 # lack it and keep their rules.
 BY_EPOCHS = "shoal_by_epochs"
+# The only files of a checkpoint's model that are in a folder: those of sentence-transformers.
+MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safetensors)")
 # Keys that make transformers load code or kernels, such as attn_implementation.
 # cache_implementation only selects one of its own classes.
 _OTHER_CODE = re.compile(

@@ -69,8 +69,12 @@ class BuiltinTask(ABC):
         import transformers
 
         return getattr(transformers, self.auto_processor).from_pretrained(
-            self.files, local_files_only=True, trust_remote_code=False
+            self.files, local_files_only=True, trust_remote_code=False, **self.processor_options()
         )
+
+    def processor_options(self) -> dict[str, Any]:
+        """Return the processor's settings that the mesh's configuration determines."""
+        return {}
 
     def configure(
         self, module: Any, examples: Sequence[Example], files: dict[str, bytes], language: str

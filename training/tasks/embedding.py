@@ -1,10 +1,11 @@
 """Text embeddings for retrieval: related texts get similar vectors.
 
-The loss uses in-batch negatives (Henderson et al., 2017). A text's embedding is the mean of its
-token embeddings, the pooling that sentence-transformers applies to any Transformers model.
+The loss uses in-batch negatives (Henderson et al., 2017). A text's embedding is pooled as the
+model declares (sentence_modules.py).
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -12,10 +13,11 @@ import torch
 from torch.nn import functional
 
 from shoal.training.data.column_names import COMPLETION, NAMES, PROMPT
-from shoal.training.data.examples import Columns
+from shoal.training.data.examples import Columns, Example
 from shoal.training.device import to_device
 from shoal.training.scores import Score
 from shoal.training.tasks.base import BuiltinTask, Tensors
+from shoal.training.tasks.sentence_modules import SentenceModules
 
 TEMPERATURE = 0.05
 
@@ -31,17 +33,33 @@ class Embedder(BuiltinTask):
     # The other examples of a batch are the negatives, so small batches train poorly.
     batch_range = (16, 32)
 
+    def __init__(self, config: Mapping[str, Any], files: Path) -> None:
+        super().__init__(config, files)
+        self._modules = SentenceModules(files)
+
+    def configure(
+        self, module: Any, examples: Sequence[Example], files: dict[str, bytes], language: str
+    ) -> tuple[dict[str, Any], str]:
+        files |= self._modules.files
+        return {}, f", with {' and '.join(self._modules.modes)} pooling"
+
+    def tokenized(self, texts: Sequence[Any] | None = None, **options: Any) -> Any:
+        texts = [each.lower() for each in texts or ()] if self._modules.is_lowercase else texts
+        return super().tokenized(texts, max_length=self._modules.max_length, **options)
+
     def encode(self, inputs: Sequence[str], targets: Sequence[str]) -> Tensors:
-        return dict(self.tokenized([*inputs, *targets]))
+        _, query, passage = self._modules.prompts
+        texts = [*(query + each for each in inputs), *(passage + each for each in targets)]
+        return dict(self.tokenized(texts))
 
     def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
-        similarities = _similarities(output, tensors) / TEMPERATURE
+        similarities = self._similarities(output, tensors) / TEMPERATURE
         return functional.cross_entropy(
             similarities, torch.arange(len(similarities), device=similarities.device)
         )
 
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
-        nearest = _similarities(output, tensors).argmax(-1).tolist()
+        nearest = self._similarities(output, tensors).argmax(-1).tolist()
         return [(found, own) for own, found in enumerate(nearest)]
 
     def metrics(self, predictions: Sequence[int], references: Sequence[int]) -> Score:
@@ -54,19 +72,15 @@ class Embedder(BuiltinTask):
         )
 
     def predict(self, module: Any, inputs: str) -> list[float]:
-        tensors = to_device(self.tokenized([inputs]), module.device)
-        return _vectors(module(**tensors), tensors)[0].tolist()
+        tensors = to_device(self.tokenized([self._modules.prompts[0] + inputs]), module.device)
+        return self._vectors(module(**tensors), tensors)[0].tolist()
 
+    def _vectors(self, output: Any, tensors: Tensors) -> torch.Tensor:
+        return self._modules(output.last_hidden_state, tensors["attention_mask"])
 
-def _vectors(output: Any, tensors: Tensors) -> torch.Tensor:
-    return functional.normalize(
-        (output.last_hidden_state * tensors["attention_mask"][..., None]).sum(1).float()
-    )
-
-
-def _similarities(output: Any, tensors: Tensors) -> torch.Tensor:
-    """Return the query-passage similarities. Duplicates of a query's positive are masked out."""
-    queries, passages = _vectors(output, tensors).chunk(2)
-    tokens = tensors["input_ids"][len(queries) :]
-    is_copy = (tokens[:, None] == tokens).all(-1).fill_diagonal_(False)
-    return (queries @ passages.T).masked_fill(is_copy, -torch.inf)
+    def _similarities(self, output: Any, tensors: Tensors) -> torch.Tensor:
+        """Return the queries' cosines to the passages, without duplicates of a query's positive."""
+        queries, passages = functional.normalize(self._vectors(output, tensors)).chunk(2)
+        tokens = tensors["input_ids"][len(queries) :]
+        is_copy = (tokens[:, None] == tokens).all(-1).fill_diagonal_(False)
+        return (queries @ passages.T).masked_fill(is_copy, -torch.inf)

@@ -11,8 +11,9 @@ from shoal.training.data.column_names import COMPLETION, NAMES, PROMPT, TEXT
 from shoal.training.data.examples import Columns, Example
 from shoal.training.data.media import AUDIO_SUFFIXES, cut_at_pauses, sound
 from shoal.training.device import to_device
-from shoal.training.models.config import GENERATION_CONFIG, IGNORE_INDEX
+from shoal.training.models.config import GENERATION_CONFIG, IGNORE_INDEX, KEPT_TENSORS, is_by_epochs
 from shoal.training.scores import Score
+from shoal.training.tasks import languages
 from shoal.training.tasks.base import TOKENS_MAX, BuiltinTask, Tensors, text_of
 from shoal.training.tasks.text_metrics import error_rates, translation_scores
 
@@ -37,7 +38,9 @@ class Seq2SeqTask(BuiltinTask):
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[str, None]]:
         arguments = dict(tensors)
         labels = arguments.pop("labels")
-        generated = module.generate(**arguments, max_new_tokens=labels.shape[1], num_beams=1)
+        # Whisper reduces `max_length` to its number of positions, but not `max_new_tokens`.
+        length = {"max_length": labels.shape[1] + 1, "max_new_tokens": None}
+        generated = module.generate(**arguments, **length, num_beams=1)
         # Decoded labels would be poor references: they lack whatever the tokenizer does not know.
         return [(text, None) for text in self.texts(generated)]
 
@@ -56,6 +59,37 @@ class TextToText(Seq2SeqTask):
         (*NAMES[COMPLETION], "translation", "summary", "highlight"),
     )
     trained_share = 1.0
+
+    @property
+    def _languages(self) -> Sequence[str]:
+        pair: Sequence[str] = self.config.get(languages.LANGUAGES, ("", ""))
+        return pair
+
+    def configure(
+        self, module: Any, examples: Sequence[Example], files: dict[str, bytes], language: str
+    ) -> tuple[dict[str, Any], str]:
+        """Fix the direction of a multilingual model."""
+        texts, generation = [each.inputs for each in examples], module.generation_config
+        language = language or ":".join(filter(None, self._languages))
+        if not (pair := languages.choose_languages(self.processor, generation, language, texts)):
+            return {}, ", ignoring --language since the model has no language tokens" * bool(
+                language
+            )
+        languages.save_languages(files, self.processor, generation, pair)
+        source = f" from {pair[0]}" * bool(pair[0])
+        return {languages.LANGUAGES: [*pair]}, f", translating{source} to {pair[1]} (--language)"
+
+    def processor_options(self) -> dict[str, Any]:
+        return languages.tokenizer_options(self._languages)
+
+    def tokenized(self, texts: Sequence[Any] | None = None, **options: Any) -> Any:
+        texts = texts and [languages.tagged(each, self._languages) for each in texts]
+        return super().tokenized(texts, **options)
+
+    def texts(self, rows: Any) -> list[str]:
+        # M2M100's tokenizer does not count its language tokens as special.
+        token = f"__{self._languages[1]}__ " * bool(self._languages[1])
+        return [each.removeprefix(token) for each in super().texts(rows)]
 
     def encode(self, inputs: Sequence[str], targets: Sequence[str]) -> Tensors:
         return {
@@ -108,7 +142,11 @@ class SpeechToText(Seq2SeqTask):
     def validated(self, inputs: Any, target: Any) -> tuple[Any, str]:
         self._sound(inputs or b"")
         text = text_of(target)
-        if 2 * self._labels([text]).shape[1] > self.config["max_target_positions"]:
+        limit = self.config["max_target_positions"]
+        if KEPT_TENSORS in self.config and not is_by_epochs(self.config):
+            # A mesh before genesis format 7 keeps the examples that it has always had.
+            limit //= 2
+        if self._labels([text]).shape[1] > limit:
             raise ValueError(
                 "the audio file's transcript has more tokens than the model's maximum output length"
             )
@@ -156,7 +194,7 @@ class SpeechToText(Seq2SeqTask):
     ) -> dict[str, Any]:
         """Return the arguments of `generate`; raises ValueError if the model cannot follow them."""
         positions = self.config["max_target_positions"]
-        options: dict[str, Any] = {"max_new_tokens": positions // 2}
+        options: dict[str, Any] = {"max_length": positions, "max_new_tokens": None}
         if temperature >= TEMPERATURE_MIN:
             options["temperature"] = temperature
         if getattr(module.generation_config, "is_multilingual", False) and language:

@@ -87,6 +87,7 @@ class Member:
         if genesis.lora:
             files["adapter_config.json"] = genesis.adapter_config
         for name, content in files.items():
+            (place / name).parent.mkdir(exist_ok=True)
             (place / name).write_bytes(content)
         weights = place / f"{'adapter_' * bool(genesis.lora)}model.safetensors"
         write_model(weights, Anchor.from_weights(genesis.schema, self.model.flat), 1, b"")

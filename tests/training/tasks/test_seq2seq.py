@@ -74,3 +74,26 @@ def test_an_english_model_refuses_other_languages(tmp_path):
     assert task.predict(module, AUDIO, language="en") == task.predict(module, AUDIO)
     with pytest.raises(ValueError, match="language must be en"):
         task.predict(module, AUDIO, language="de")
+
+
+@pytest.mark.parametrize("text", ["x" * 29, "é" * 14 + "x", "ఎరుపు పడవx xx"])
+def test_a_transcript_may_fill_all_positions(tmp_path, text):
+    module = transformers.AutoModelForSpeechSeq2Seq.from_pretrained(pretrained(tmp_path, "whisper"))
+    config = module.config.to_dict()
+    task = SpeechToText(config, tmp_path)
+    assert task.encode([AUDIO], [task.validated(AUDIO, text)[1]])["labels"].shape == (1, 32)
+    model = BuiltinModel(task, module, None, has_adapters=False)
+    with torch.no_grad():
+        assert "cer" in model.score([[Example(AUDIO, text, tmp_path)]])
+    older_mesh = SpeechToText(config | {"kept_tensors": []}, tmp_path)
+    for each, longer in ((task, f"{text}x"), (older_mesh, text)):
+        with pytest.raises(ValueError, match="maximum output length"):
+            each.validated(AUDIO, longer)
+
+
+def test_transcription_may_fill_all_positions(whisper):
+    task, module, _ = whisper
+    letter = task.processor.tokenizer.convert_tokens_to_ids("x")
+    module.generation_config.suppress_tokens = [*{*range(module.config.vocab_size)} - {letter}]
+    assert task.predict(module, AUDIO) == {"text": "x" * 28}
+    assert task.predict(module, AUDIO, prompt="ab") == {"text": "x" * 24}
