@@ -57,7 +57,7 @@ def use(monkeypatch):
         config = hf.AutoConfig.for_model(
             model_type,
             **tiny.BOTH,
-            vocab_size=200,
+            vocab_size=len(tokenizer) if name == "marian" else 200,
             max_position_embeddings=32,
             pad_token_id=1,
             eos_token_id=2,
