@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -29,6 +30,8 @@ SCALE = 10.0
 SHRINKAGE = 2.0
 MOVIES_MAX = 10_000_000
 HELD_OUT_EVERY = 10
+# As `local_steps` in preset.toml.
+ROUND_STEPS = 5
 
 
 class Recommender(nn.Module):
@@ -64,6 +67,14 @@ class Movies(shoal.Task):
         held_out = train[::HELD_OUT_EVERY]
         del train[::HELD_OUT_EVERY]
         return _encoded(train, train), _encoded(held_out, train)
+
+    def choose(self, count: int, cursor: shoal.Cursor, size: int) -> Sequence[int]:
+        # Most movies have only a few ratings. Sampling with replacement would weight them unevenly.
+        epoch, start = divmod((cursor.round * ROUND_STEPS + cursor.step) * size, count)
+        orders = (
+            np.random.default_rng((cursor.seed, epoch + n)).permutation(count) for n in (0, 1)
+        )
+        return [int(index) for index in np.concatenate([*orders])[start : start + size]]
 
     def loss(self, module: nn.Module, batch: Any) -> torch.Tensor:
         # There is no L2 penalty. A member's AdamW would scale its gradient up to full-size steps
