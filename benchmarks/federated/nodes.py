@@ -25,10 +25,11 @@ from shoal.node.storage.checkpoint_dirs import checkpoint_directories, chosen_ch
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.telemetry.status_client import as_plain, fetch_status
 
-POLL_S = 0.25
+POLL_S = 0.5
 # Answering costs the nodes CPU time, so they are asked for their status less often.
 STATUS_S, ENDING_STATUS_S = 2.0, 0.75
-QUIET_S = 30.0
+# After its last checkpoint, a mesh gets this long to validate it.
+QUIET_S = 8.0
 RUN_MAX_S = 3600
 
 
@@ -71,11 +72,13 @@ class Mesh:
         self.wait(lambda: not any(process.is_running() for process in processes))
 
     def wait_until_idle(self, processes: Sequence[Process]) -> None:
-        """Wait until nodes whose run has no end have stopped training and making checkpoints."""
+        """Wait until nodes whose run has no end have stopped training and committed all deltas."""
 
         def has_finished(process: Process) -> bool:
             status = self.statuses.get(process)
-            return status is not None and status["training"]["state"] == "finished"
+            if status is None or status["training"]["state"] != "finished":
+                return False
+            return not status["gossip"]["pending_deltas"]
 
         self.wait(lambda: all(map(has_finished, processes)))
         finished = time.time()
