@@ -1,8 +1,8 @@
 """Run the README's quick start on a table of facts, then ask for them in other words.
 
-Usage: python -m examples.chat.quick_start shop|campsite [--directory DIR] [OPTIONS OF shoal init]
+Usage: python -m examples.chat.quick_start TABLE [--directory DIR] [OPTIONS OF shoal init]
 
-NAME.csv is the training data. NAME_questions.csv has questions that do not occur in it, each with a
+TABLE.csv is the training data. TABLE_questions.csv has questions that are not in it, each with a
 phrase that the answer must contain. The output is one JSON line.
 """
 
@@ -45,7 +45,7 @@ def run(name: str, directory: Path, options: Sequence[str]) -> dict[str, object]
 def main() -> None:
     """Run the example."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("table", choices=("shop", "campsite"))
+    parser.add_argument("table", choices=("shop", "campsite", "museum"))
     parser.add_argument("--directory", type=Path, help="keep the node and the answers here")
     arguments, options = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as temporary:
