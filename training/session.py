@@ -20,10 +20,12 @@ from shoal.training.device import device_of_rank, pick_device
 from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
 from shoal.training.models.build import set_attention
+from shoal.training.models.config import is_by_epochs
 from shoal.training.models.inspection import layers_of
 from shoal.training.models.weights_file import read_checkpoint
 from shoal.training.optim.group import Leader, shared_loss
 from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.optimiser import FINE_TUNING_MOMENTUM_STEPS
 from shoal.training.optim.progress import Progress
 from shoal.training.privacy.budget import Spent, Steps
 from shoal.training.privacy.private_steps import PrivateTrainer
@@ -128,6 +130,8 @@ class TrainingSession:
         if config.processes == 1 and model.device.type == "cpu":
             model.add_gradients_in_place()
         self.trainer = LocalTrainer(model, sampler, schedule, seed=config.seed, **options)
+        if is_by_epochs(config.model):
+            self.trainer.optimiser.shorten_momentum(FINE_TUNING_MOMENTUM_STEPS)
 
     def lead(self, leader: Leader) -> None:
         """Start data-parallel training with the ranks of `leader`. Raises TrainingError."""

@@ -28,11 +28,10 @@ from shoal.training.workload import ModelRequest
 TUNING = {"muon_scale": 0.0, "learning_rate": 1e-4, "warmup_tokens": 10_000}
 # Adapters start untrained, and they are small enough to be sent without sparsification.
 TUNING_ADAPTERS = {**TUNING, "learning_rate": 1e-3, "budget": 8.0}
-# Factors of that learning rate for adapters on some layers, and on all layers of a causal model.
-LAST_LAYERS_TIMES = 3
-CAUSAL_TIMES = 2
+# A factor on that learning rate, except for adapters on all layers of a masked language model.
+ADAPTERS_TIMES = 3
 # These learning rates suit models up to this size. For larger models they fall with the square root
-# of the parameter count, which gives 1.4e-4 for adapters of a 7B model. Dettmers et al. (2023) used
+# of the parameter count, which gives 4.2e-4 for adapters of a 7B model. Dettmers et al. (2023) used
 # 2e-4 at that size, and 1e-4 from 33B on.
 TUNED_PARAMETERS = 135_000_000
 
@@ -99,6 +98,6 @@ def tuning_defaults(parameters: int, lora: Lora | None, *, masked: bool) -> dict
     defaults = TUNING if lora is None else TUNING_ADAPTERS
     share = min(1.0, (TUNED_PARAMETERS / parameters) ** 0.5)
     rate = float(f"{defaults['learning_rate'] * share:.2g}")
-    if lora is not None:
-        rate *= LAST_LAYERS_TIMES if lora.layers else 1 if masked else CAUSAL_TIMES
+    if lora is not None and (lora.layers or not masked):
+        rate *= ADAPTERS_TIMES
     return {**defaults, "learning_rate": rate}

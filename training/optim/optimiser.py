@@ -12,6 +12,9 @@ from shoal.training.models.inspection import output_layer
 from shoal.training.optim.muon import Muon
 
 BETAS = (0.9, 0.95)
+# Members' deltas arrive late, which acts as further momentum. With the usual ten steps on top of
+# that, a fine-tuning run of a few hundred steps oscillates.
+FINE_TUNING_MOMENTUM_STEPS = 2
 
 
 class Optimiser:

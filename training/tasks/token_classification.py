@@ -32,6 +32,8 @@ class TokenClassifier(BuiltinTask):
     columns = Columns(
         ("token", "word", *NAMES[TEXT]), ("ner tag", "tag", "span", "entities", "label")
     )
+    # Each token has a label, so the gradient of a batch is less noisy than a classifier's.
+    rate_share = 1.5
 
     def validated(self, inputs: Any, target: Any) -> tuple[str, list[Span]]:
         annotations = _as_list(target)

@@ -63,6 +63,11 @@ def test_a_pretrained_head_for_the_same_labels_is_kept_in_its_order(tmp_path, mo
     member.says_like(transformers.BertForSequenceClassification.from_pretrained(tmp_path / "base"))
 
 
+def test_fine_tuning_uses_a_short_momentum(tmp_path):
+    optimiser = Member(tmp_path, "bert", SORT).session.trainer.optimiser
+    assert optimiser.adamw.param_groups[0]["betas"][0] == 0.5
+
+
 def test_later_starting_points_do_not_touch_frozen_weights(tmp_path):
     member = Member(tmp_path, "bert", SORT)
     size = member.model.delta_size
