@@ -104,11 +104,12 @@ def mesh_parameters(
     """Return the user's parameters on top of the workload's defaults."""
     values, privacy = {**defaults, **request.mesh}, request.privacy
     check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
-    # Fine-tuning ends unless the user set a round limit or a schedule. Among private meshes, only
-    # those that train in shuffled epochs can end.
+    # Fine-tuning ends unless the user set a round limit or a schedule. With DP-SGD the budget ends
+    # it instead, and with secure aggregation only training in shuffled epochs can end.
     is_open_ended = "schedule_tokens" in values or request.train.max_rounds
     ends = bool(values.get("epochs") or (is_pretrained and not is_open_ended))
-    values.setdefault("ends", ends and (privacy is None or is_by_epochs(config)))
+    may_end = privacy is None or (not privacy.has_budget and is_by_epochs(config))
+    values.setdefault("ends", ends and may_end)
     if privacy is not None and privacy.masked_sums:
         values = _with_secure_aggregation(values, request.mesh, request.origin)
     parameters = MeshParameters(**values)
@@ -146,7 +147,8 @@ def _with_dp(
         "low accuracy, because all weights receive noise; LoRA on a pretrained model (--lora) "
         "learns far more"
     )
-    if measured.lora is not None:
+    # Few parameters receive noise if only adapters or an output layer are trained.
+    if measured.lora is not None or measured.schema.frozen:
         chosen["learning_rate"] = float(f"{mesh.learning_rate * plan.rate_times:.2g}")
         utility = plan.gain
     mesh = replace(

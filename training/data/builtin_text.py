@@ -89,12 +89,17 @@ def builtin_documents(*, index: int, shards: int) -> list[str]:
     return [text for _, text in documents[boundaries[index] : boundaries[index + 1]]]
 
 
-def named_documents() -> Iterator[tuple[str, str]]:
-    """Yield (name, text) of every document, unsplit and in no particular order."""
+def reference_topics() -> Iterator[tuple[str, str]]:
+    """Yield (name, text) of the documents that are prose."""
     with suppress(ImportError):  # Some systems ship it as a separate package.
         from pydoc_data.topics import topics
 
         yield from ((f"pydoc_data/topics/{topic}", text) for topic, text in topics.items())
+
+
+def named_documents() -> Iterator[tuple[str, str]]:
+    """Yield (name, text) of every document, unsplit and in no particular order."""
+    yield from reference_topics()
     root = Path(sysconfig.get_path("stdlib"))
     for folder, folders, names in os.walk(root):
         folders[:] = [name for name in folders if not SKIPPED.fullmatch(name)]

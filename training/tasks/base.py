@@ -55,6 +55,8 @@ class BuiltinTask(ABC):
     predicted_max: ClassVar[int | None] = None
     # Whether DP-SGD works: the loss is a mean over examples, and few parameters are trained.
     supports_privacy: ClassVar[bool] = False
+    # Whether frozen features are enough for the task, so that DP-SGD trains only the output layer.
+    suits_linear_probe: ClassVar[bool] = False
 
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:
         """`files` is the directory that contains the processor's files."""

@@ -33,7 +33,7 @@ class TextPair(str):
 class Classifier(BuiltinTask):
     """Predicts one label per example."""
 
-    supports_privacy = True
+    supports_privacy = suits_linear_probe = True
     # The function that `pipeline` applies to the logits.
     function: ClassVar[str] = "softmax"
 
@@ -92,6 +92,8 @@ class TextClassifier(Classifier):
 
 class TableClassifier(TextClassifier):
     """The base of the tasks whose inputs or targets may span several columns (text_table.py)."""
+
+    suits_linear_probe = False
 
     target: ClassVar[str] = CLASS
     # Selects the loss in transformers, and `function` in its pipeline.

@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
 
-Trains = Literal["all", "top", "adapters"]
+Trains = Literal["all", "top", "adapters", "output"]
 
 # A run has enough epochs to train on EXAMPLES examples, within these bounds.
 EXAMPLES, EPOCHS_MIN, EPOCHS_MAX = 2560, 3, 10
@@ -16,9 +16,9 @@ EXAMPLES, EPOCHS_MIN, EPOCHS_MAX = 2560, 3, 10
 MEMBER_STEPS = 200
 # A batch grows beyond the task's usual size only up to this much text, which bounds its memory.
 BATCH_CHARACTERS = 16_000
-# Typical peak learning rates for fine-tuning all layers, the top layers, and LoRA adapters.
-RATES: dict[Trains, float] = {"all": 1e-4, "top": 3e-4, "adapters": 2e-3}
-# Below a fixed output layer the features must move further, so the rate is this many times higher.
+# Typical peak learning rates for all layers, the top layers, LoRA adapters and the output layer.
+RATES: dict[Trains, float] = {"all": 1e-4, "top": 3e-4, "adapters": 2e-3, "output": 1.5e-2}
+# A classifier's logits must move far from their start, so its rate is this many times higher.
 # Above this hidden size it falls in proportion, since a step then changes the activations more.
 CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 # In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from functools import cache
 
 import torch
 
@@ -27,9 +28,10 @@ class ExampleGradients(RecordGradients):
     def __init__(
         self, model: BuiltinModel, examples: Iterable[Example], clip: float, at_once: int = 0
     ) -> None:
-        super().__init__(model, clip, at_once, model.task.batch)
+        super().__init__(model, clip, at_once, model.task.batch_range[1])
         self._records = by_record(examples)
         self.count = len(self._records)
+        self._length = cache(self._count_tokens)
 
     def groups(self, records: Numbers) -> Iterator[Tensors]:
         # Texts of equal length need no attention mask, which Transformers inspects in ways that
@@ -37,7 +39,8 @@ class ExampleGradients(RecordGradients):
         by_length = defaultdict[int, list[Example]](list)
         for record, draw in zip(records, self._random.uniform(len(records)), strict=True):
             example = self._records[record][int(draw * len(self._records[record]))]
-            by_length[self._length(example)].append(example)
+            is_text = isinstance(example.inputs, str)
+            by_length[self._length(example.inputs) if is_text else 0].append(example)
         for examples in (
             part for each in by_length.values() for part in batched(each, self.at_once)
         ):
@@ -46,10 +49,8 @@ class ExampleGradients(RecordGradients):
             states = self._model.cached_states(examples, group)
             yield group if states is None else group | {STATES: states}
 
-    def _length(self, example: Example) -> int:
-        if not isinstance(example.inputs, str):
-            return 0
-        return int(self._model.task.tokenized([example.inputs])["input_ids"].numel())
+    def _count_tokens(self, text: str) -> int:
+        return int(self._model.task.tokenized([text])["input_ids"].numel())
 
     def _loss(self, values: Tensors, record: Tensors) -> torch.Tensor:
         tensors = {name: each[None] for name, each in record.items()}

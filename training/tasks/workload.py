@@ -21,7 +21,8 @@ from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
 from shoal.training.settings import WorkloadSettings
 from shoal.training.task import Cursor
-from shoal.training.tasks import fixed_head, plan, pretrained_head
+from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
+from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.dataset import Dataset, describe, preview, read_examples
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
@@ -86,17 +87,28 @@ class BuiltinWorkload(Workload):
             max(1, round(task.trained_share * total)) if request.layers is None else request.layers
         )
         top = count if 0 < count < total else None
-        # DP-SGD samples its own batches, and has too few steps to train features for a fixed head.
-        output = None if is_private else fixed_head.output_layer_name(module, head_of(module))
-        lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, output)
-        trains: Trains = "adapters" if lora else "top" if top else "all"
+        output = fixed_head.output_layer_name(module, head_of(module))
+        if output and _is_probe(request, task):
+            trains: Trains = "output"
+            lora, config[KEPT_TENSORS] = None, linear_probe.select_trained(module, output)
+        else:
+            # DP-SGD has too few steps to train features for a fixed output layer.
+            output = None if is_private else output
+            lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, output)
+            trains = "adapters" if lora else "top" if top else "all"
         width = getattr(module.config, "hidden_size", None)
         recipe = task_recipe(task, members, width=width, trains=trains)
-        config |= {} if is_private else {BY_EPOCHS: True, plan.BATCH: recipe.batch}
+        # DP-SGD samples its own batches, but the mark also leaves frozen tensors out of the deltas.
+        config |= {} if is_private and lora else {BY_EPOCHS: True}
+        config |= {} if is_private else {plan.BATCH: recipe.batch}
         config = {**task.config, **config, "architectures": [type(module).__name__]}
         base = str(task.files)
         self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))
         self._weights, self._datasets = task.files, datasets
+        if trains == "output":
+            self._new_output = output
+            layers = f"only the output layer, for {task.name}; --lora also adapts the top layers"
+            return Proposal(self, files, recipe.mesh, layers=layers)
         remark += self._choose_output(module, output, examples)
         which = f"the top {top} of {total} layers" if top else f"all {total} layers"
         layers = f"{'LoRA on ' if lora else ''}{which}, for {task.name}{remark}"
@@ -140,7 +152,9 @@ class BuiltinWorkload(Workload):
         lora = self.settings.lora
         with seeded(seed), task_errors(self.task.name), torch.no_grad():
             module = module_of(self.task, self._weights, lora)
-            if self._new_output is not None:
+            if self._new_output is not None and self.settings.privacy is not None:
+                linear_probe.initialise(module, self.task, self._new_output)
+            elif self._new_output is not None:
                 fixed_head.initialise(layer := module.get_submodule(self._new_output))
                 self.task.adjust_new_output(layer)
                 if self._kept_rows:
@@ -215,6 +229,12 @@ class BuiltinWorkload(Workload):
         with evaluating(module):
             score = model.score(batched(sorted(data.examples, key=_length), self.task.batch))
         return Evaluation(score, data.report.left_out)
+
+
+def _is_probe(request: ModelRequest, task: BuiltinTask) -> bool:
+    """Whether to train only a new output layer. A pretrained one is worth keeping."""
+    is_default = request.privacy is not None and request.lora is None and request.layers is None
+    return is_default and task.suits_linear_probe and not pretrained_head.has_declared_outputs(task)
 
 
 def _length(example: Example) -> int:

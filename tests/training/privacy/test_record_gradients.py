@@ -82,8 +82,10 @@ def test_nothing_is_founded_on_too_few_records(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("name", "task"), [("distilbert", SORT), ("bert", SORT), ("roberta", SORT), ("vit", SEE)]
 )
-def test_a_classifier_clips_each_example(tmp_path, name, task):
-    member = Member(tmp_path, name, task, *PRIVATE, "--labels", ",".join(COLOURS))
+@pytest.mark.parametrize("options", [(), ("--lora",)], ids=["probe", "adapters"])
+def test_a_classifier_clips_each_example(tmp_path, name, task, options):
+    member = Member(tmp_path, name, task, *PRIVATE, "--labels", ",".join(COLOURS), *options)
+    assert bool(member.genesis.lora) == bool(options)
     member.train(6)
     assert not member.session.allows(1)
     model, source = member.model, member.session.workload.read(str(tmp_path / "data"))
