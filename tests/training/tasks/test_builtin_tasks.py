@@ -19,6 +19,7 @@ from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.adapters import parse_adapters
 from shoal.serving.answers import Origin
 from shoal.serving.predictions import Predictor, make_app
+from shoal.training.optim.local_steps import Schedule
 from shoal.training.session import RoundOrder, TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor
@@ -72,7 +73,11 @@ class Member:
         self.batch = [self.session.data.train[index] for index in indices]
 
     def train(self, steps):
-        order = RoundOrder(round=1, steps=steps, tokens_done=0, tokens_per_step=1)
+        # As in a real run, the learning rate warms up and decays.
+        schedule = Schedule(learning_rate=1e-2, warmup_tokens=steps // 20, schedule_tokens=steps)
+        order = RoundOrder(
+            round=1, steps=steps, tokens_done=0, tokens_per_step=1, schedule=schedule
+        )
         self.session.run_round(order, torch.zeros_like(self.first), lambda: None)
 
     def written(self):
