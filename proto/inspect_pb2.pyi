@@ -693,6 +693,7 @@ class Training(_message.Message):
     METRICS_FIELD_NUMBER: _builtins.int
     TREND_FIELD_NUMBER: _builtins.int
     UNIT_FIELD_NUMBER: _builtins.int
+    FALLBACKS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """starting, training, finished, failed: MESSAGE"""
     device: _builtins.str
@@ -730,6 +731,10 @@ class Training(_message.Message):
     def trend(self) -> Global___Trend:
         """unset: too few rounds"""
 
+    @_builtins.property
+    def fallbacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """features that are off or slower here; not shown to other members"""
+
     def __init__(
         self,
         *,
@@ -752,10 +757,11 @@ class Training(_message.Message):
         metrics: _abc.Iterable[Global___Metric] | None = ...,
         trend: Global___Trend | None = ...,
         unit: _builtins.str = ...,
+        fallbacks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["trend", b"trend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -112,6 +112,7 @@ class MadeUpTraining:
 
     def __init__(self, parameters: int, seed: int) -> None:
         self.ready = {"device": "none", "step_tokens": 32}
+        self.fallbacks: list[str] = []
         self.shares_text = False
         self.steps_done = 0
         self.in_last_step = False

@@ -62,7 +62,7 @@ CORE_FLOORS = {
         {"lm", "tasks", "user"},
         {"workloads", "compress"},
         {"session"},
-        {"worker", "solo"},
+        {"worker", "solo", "device_check"},
     ),
 }
 # Files that may see protobuf's generated classes: the translation layer and the two ends.

@@ -1,4 +1,8 @@
-"""The device for training, the CPU or an NVIDIA GPU, and transfers to it."""
+"""The device to compute on: the CPU, or the accelerator that this build of PyTorch supports.
+
+Accelerators are "cuda" (NVIDIA, and AMD with ROCm), "mps" (Apple) and "xpu" (Intel). What differs
+between them is decided here.
+"""
 
 import os
 import re
@@ -7,106 +11,173 @@ from typing import Any
 
 import torch
 
-from shoal.training.errors import TrainingError
+from shoal.training.errors import TrainingError, fall_back
 
+NAMES = r"auto|cpu|mps|(cuda|xpu)(:\d{1,3})?"
+ACCELERATORS = ("cuda", "mps", "xpu")
+CPU = torch.device("cpu")
 # The model-sized vectors on a GPU that also keeps the node's residual: weights, gradient, two
 # moments, residual, the round's starting point, and two deltas.
 VECTORS = 8
 # The rest of the GPU is for activations.
 SHARE_MAX = 0.5
+# Generation needs memory for activations and KV caches too, as a multiple of the weights.
+GENERATION_MEMORY = 1.25
+
+
+def accelerator() -> str:
+    """Return the type of the accelerator that torch finds, or "" if there is none."""
+    found = torch.accelerator.current_accelerator(check_available=True)
+    return found.type if found is not None and found.type in ACCELERATORS else ""
 
 
 def pick_device(name: str) -> torch.device:
-    """Return the torch device for "auto", "cpu", "cuda" or "cuda:N".
+    """Return the device for a name in NAMES.
 
-    "auto" is the first GPU if there is one that torch has code for, else the CPU. Raises
-    TrainingError for other names, and for a GPU that is missing or too old.
+    "auto" is the first accelerator if torch has kernels for it, and otherwise the CPU. Raises
+    TrainingError for other names, and for an accelerator that is missing or too old.
     """
-    if not re.fullmatch(r"auto|cpu|cuda(:\d{1,3})?", name):
-        raise TrainingError(f'unknown device "{name}"; use auto, cpu, cuda or cuda:N')
-    if name == "auto":
-        return torch.device("cuda" if _has_usable_gpu() else "cpu")
-    device = torch.device(name)
+    if not re.fullmatch(NAMES, name):
+        raise TrainingError(f'unknown device "{name}"; use auto, cpu, cuda, cuda:N, mps or xpu')
+    device = torch.device((accelerator() or "cpu") if name == "auto" else name)
+    if device.type == "cpu":
+        return device
+    _require(device)
+    if has_kernels(device):
+        return device
+    why = f"device {device} is too old: this PyTorch build has no kernels for it"
+    if name != "auto":
+        raise TrainingError(f"{why}; use auto or cpu, or install a build for an older CUDA version")
+    fall_back(f"{why}, so the CPU is used; install a build for an older CUDA version")
+    return CPU
+
+
+def _require(device: torch.device) -> None:
+    if accelerator() != device.type:
+        built = torch.accelerator.current_accelerator()
+        why = f"this torch was built without {device.type.upper()}"
+        if built is not None and built.type == device.type:
+            why = "torch finds no such GPU"
+        raise TrainingError(f"device {device} is not available: {why}; use auto or cpu")
+    if (device.index or 0) >= (count := torch.accelerator.device_count()):
+        raise TrainingError(
+            f"device {device} does not exist: there are {count} GPUs; the last is "
+            f"{device.type}:{count - 1}"
+        )
+
+
+def has_kernels(device: torch.device) -> bool:
+    """Whether torch has kernels for an accelerator, or PTX code that it can compile for it."""
+    # Only NVIDIA's architectures can be compared by their names.
+    if device.type != "cuda" or torch.version.hip is not None:
+        return True
+    own = torch.cuda.get_device_capability(device.index or 0)
+    for kind, digits in re.findall(r"(sm|compute)_(\d+)", " ".join(torch.cuda.get_arch_list())):
+        built = divmod(int(digits), 10)
+        if built <= own and (kind == "compute" or built[0] == own[0]):
+            return True
+    return False
+
+
+def device_of_rank(name: str, rank: int) -> str:
+    """Return the device of a rank: the GPUs from `name` on, one each, or the CPU for all."""
+    first = pick_device(name) if name == "auto" else torch.device(name)
+    if first.type == "mps":
+        raise TrainingError("a Mac has one GPU; set processes = 1, or device = cpu")
+    return "cpu" if first.type == "cpu" else f"{first.type}:{(first.index or 0) + rank}"
+
+
+def make_current(device: torch.device) -> None:
+    """Make a GPU this thread's default, or libraries would also allocate memory on the first."""
+    if device.index is not None:
+        torch.accelerator.set_device_index(device.index)
+
+
+def product_name(device: torch.device) -> str:
+    """Return the name under which an accelerator is sold."""
+    if device.type == "mps":
+        return "Apple GPU"
+    return str(torch.get_device_module(device).get_device_name(device))
+
+
+def total_memory(device: torch.device) -> int:
+    """Return the memory of an accelerator in bytes."""
+    if device.type == "mps":
+        return torch.mps.recommended_max_memory()
+    return int(torch.get_device_module(device).get_device_properties(device).total_memory)
+
+
+def free_memory(device: torch.device) -> int:
+    """Return the bytes of an accelerator's memory that are not in use."""
+    if device.type == "mps":
+        return total_memory(device) - torch.mps.driver_allocated_memory()
+    return int(torch.get_device_module(device).mem_get_info(device)[0])
+
+
+def fastest_type(device: torch.device) -> torch.dtype:
+    """Return the type in which a device multiplies fastest.
+
+    Without instructions for a 16-bit type, torch emulates it many times slower than float32.
+    """
     if device.type == "cuda":
-        _require_cuda(name, device.index or 0)
-    return device
+        capability = torch.cuda.get_device_capability(device)
+        if capability < (7, 0):
+            return torch.float32
+        return torch.bfloat16 if capability >= (8, 0) else torch.float16
+    if device.type == "xpu":
+        is_native = torch.xpu.get_device_properties(device).has_bfloat16_conversions
+        return torch.bfloat16 if is_native else torch.float16
+    if device.type == "mps":
+        return torch.bfloat16 if torch.backends.mps.is_macos_or_newer(14, 0) else torch.float16
+    # oneDNN, which would use the instructions, may be restricted.
+    if "ONEDNN_MAX_CPU_ISA" in os.environ:
+        return torch.float32
+    # Older versions of torch lack this function.
+    has = getattr(torch.cpu, "get_capabilities", dict[str, Any])()
+    return torch.bfloat16 if has.get("amx_bf16") or has.get("avx512_bf16") else torch.float32
 
 
 def multiplies_bfloat16(device: torch.device) -> bool:
-    """Whether the device has instructions for bfloat16; otherwise torch emulates them, many times
-    slower than float32."""
-    if device.type == "cuda":
-        return torch.cuda.get_device_capability(device) >= (8, 0)
-    if "ONEDNN_MAX_CPU_ISA" in os.environ:
-        # oneDNN, which would use them, may be restricted.
-        return False
-    # Older versions of torch lack this function.
-    has = getattr(torch.cpu, "get_capabilities", dict[str, Any])()
-    return bool(has.get("amx_bf16") or has.get("avx512_bf16"))
+    """Whether the device has instructions for bfloat16."""
+    return fastest_type(device) == torch.bfloat16
 
 
 def keeps_residual(device: torch.device, parameters: int) -> bool:
-    """Whether the device is a GPU with enough memory for the model and the node's residual."""
-    if device.type != "cuda":
-        return False
-    total = torch.cuda.get_device_properties(device).total_memory
-    return 4 * VECTORS * parameters <= SHARE_MAX * total
+    """Whether the device has CUDA streams, and memory for the model and the node's residual."""
+    return device.type == "cuda" and 4 * VECTORS * parameters <= SHARE_MAX * total_memory(device)
 
 
-def device_of_rank(device: str, rank: int) -> str:
-    """Return the device of a rank: the GPUs from `device` on, one each, or the CPU for all."""
-    if device == "auto" and not _has_usable_gpu():
-        return "cpu"
-    if device == "cpu":
+def device_for_generation(module: torch.nn.Module, device: torch.device) -> torch.device:
+    """Return `device`, or the CPU if the module does not fit into the device's free memory."""
+    if device.type == "cpu":
         return device
-    return f"cuda:{int(device.partition(':')[2] or 0) + rank}"
+    needed = GENERATION_MEMORY * sum(each.nbytes for each in module.parameters())
+    # Torch may still hold the memory of a model that has been replaced.
+    torch.get_device_module(device).empty_cache()
+    if needed <= (free := free_memory(device)):
+        return device
+    fall_back(
+        f"the model needs {needed / 2**30:.1f} GiB of memory, but {device} has "
+        f"{free / 2**30:.1f} GiB free, so the CPU is used"
+    )
+    return CPU
+
+
+def in_float64(tensor: torch.Tensor) -> torch.Tensor:
+    """Convert a tensor to float64. Apple's and some Intel GPUs lack it, so theirs go to the CPU."""
+    return (tensor if tensor.is_cuda else tensor.cpu()).double()
 
 
 def to_device(batch: Any, device: torch.device) -> Any:
-    """Move the tensors in any containers to `device`, without waiting for them to arrive."""
+    """Move the tensors in any containers to `device`, without waiting for them if possible."""
     if isinstance(batch, torch.Tensor):
-        if device.type == "cuda" and batch.device.type == "cpu" and not batch.is_sparse:
-            # Only pinned memory can be copied asynchronously.
+        # Only pinned memory can be copied asynchronously, and MPS has none.
+        if device.type in ("cuda", "xpu") and batch.is_cpu and not batch.is_sparse:
             batch = batch.contiguous().pin_memory()
-        return batch.to(device, non_blocking=True)
+        return batch.to(device, non_blocking=device.type not in ("cpu", "mps"))
     if isinstance(batch, Mapping):
         return {key: to_device(value, device) for key, value in batch.items()}
     if isinstance(batch, tuple | list):
         values = [to_device(value, device) for value in batch]
         return type(batch)(*values) if hasattr(batch, "_fields") else type(batch)(values)
     return batch
-
-
-def _has_usable_gpu() -> bool:
-    return torch.cuda.is_available() and _has_code(0)
-
-
-def _has_code(index: int) -> bool:
-    """Whether torch has kernels for this GPU, or PTX code that it can compile for it."""
-    own = torch.cuda.get_device_capability(index)
-    for kind, digits in re.findall(r"(sm|compute)_(\d+)", " ".join(torch.cuda.get_arch_list())):
-        built = divmod(int(digits), 10)
-        if built <= own and (kind == "compute" or built[0] == own[0]):
-            return True
-    # AMD's architectures have other names.
-    return torch.version.hip is not None
-
-
-def _require_cuda(name: str, index: int) -> None:
-    if not torch.cuda.is_available():
-        why = (
-            "this torch was built without CUDA"
-            if torch.version.cuda is None
-            else "torch finds no NVIDIA GPU"
-        )
-        raise TrainingError(f"device {name} is not available: {why}; use auto or cpu")
-    count = torch.cuda.device_count()
-    if index >= count:
-        raise TrainingError(
-            f"device {name} does not exist: there are {count} GPUs; the last is cuda:{count - 1}"
-        )
-    if not _has_code(index):
-        raise TrainingError(
-            f"device {name} is too old: this PyTorch build has no kernels for it; use auto or cpu, "
-            "or install a build for an older CUDA version"
-        )

@@ -1,9 +1,10 @@
-"""The exception for errors that a user can fix.
+"""The exception for errors that a user can fix, and the warning for fallbacks.
 
 A wrong path, too little data or a diverging learning rate raises a TrainingError, whose one-line
 message says what is wrong, where, and what to do. Bugs raise AssertionError.
 """
 
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TypeVar
@@ -15,6 +16,15 @@ class TrainingError(ValueError):
     """Training cannot start or continue; the message is one line for the user."""
 
 
+class FallbackWarning(UserWarning):
+    """A feature is switched off or replaced by a slower one; the message is one line."""
+
+
+def fall_back(message: str) -> None:
+    """Report a fallback. A node shows it in `shoal status`, and in a test it is an error."""
+    warnings.warn(message, FallbackWarning, stacklevel=2)
+
+
 def one_line(error: object) -> str:
     """Return a library's error message as one short line."""
     return " ".join(str(error).split())[:300]
@@ -22,7 +32,8 @@ def one_line(error: object) -> str:
 
 def is_out_of_memory(error: Exception) -> bool:
     """Whether the CPU or a GPU ran out of memory. Does not import torch."""
-    return isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError"
+    on_gpu = type(error).__name__ == "OutOfMemoryError" or "MPS backend out of memory" in str(error)
+    return on_gpu or isinstance(error, MemoryError)
 
 
 @contextmanager

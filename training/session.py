@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from shoal.training.data.documents import ReadProgress
-from shoal.training.device import device_of_rank, pick_device
+from shoal.training.device import device_of_rank, make_current, pick_device
 from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
 from shoal.training.models.build import set_attention
@@ -95,12 +95,16 @@ class TrainingSession:
         this process among those that share each batch."""
         self._config, self._clock = config, clock
         self.workload, self._all_data = loaded or read_data(config)
-        device = device_of_rank(config.device, rank) if config.processes > 1 else config.device
-        self.model = model = self.workload.build(config.seed, pick_device(device))
+        name = device_of_rank(config.device, rank) if config.processes > 1 else config.device
+        make_current(device := pick_device(name))
+        self.model = model = self.workload.build(config.seed, device)
         # P, the number of values in a vector of weights.
         self.parameters = model.size
         if config.privacy is None:
             model.use_bfloat16_if_faster()
+        elif device.type != "cuda":
+            # Per-record gradients in bfloat16 need CUDA's fused attention.
+            model.in_bfloat16 = False
         if config.attention != "auto":
             set_attention(model.module, config.attention)
         if config.activation_checkpointing:
@@ -168,6 +172,7 @@ class TrainingSession:
         if not self._has_frozen_weights:
             self.model.flat[size:] = weights[size:]
         self._moved = self._has_frozen_weights = True
+        self.model.replacements += 1
         self._progress.rebase(weights[:size], [delta[:size] for delta in newer])
 
     def run_round(

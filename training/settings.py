@@ -31,8 +31,8 @@ class TrainingOptions(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
 
-    device: Annotated[str, Field(pattern=r"^(auto|cpu|cuda(:\d{1,3})?)$")] = "auto"
-    """device to train on: auto, cpu, cuda or cuda:N"""
+    device: Annotated[str, Field(pattern=r"^(auto|cpu|mps|(cuda|xpu)(:\d{1,3})?)$")] = "auto"
+    """device to train on: auto, cpu, cuda, cuda:N, mps or xpu"""
     data: Annotated[str, Field(min_length=1)] = "builtin:0/4"
     """data path (relative to this file), hub:NAME, or builtin:I/N (part I of N of sample text)"""
     base: str = ""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.node.commands.help import has_torch
+from shoal.node.commands.options import Device
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 
@@ -39,6 +40,7 @@ def chat(
         int | None,
         typer.Option(min=1, max=1024, help="Number of CPU threads. Default: one for each core."),
     ] = None,
+    device: Device = "auto",
 ) -> None:
     """Chat with a trained model.
 
@@ -61,7 +63,7 @@ def chat(
         from shoal.serving.scheduler import Scheduler, ServerContext
 
         configure_logging(level="warning", output_format="auto", node="chat")
-        opener = _opener(directory, base, threads)
+        opener = _opener(directory, base, threads, device or "auto")
         served = CheckpointWatcher(directory, trust=None, open_text=opener, clock=time.time).look()
     assert served is not None, "the first call always loads a checkpoint"
     thread = OneThread("generation")
@@ -87,7 +89,7 @@ def chat(
         thread.close()
 
 
-def _opener(directory: Path, base: Path | None, threads: int) -> "Open":
+def _opener(directory: Path, base: Path | None, threads: int, device: str) -> "Open":
     """Return the loader of `shoal serve`, or that of `shoal follow` if torch is missing."""
     from shoal.node.models.llama_engine import EngineSettings
 
@@ -96,12 +98,11 @@ def _opener(directory: Path, base: Path | None, threads: int) -> "Open":
         from shoal.node.models.open_files import FileOpener
 
         return FileOpener(base=base, engine=engine)
-    import torch
-
     from shoal.node.models.open_model import own_base
     from shoal.node.models.open_text import TextOpener
+    from shoal.training.device import pick_device
 
-    return TextOpener(base=own_base(directory, base), device=torch.device("cpu"), engine=engine)
+    return TextOpener(base=own_base(directory, base), device=pick_device(device), engine=engine)
 
 
 def _chat_loop(conversation: "Conversation") -> None:

@@ -11,6 +11,7 @@ import os
 import sys
 import tempfile
 import traceback
+import warnings
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
@@ -434,6 +435,7 @@ def generate(
         bool,
         typer.Option("--plain", help="Continue the prompt without applying the chat template."),
     ] = False,
+    device: Device = "auto",
     as_json: AsJson = False,
 ) -> None:
     """Generate text from a checkpoint.
@@ -448,6 +450,7 @@ def generate(
     with reading(directory) as checkpoint, progress_bar("generating"):
         from shoal.node.models.generate import continue_text
         from shoal.node.models.open_model import own_base
+        from shoal.training.device import pick_device
 
         named = own_base(directory, base)
         text = continue_text(
@@ -458,6 +461,7 @@ def generate(
             temperature=temperature,
             seed=seed,
             chat=not plain,
+            device=pick_device(device or "auto"),
         )
     answer({"checkpoint": str(checkpoint), "text": text}, [text], as_json=as_json)
 
@@ -517,6 +521,16 @@ async def _watch(address: str, member: Path | None, *, as_json: bool) -> None:
             live.update(fitted(status_view(reply), console), refresh=True)
 
 
+def _format_warning(message: Warning | str, category: type[Warning], *where: Any) -> str:
+    """A fallback is a message for the user, so it needs no source location."""
+    if category.__name__ == "FallbackWarning":
+        return f"warning: {message}\n"
+    return _PYTHON_FORMAT(message, category, *where)
+
+
+_PYTHON_FORMAT = warnings.formatwarning
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit code and never prints a traceback."""
     # The training process is forked before gRPC is used, so gRPC needs no fork support and should
@@ -524,6 +538,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # Otherwise gRPC prints a line for every failed TLS handshake.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    warnings.formatwarning = _format_warning  # type: ignore[assignment]
     try:
         command_line = list(sys.argv[1:] if arguments is None else arguments)
         # `shoal join` needs the arguments to suggest a corrected command.

@@ -34,7 +34,9 @@ UntilDone = Annotated[
         "--until-done", help="Stop when training has finished, and print the validation metrics."
     ),
 ]
-Device = Annotated[str | None, typer.Option(help="The device to use: auto, cpu, cuda or cuda:N.")]
+Device = Annotated[
+    str | None, typer.Option(help="The device to use: auto, cpu, cuda, cuda:N, mps or xpu.")
+]
 
 
 JoinPort = Annotated[

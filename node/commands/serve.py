@@ -84,7 +84,7 @@ def serve(
     quantize: Annotated[
         Precision | None, typer.Option(help="Precision of the weights. Requires llama.cpp.")
     ] = None,
-    device: Device = "cpu",
+    device: Device = "auto",
 ) -> None:
     """Serve a node's best checkpoint over an OpenAI-compatible API.
 
@@ -126,7 +126,7 @@ def serve(
     from shoal.training.workloads import describe
 
     configure_logging(level="info", output_format="auto", node="serve")
-    place = pick_device(device or "cpu")
+    place = pick_device(device or "auto")
     if describe(read_configuration(newest_checkpoint(directory))).predicts:
         if grpc or also or quantize or average > 1 or engine is Engine.LLAMA:
             raise UserError(
@@ -146,11 +146,10 @@ def serve(
         threads=threads,
         cache_bytes=CACHE_BYTES // (1 + len(beside)),
     )
-    with_llama = engine is Engine.LLAMA or (engine is Engine.AUTO and place.type == "cpu")
     node_base = own_base(directory, base)
 
     def opener(base: Path | None, *, required: bool) -> TextOpener:
-        settings = llama if with_llama else None
+        settings = None if engine is Engine.TORCH else llama
         return TextOpener(base=base, device=place, engine=settings, engine_required=required)
 
     follower = CheckpointWatcher(

@@ -187,6 +187,8 @@ def _training_facts(reply: StatusReply) -> Text:
         f"{training.parameters:,} parameters, {training.tokens:,} {unit} processed, "
         f"{training.shard_tokens:,} in the dataset, residual norm {training.residual_norm:.3g}"
     )
+    for fallback in training.fallbacks:
+        text.append(f"\nfallback: {printable(fallback)}", style="yellow")
     return text
 
 

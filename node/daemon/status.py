@@ -204,7 +204,8 @@ def status_reply(state: NodeState) -> StatusReply:
 
 
 def without_text(reply: StatusReply) -> StatusReply:
-    """Remove the sample questions, which never leave this machine."""
+    """Remove the sample questions, and the fallbacks, which may name paths and data sizes."""
+    del reply.training.fallbacks[:]
     del reply.examples[:]
     return reply
 
@@ -257,6 +258,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         unit=state.unit,
         metrics=[inspect_pb2.Metric(name=n, value=value) for n, value in facts.metrics.items()],
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
+        fallbacks=state.trainer.fallbacks if state.trainer is not None else (),
     )
 
 

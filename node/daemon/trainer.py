@@ -12,6 +12,7 @@ starting weights are applied between two steps (`rebase`), keeping the steps mad
 import asyncio
 import json
 import math
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,6 +40,8 @@ from shoal.training.worker.shared_vectors import (
 log = structlog.get_logger()
 
 LINE_BYTES_MAX = 1 << 20
+# The status shows this many, the newest ones.
+FALLBACKS_SHOWN = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +103,8 @@ class TrainerProcess:
         self.in_last_step = False
         # Whether training is done by a user program that has not connected yet.
         self.awaits_program = False
+        # Features that are switched off or replaced by slower ones, one sentence each.
+        self.fallbacks: deque[str] = deque(maxlen=FALLBACKS_SHOWN)
         self._child = child
         self._commands: asyncio.WriteTransport | None = None
         self._events = asyncio.StreamReader(limit=LINE_BYTES_MAX)
@@ -139,11 +144,10 @@ class TrainerProcess:
         """Wait, after `shard_tokens`, until the child has built its model; raises UserError."""
         self.ready = await self._expect("ready")
         if not self.ready.get("separates", True):
-            log.warning(
-                "training.documents-mixed",
-                what="packed documents attend to each other, because this model cannot mask them",
-            )
-        if what := self.ready.get("lower_layers"):
+            mixed = "packed documents attend to each other, because this model cannot mask them"
+            log.warning("training.documents-mixed", what=mixed)
+            self.fallbacks.append(mixed)
+        if (what := self.ready.get("lower_layers")) and what not in self.fallbacks:
             log.info("training.layers", what=what)
         self.awaits_program = bool(self.ready.get("is_program"))
         if self.ready.get("rehearses"):
@@ -317,8 +321,14 @@ class TrainerProcess:
             self._commands.write(command_line(command))
 
     async def _read_event(self) -> dict[str, Any] | None:
-        line = await self._events.readline()
-        return json.loads(line) if line else None
+        """Return the next event, or None at the end. Fallbacks may be reported at any time."""
+        while line := await self._events.readline():
+            event: dict[str, Any] = json.loads(line)
+            if event.get("event") != "fallback":
+                return event
+            log.warning("training.fallback", what=event["what"])
+            self.fallbacks.append(event["what"])
+        return None
 
     async def _read_events(self) -> None:
         failure = "the training process ended unexpectedly"

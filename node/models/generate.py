@@ -13,6 +13,7 @@ from shoal.node.models.open_model import open_model
 from shoal.serving.errors import RequestError
 from shoal.serving.sampling import Sampling
 from shoal.serving.text_model import TextModel
+from shoal.training.device import CPU, device_for_generation
 from shoal.training.lm.chat_template import open_template
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
@@ -51,6 +52,7 @@ def continue_text(
     temperature: float | None,
     seed: int,
     chat: bool = False,
+    device: torch.device = CPU,
 ) -> str:
     """Return the prompt and its continuation, safe to print on a terminal.
 
@@ -58,7 +60,8 @@ def continue_text(
     tokens: None for up to 200; temperature: None for the model's own, or else 0.8, and for an
     answer 0.3. Other generation settings come from the checkpoint's files.
     """
-    writer = text_model(directory, *open_model(directory, base))
+    model, tokenizer = open_model(directory, base)
+    writer = text_model(directory, model, tokenizer, device_for_generation(model.module, device))
     drawing = {"temperature": TEMPERATURE, **writer.settings.drawing}
     rendered, begin = prompt, True
     try:

@@ -16,6 +16,7 @@ from shoal.node.models.llama_engine import EngineSettings, start_engine
 from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
 from shoal.node.verify.verify import Proof
+from shoal.training.device import CPU, device_for_generation
 from shoal.training.lm.chat_template import open_template
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
@@ -34,8 +35,8 @@ class TextOpener:
         engine: EngineSettings | None = None,
         engine_required: bool = False,
     ) -> None:
-        """base: directory of the base model for adapters; engine: for llama.cpp, None to generate
-        with torch; engine_required: refuse models that it cannot run.
+        """base: directory of the base model for adapters; engine: for llama.cpp on the CPU, None
+        to generate with torch; engine_required: use it on any device, or refuse the model.
         """
         self.base = base
         self._device = device
@@ -73,8 +74,9 @@ class TextOpener:
     ) -> Opened:
         """label, file: as in `start_engine`."""
         chat = chat_format(directory, open_template)
-        text = text_model(directory, model, tokenizer, self._device)
-        if self._engine is None:
+        device = CPU if self._engine_required else device_for_generation(model.module, self._device)
+        text = text_model(directory, model, tokenizer, device)
+        if self._engine is None or device.type != "cpu":
             return Opened(text, None, chat)
         try:
             source = source_of(directory, model, tokenizer, text.settings.ends)

@@ -16,6 +16,7 @@ from shoal.node.models.serve import OWN_HOSTS, answer, bind, newer_ones, stop_on
 from shoal.node.verify.verify import Proof
 from shoal.serving.answers import Origin
 from shoal.serving.predictions import Predictor, make_app
+from shoal.training.device import device_for_generation
 from shoal.training.tasks.registry import task_of
 
 log = structlog.get_logger()
@@ -27,7 +28,7 @@ def open_predictor(
     """Open a checkpoint; raises as `open_checkpoint`."""
     workload, module = open_checkpoint(proofs[-1].directory, base)
     task = task_of(workload.settings.model, proofs[-1].directory)
-    module.to(device)
+    module.to(device_for_generation(module, device))
     # Load the processor now, since its files may be deleted before the first request.
     _ = task.processor
 

@@ -52,6 +52,7 @@ STATUSES = Screen(
         "StatusReply.evicted": 1024,
         "StatusReply.reached_through": 16,
         "Training.metrics": 16,
+        "Training.fallbacks": 16,
         "StatusReply.examples": 10,
         "Example.answers": 8,
         "StatusReply.scores": 6,

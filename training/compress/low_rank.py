@@ -19,6 +19,7 @@ from typing import Any
 import torch
 
 from shoal.training.compress.layers import hidden_layers, input_moments
+from shoal.training.device import in_float64
 from shoal.training.errors import TrainingError
 from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
@@ -125,9 +126,9 @@ def replace(module: torch.nn.Module, ranks: Mapping[str, int]) -> None:
 
 def _svd(matrix: torch.Tensor, moments: torch.Tensor) -> tuple[torch.Tensor, ...]:
     """Decompose a matrix as left @ diag(values) @ right, given its inputs' second moments."""
-    moments = moments.double()
+    moments = in_float64(moments)
     moments.diagonal().add_(DAMPING * moments.diagonal().mean() + torch.finfo(torch.float32).tiny)
     root = torch.linalg.cholesky(moments)
-    left, values, right = torch.linalg.svd(matrix.double() @ root, full_matrices=False)
+    left, values, right = torch.linalg.svd(in_float64(matrix) @ root, full_matrices=False)
     right = torch.linalg.solve_triangular(root, right, upper=False, left=False)
-    return left.float(), values.float(), right.float()
+    return tuple(each.float().to(matrix.device) for each in (left, values, right))

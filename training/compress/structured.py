@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from shoal.training.compress.layers import input_moments
+from shoal.training.device import in_float64
 from shoal.training.errors import TrainingError
 from shoal.training.lm.model import LanguageModel
 
@@ -156,13 +157,14 @@ def _refit(matrix: torch.Tensor, kept: torch.Tensor, moments: torch.Tensor) -> t
 
     This is a ridge regression of the matrix's output on the remaining inputs.
     """
-    moments = moments.double()
+    device, moments, matrix = matrix.device, in_float64(moments), in_float64(matrix)
+    kept = kept.to(moments.device)
     ridge = RIDGE * moments.diagonal().mean()
     gram = moments[kept][:, kept]
     gram.diagonal().add_(ridge)
-    target = matrix.double() @ moments[:, kept] + ridge * matrix[:, kept]
+    target = matrix @ moments[:, kept] + ridge * matrix[:, kept].float()
     solution: torch.Tensor = torch.linalg.solve(gram, target, left=False)
-    return solution.float()
+    return solution.float().to(device)
 
 
 def importance(

@@ -1,22 +1,18 @@
 """Text generation during training, for sample answers, replay and the solo baseline."""
 
-import logging
 import sys
 from collections.abc import Sequence
-from contextlib import nullcontext
 from itertools import accumulate
 from typing import Any
 
 import torch
 
 from shoal.training.data.conversations import Message, Question
-from shoal.training.errors import TrainingError
+from shoal.training.errors import TrainingError, fall_back, one_line
 from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, TemplateRefusal, plain_chat
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
 from shoal.training.models.inspection import evaluating
-
-log = logging.getLogger("shoal")
 
 ANSWER_TOKENS = 32
 PROMPT_TOKENS = 512
@@ -100,8 +96,7 @@ def continued(
     )
     module: Any = model.module
     try:
-        # On a GPU, generation keeps the types in which the model is stored.
-        with evaluating(module), model.autocast() if model.device.type == "cpu" else nullcontext():
+        with evaluating(module), model.autocast():
             if prefix:
                 shared = torch.tensor([prefix], device=model.device)
                 options |= _state_after(module, shared, len(prompts))
@@ -117,7 +112,7 @@ def continued(
             )
     except (AttributeError, RuntimeError, TypeError, ValueError) as error:
         # Some trainable models do not support generation.
-        log.warning("%s cannot generate sample answers: %r", type(module).__name__, error)
+        fall_back(f"{type(module).__name__} cannot generate sample answers: {one_line(error)}")
         return nothing
     results = []
     for each, tokens in zip(prompts, output[:, length:].tolist(), strict=True):

@@ -179,10 +179,11 @@ class LanguageModel(FlatModel):
 
     def logits(self, tokens: torch.Tensor, **inputs: torch.Tensor) -> torch.Tensor:
         """Return the logits of some tokens in float32, without gradients or dropout."""
-        # float32 is more precise, but neither flash attention nor a frozen base on a GPU has it.
-        coarse = self.device.type == "cuda" and (self.in_one_row or is_compact(self.module))
+        # float32 is more precise, but flash attention lacks it, and a GPU may have no memory to
+        # convert a frozen base.
+        coarse = self.device.type != "cpu" and (self.in_one_row or is_compact(self.module))
         inputs = to_device({"input_ids": tokens, **inputs}, self.device)
-        with evaluating(self.module), torch.autocast("cuda", torch.bfloat16, enabled=coarse):
+        with evaluating(self.module), self.autocast() if coarse else nullcontext():
             logits: torch.Tensor = self.module(**inputs, **self.no_cache).logits.float()
         return logits
 

@@ -21,6 +21,7 @@ from typing import NamedTuple, Self
 import numpy as np
 import torch
 
+from shoal.training.errors import fall_back
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import FIRST, TARGET, Marks
 from shoal.training.lm.generation import before_question, continued, prompt
@@ -82,6 +83,7 @@ class Replay(NamedTuple):
         answers = continued(model, tokenizer, prompts, ANSWER_TOKENS)
         pairs = _relevant([*zip(prompts, answers, strict=True)])
         if len(pairs) < LEAST:
+            fall_back("replay is off, because the base model generated too few usable examples")
             return None
         tokens, marks, labels = list[int](), list[int](), list[SoftLabels]()
         for question, answer in pairs:

@@ -3,9 +3,7 @@
 import importlib.util
 import math
 
-import torch
-
-from shoal.training.device import pick_device
+from shoal.training.device import free_memory, pick_device
 from shoal.training.errors import TrainingError
 from shoal.training.lm.shuffled_epochs import default_step_tokens
 from shoal.training.lm.step_memory import step_bytes
@@ -100,10 +98,10 @@ def fit_memory(
 
 
 def _gpu_bytes(name: str) -> int:
-    """Return the memory of the named device, or 0 if it is the CPU."""
+    """Return the free memory of the named device, or 0 if it is the CPU."""
     try:
         device = pick_device(name)
     except TrainingError:
         # Reported when the device is used; the node may be meant for another machine.
         return 0
-    return torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else 0
+    return 0 if device.type == "cpu" else free_memory(device)

@@ -12,7 +12,7 @@ import torch
 
 from shoal.training.data.conversations import Question
 from shoal.training.data.documents import FileDocuments, ReadProgress
-from shoal.training.errors import TrainingError
+from shoal.training.errors import TrainingError, fall_back
 from shoal.training.lm import generation, plan, sizing
 from shoal.training.lm.activations import TokenActivations
 from shoal.training.lm.build import adapted_model, build_model, load_model, outline
@@ -167,6 +167,8 @@ class LanguageWorkload(Workload):
             own = with_rewordings(own, replay, self.tokenizer, settings.seed)
             own = replay.appended_to(own, settings.rehearsal)
         own, lower_layers = self._with_activation_cache(model, own)
+        if lower_layers and own.windows is None:
+            fall_back(lower_layers)
         # Replay is mixed in by chance, at a fixed rate.
         in_epochs = is_by_epochs(settings.model) and own.marks is not None and replay is None
         if in_epochs and len(data.train) <= CORPUS_TOKENS_MAX:

@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from shoal.training.errors import is_out_of_memory
+from shoal.training.errors import fall_back, is_out_of_memory
 from shoal.training.models.inspection import is_close, is_frozen, replacing_forward
 
 # Larger datasets are rarely repeated often enough to benefit.
@@ -73,12 +73,19 @@ class ActivationCache:
         return [new[key] if key in new else self._read(key) for key in keys]
 
     def _write(self, key: Hashable, states: torch.Tensor) -> None:
-        # A full disk only costs time.
+        # After an overflow in float16, the step is repeated in float32.
+        if not states.sum().isfinite():
+            return
+        is_stored = False
         with suppress(OSError):
             self.require_space(self._bytes + states.nbytes)
-            if os.pwrite(self._file.fileno(), _buffer(states), self._bytes) == states.nbytes:
-                self._index[key] = (self._bytes, states.shape, states.dtype)
-                self._bytes += states.nbytes
+            written = os.pwrite(self._file.fileno(), _buffer(states), self._bytes)
+            is_stored = written == states.nbytes
+        if is_stored:
+            self._index[key] = (self._bytes, states.shape, states.dtype)
+            self._bytes += states.nbytes
+        else:
+            fall_back("the activation cache is full, so frozen layers run again for some examples")
 
     def _read(self, key: Hashable) -> torch.Tensor:
         offset, shape, dtype = self._index[key]
@@ -98,7 +105,8 @@ class ActivationCache:
 
         with self.layers[-1].register_forward_hook(keep), torch.no_grad(), suppress(_Reached):
             forward()
-        return outputs[0]
+        # Evaluation, which never uses float16, reads the same entries.
+        return outputs[0].float() if outputs[0].dtype == torch.float16 else outputs[0]
 
     def replaying(self, states: torch.Tensor) -> ExitStack:
         """Return a context in which the frozen layers return `states` instead of computing."""

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from shoal.training.device import multiplies_bfloat16
+from shoal.training.device import ACCELERATORS, multiplies_bfloat16
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import KEPT_TENSORS, name_in_files
 from shoal.training.models.frozen import is_compact
@@ -81,7 +81,11 @@ class FlatModel(ABC):
         self.device = device or torch.device("cpu")
         self.module = module.to(self.device, None if is_compact(module) else torch.float32).train()
         # Whether the loss is computed with bfloat16 products.
-        self.in_bfloat16 = self.device.type == "cuda"
+        self.in_bfloat16 = self.device.type in ACCELERATORS and multiplies_bfloat16(self.device)
+        # Set during the steps on a GPU that has float16 instead (optim/loss_scaling.py).
+        self.in_float16 = False
+        # Counts how often the weights were replaced, rather than changed by a step.
+        self.replacements = 0
         self.adds_in_place = False
         self.tensors = shared_tensors(module, kept, prefix)
         self.trained = [each for each in self.tensors.values() if each.requires_grad]
@@ -125,9 +129,10 @@ class FlatModel(ABC):
 
     def autocast(self, *, cache: bool = True) -> AbstractContextManager[Any]:
         """Return a reusable context in which products have the precision of training."""
-        if not self.in_bfloat16:
+        if not (self.in_bfloat16 or self.in_float16):
             return nullcontext()
-        return torch.autocast(self.device.type, torch.bfloat16, cache_enabled=cache)
+        dtype = torch.float16 if self.in_float16 else torch.bfloat16
+        return torch.autocast(self.device.type, dtype, cache_enabled=cache)
 
     @property
     def suits_bfloat16(self) -> bool:
@@ -171,11 +176,13 @@ class FlatModel(ABC):
         """Temporarily exchange the parameters with `weights` [P], for evaluation."""
         own = self.flat[: len(weights)]
         _swap(own, weights)
+        self.replacements += 1
         try:
             with evaluating(self.module):
                 yield
         finally:
             _swap(own, weights)
+            self.replacements += 1
 
 
 def _swap(one: torch.Tensor, other: torch.Tensor) -> None:

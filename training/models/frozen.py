@@ -28,9 +28,11 @@ READY_VALUES = 1 << 26
 Weights = Callable[[torch.dtype], torch.Tensor]
 
 
-def _is_autocast(inputs: torch.Tensor) -> bool:
-    """Whether products of these inputs are computed in bfloat16, as they always are on a GPU."""
-    return inputs.is_cuda or torch.is_autocast_enabled("cpu")
+def _autocast_type(inputs: torch.Tensor) -> torch.dtype | None:
+    """Return the type in which autocast multiplies these inputs, or None if it is off."""
+    device = inputs.device.type
+    is_on = not inputs.is_meta and torch.is_autocast_enabled(device)
+    return torch.get_autocast_dtype(device) if is_on else None
 
 
 class _Product(torch.autograd.Function):
@@ -41,8 +43,7 @@ class _Product(torch.autograd.Function):
 
     @staticmethod
     def forward(inputs: torch.Tensor, weights: Weights, bias: torch.Tensor | None) -> torch.Tensor:
-        # What autocast computes in on a GPU.
-        kind = STORAGE_DTYPE if _is_autocast(inputs) else inputs.dtype
+        kind = _autocast_type(inputs) or inputs.dtype
         return functional.linear(
             inputs.to(kind), weights(kind), None if bias is None else bias.to(kind)
         )
@@ -61,9 +62,8 @@ class FrozenLinear(torch.nn.Linear):
     """A linear layer whose weights do not change."""
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Return the product, in bfloat16 under autocast and otherwise in the inputs' type."""
-        if _is_autocast(inputs):
-            # Autocast computes in bfloat16.
+        """Return the product, in the type of autocast or else in that of the inputs."""
+        if _autocast_type(inputs) == STORAGE_DTYPE:
             return super().forward(inputs)
         return self.product(inputs)
 

@@ -10,7 +10,7 @@ import torch
 # Names of position embeddings, with one row per position.
 POSITIONS = re.compile(r"(^|\.)(position_embeddings|embed_positions|positions_embed|wpe|wp)$")
 # The tolerance for logits, relative to the largest one. GPUs compute in bfloat16.
-ROUNDING = {"cpu": 1e-4, "cuda": 3e-2}
+CPU_ROUNDING, GPU_ROUNDING = 1e-4, 3e-2
 
 
 def layers_of(module: torch.nn.Module) -> Iterator[torch.nn.Module]:
@@ -55,7 +55,7 @@ def context_length(module: torch.nn.Module) -> int | None:
 
 def is_close(logits: torch.Tensor, expected: torch.Tensor) -> bool:
     """Whether logits differ by rounding alone."""
-    rounding = ROUNDING[expected.device.type] * float(expected.abs().max())
+    rounding = (CPU_ROUNDING if expected.is_cpu else GPU_ROUNDING) * float(expected.abs().max())
     return float((logits - expected).abs().max()) <= rounding
 
 
@@ -67,6 +67,22 @@ def replacing_forward(module: torch.nn.Module, forward: Callable[..., Any]) -> I
         yield
     finally:
         del module.forward
+
+
+@contextmanager
+def assuming_padding() -> Iterator[None]:
+    """Keep transformers from checking if an encoder's mask has padding, which waits for a GPU."""
+    from transformers import masking_utils
+
+    masks: Any = masking_utils
+    original: Any = getattr(masks, "_ignore_bidirectional_mask_sdpa", None)
+    masks._ignore_bidirectional_mask_sdpa = lambda mask, *more, **named: (
+        mask is None and original(mask, *more, **named)
+    )
+    try:
+        yield
+    finally:
+        masks._ignore_bidirectional_mask_sdpa = original
 
 
 @contextmanager

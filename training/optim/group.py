@@ -24,12 +24,13 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from shoal.training.device import device_of_rank, pick_device
+from shoal.training.device import device_of_rank, make_current, pick_device
 from shoal.training.errors import TrainingError, one_line
 from shoal.training.models.flat_model import FlatModel
 
 # Seconds to wait for the end of a rank after a collective operation failed.
 END_S = 5.0
+LOOPBACK = "lo" if sys.platform == "linux" else "lo0"
 Loss = Callable[..., torch.Tensor]
 
 
@@ -52,14 +53,12 @@ def connect(device: str, *, rank: int, processes: int, rendezvous: str) -> None:
     """
     # All ranks are on this machine, so only listen on loopback.
     for backend in ("GLOO", "NCCL"):
-        os.environ.setdefault(f"{backend}_SOCKET_IFNAME", "lo")
+        os.environ.setdefault(f"{backend}_SOCKET_IFNAME", LOOPBACK)
     own = pick_device(device_of_rank(device, rank))
-    on_gpu = own.type == "cuda"
     with _connecting():
-        if on_gpu:
-            torch.cuda.set_device(own)
+        make_current(own)
         dist.init_process_group(
-            "nccl" if on_gpu else "gloo",
+            dist.get_default_backend_for_device(own),
             store=dist.FileStore(rendezvous, processes),  # type: ignore[attr-defined]
             rank=rank,
             world_size=processes,

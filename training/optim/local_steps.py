@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 from shoal.training.models.flat_model import FlatModel
+from shoal.training.optim.loss_scaling import LossScaler
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.task import Cursor
 
@@ -96,6 +97,7 @@ class LocalTrainer:
         self._parameter.grad = model.gradient
         # Replaced when several processes share a batch (group.py).
         self.loss = model.loss
+        self.scaler = LossScaler(model)
         self._steps_done = 0
         self._late = False
 
@@ -116,13 +118,18 @@ class LocalTrainer:
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Accumulate one step's gradient in the model and return the batch's loss."""
         batch, parts = self.sampler.draw(Cursor(self._seed, round, step)), self.sampler.parts
-        total = torch.zeros((), device=self._model.device)
-        for part in range(parts):
-            # Every micro-batch masks the whole batch, so the split does not affect the masks.
-            random = np.random.default_rng((self._seed, round, step, MASK_STREAM))
-            loss = self.loss(batch, random, part, parts) / parts
-            loss.backward()  # type: ignore[no-untyped-call]
-            total += loss.detach()
+
+        def backward(scale: float) -> torch.Tensor:
+            total = torch.zeros((), device=self._model.device)
+            for part in range(parts):
+                # Every micro-batch masks the whole batch, so the split does not affect the masks.
+                random = np.random.default_rng((self._seed, round, step, MASK_STREAM))
+                loss = self.loss(batch, random, part, parts) / parts
+                (scale * loss).backward()  # type: ignore[no-untyped-call]
+                total += loss.detach()
+            return total
+
+        total = self.scaler.run(backward)
         torch.nn.utils.clip_grad_norm_([self._parameter], GRADIENT_NORM_MAX)
         return total
 

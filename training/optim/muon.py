@@ -38,7 +38,7 @@ ROWS = 64
 WIDE = 1.5
 TINY = 1e-7
 # Values to process at once: what fits into a core's cache, or keeps a GPU busy.
-STACK_VALUES = {"cpu": 1 << 16, "cuda": 1 << 24}
+CPU_STACK_VALUES, GPU_STACK_VALUES = 1 << 16, 1 << 24
 
 
 class Muon:
@@ -140,5 +140,6 @@ def _stacks(matrices: Iterable[torch.nn.Parameter]) -> Iterator[list[torch.nn.Pa
     for matrix in matrices:
         alike[matrix.shape].append(matrix)
     for shape, group in alike.items():
-        size = max(1, STACK_VALUES[group[0].device.type] // shape.numel())
+        values = CPU_STACK_VALUES if group[0].is_cpu else GPU_STACK_VALUES
+        size = max(1, values // shape.numel())
         yield from (group[start : start + size] for start in range(0, len(group), size))

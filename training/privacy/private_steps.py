@@ -8,6 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import torch
 
+from shoal.training.device import to_device
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import LocalTrainer, Sampler, Schedule
 from shoal.training.privacy.budget import Budget, Spent, Steps
@@ -71,7 +72,7 @@ class PrivateTrainer(LocalTrainer):
         for group in self._gradients.groups(drawn):
             total += self._gradients.add(group)
         gradient = self._model.gradient
-        noise = torch.from_numpy(self._random.normal(len(gradient))).to(gradient.device)
+        noise = to_device(torch.from_numpy(self._random.normal(len(gradient))), gradient.device)
         gradient.add_(noise, alpha=self.budget.noise * self._privacy.clip)
         # Divide by the expected batch size, because the actual size is private.
         gradient.div_(self._privacy.lot)

@@ -17,15 +17,16 @@ import numpy.typing as npt
 import torch
 from torch.func import functional_call, grad_and_value, vmap
 
-from shoal.training.device import to_device
-from shoal.training.errors import TrainingError, one_line
+from shoal.training.device import to_device, total_memory
+from shoal.training.errors import TrainingError, is_out_of_memory, one_line
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.privacy.secure_random import SecureRandom
 
 Tensors = dict[str, torch.Tensor]
 Numbers = npt.NDArray[np.int64]
-# The limit on the gradients of the records that are computed together.
-GRADIENT_BYTES = 96 << 20
+# The limit on the gradients of the records that are computed together, on a CPU and as a share
+# of a GPU's memory.
+GRADIENT_BYTES, GPU_SHARE = 96 << 20, 1 / 16
 # The length of a synthetic record for timing.
 SYNTHETIC_TOKENS = 64
 # The key of the frozen layers' cached activations among a record's tensors.
@@ -41,7 +42,9 @@ class RecordGradients(ABC):
 
     def __init__(self, model: FlatModel, clip: float, at_once: int, usual: int) -> None:
         """`at_once` is the number of records per pass; 0 means `usual`, if memory allows."""
-        fitting = GRADIENT_BYTES // (4 * len(model.gradient))
+        on_cpu = model.device.type == "cpu"
+        limit = GRADIENT_BYTES if on_cpu else int(GPU_SHARE * total_memory(model.device))
+        fitting = limit // (4 * len(model.gradient))
         self.at_once = at_once or max(1, min(usual, fitting))
         self._model, self._clip = model, clip
         self._random = SecureRandom()
@@ -72,7 +75,7 @@ class RecordGradients(ABC):
         try:
             gradients, losses = self._gradients(values, to_device(group, self._model.device))
         except RuntimeError as error:
-            if isinstance(error, torch.OutOfMemoryError):
+            if is_out_of_memory(error):
                 raise
             raise TrainingError(
                 f"{type(self._model.module).__name__} cannot be trained with differential "
@@ -83,7 +86,8 @@ class RecordGradients(ABC):
         # A record with a non-finite gradient is ignored. Multiplying by 0 alone would leave NaN.
         is_finite = norms.isfinite()
         factors = torch.where(is_finite, (self._clip / norms).clamp(max=1.0), 0.0)
-        all_finite = bool(is_finite.all())
+        # On a GPU, waiting for the answer would cost more than it saves.
+        all_finite = is_finite.is_cpu and bool(is_finite.all())
         for name, each in gradients.items():
             if not all_finite:
                 each = each.nan_to_num(0.0, 0.0, 0.0)
@@ -105,5 +109,5 @@ class RecordGradients(ABC):
         return min(seconds) / self.count
 
     def _output(self, values: Tensors, **inputs: Any) -> Any:
-        with torch.autocast("cuda", torch.bfloat16, enabled=self._model.device.type == "cuda"):
+        with self._model.autocast():
             return functional_call(self._model.module, values, kwargs=inputs)

@@ -12,11 +12,11 @@ from torch.nn.utils.rnn import pad_sequence
 
 from shoal.training.data.examples import Example
 from shoal.training.device import to_device
-from shoal.training.errors import task_errors
+from shoal.training.errors import fall_back, task_errors
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.config import ADAPTER_PREFIX, KEPT_TENSORS, is_by_epochs
 from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.inspection import evaluating, is_frozen
+from shoal.training.models.inspection import assuming_padding, evaluating, is_frozen
 from shoal.training.scores import Score, finite
 from shoal.training.tasks.base import BuiltinTask, Tensors
 
@@ -49,7 +49,7 @@ class BuiltinModel(FlatModel):
         self._cache: ActivationCache | None = None
         self._frozen = [each for each in module.parameters() if not each.requires_grad]
         # A sample of the frozen weights that produced the cached activations.
-        self._fingerprint = torch.empty(0)
+        self._fingerprint, self._sampled_at = torch.empty(0), -1
         # The attention implementation that the model or the settings chose.
         self._attention = ""
 
@@ -97,7 +97,15 @@ class BuiltinModel(FlatModel):
         with task_errors(self.task.name):
             tensors = self.encode(examples)
             with self._precision(tensors), self.replaying(self.cached_states(examples, tensors)):
-                yield self.module(**tensors), tensors
+                yield self._output(tensors), tensors
+
+    def _output(self, tensors: Tensors) -> Any:
+        if self.device.type == "cpu":
+            return self.module(**tensors)
+        # Creating a KV cache waits for a GPU.
+        no_cache = {"use_cache": False} if self.module.can_generate() else {}
+        with assuming_padding():
+            return self.module(**tensors, **no_cache)
 
     def _precision(self, tensors: Tensors) -> AbstractContextManager[Any]:
         """Also use eager attention for short texts, where SDPA's CPU kernel is slow in bfloat16."""
@@ -123,24 +131,30 @@ class BuiltinModel(FlatModel):
             has_one_row = all(len(each) == 1 for each in tensors.values())
             works = has_one_row and cache.works(logits, lambda: cache.record(logits))
         self._cache = cache if works else None
+        if cache.layers and has_one_row and not works:
+            why = f"{type(self.module).__name__} does not support the activation cache"
+            fall_back(f"frozen layers run in each step: {why}")
 
     def cached_states(self, examples: Sequence[Example], tensors: Tensors) -> torch.Tensor | None:
         """Return the frozen layers' output for these examples, or None if there is no cache."""
         if (cache := self._cache) is None:
             return None
-        fingerprint = torch.cat([each.flatten()[::SAMPLE_EVERY] for each in self._frozen]).cpu()
-        if not torch.equal(fingerprint, self._fingerprint):
-            cache.clear()
-            self._fingerprint = fingerprint
+        # Sampling waits for a GPU, and steps do not change frozen weights.
+        if self.device.type == "cpu" or self._sampled_at != self.replacements:
+            sample = torch.cat([each.flatten()[::SAMPLE_EVERY] for each in self._frozen]).cpu()
+            if not torch.equal(sample, self._fingerprint):
+                cache.clear()
+            self._fingerprint, self._sampled_at = sample, self.replacements
 
         def compute(rows: list[int]) -> Iterator[torch.Tensor]:
             inputs = {name: each[rows] for name, each in tensors.items()}
             states, mask = cache.record(lambda: self.module(**inputs)), inputs.get("attention_mask")
             lengths = [None] * len(rows) if mask is None else mask.sum(1).tolist()
-            return (row[:length] for row, length in zip(states, lengths, strict=True))
+            return (row[:length] for row, length in zip(states.cpu(), lengths, strict=True))
 
         rows = cache.get([each.inputs for each in examples], compute)
-        return pad_sequence(rows, batch_first=True).to(self.device)
+        states: torch.Tensor = to_device(pad_sequence(rows, batch_first=True), self.device)
+        return states
 
     def replaying(self, states: torch.Tensor | None) -> AbstractContextManager[Any]:
         """Return a context in which the frozen layers return `states`, if there are any."""

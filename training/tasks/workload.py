@@ -10,7 +10,7 @@ import torch
 
 from shoal.training.data.documents import ReadProgress
 from shoal.training.data.examples import Example
-from shoal.training.errors import TrainingError, task_errors
+from shoal.training.errors import TrainingError, fall_back, task_errors
 from shoal.training.models.build import seeded
 from shoal.training.models.config import ADAPTER_PREFIX, BY_EPOCHS, KEPT_TENSORS, is_by_epochs
 from shoal.training.models.flat_model import shared_tensors
@@ -162,12 +162,12 @@ class BuiltinWorkload(Workload):
         return BuiltinModel(self.task, module, device, has_adapters=lora is not None)
 
     def prepare(self, model: BuiltinModel, data: Dataset, members: Sequence[str] = ()) -> Feed:
-        examples, size, status = data.train, self.settings.batch, {}
+        examples, size = data.train, self.settings.batch
         try:
             model.cache_activations(examples[0], self.settings.cache)
         except OSError as error:
             why = f"the activation cache cannot be stored: {error.strerror}"
-            status["lower_layers"] = f"frozen layers run in each step: {why}"
+            fall_back(f"frozen layers run in each step: {why}")
 
         @cache
         def length(index: int) -> int:
@@ -184,7 +184,7 @@ class BuiltinWorkload(Workload):
             indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
             return [examples[index] for index in indices]
 
-        return Feed(data, Sampler(draw, size), status)
+        return Feed(data, Sampler(draw, size))
 
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:
         """The examples that get predictions come first."""

@@ -32,6 +32,7 @@ def main() -> NoReturn:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     keep_memory()
     outbox, inbox = Outbox(), Inbox()
+    outbox.forward_fallbacks()
     threading.Thread(target=read_commands, args=(inbox,), name="commands", daemon=True).start()
     try:
         _serve(inbox, outbox)

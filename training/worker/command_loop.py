@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 import traceback
+import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -18,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
-from shoal.training.errors import TrainingError, is_out_of_memory
+from shoal.training.errors import FallbackWarning, TrainingError, is_out_of_memory
 from shoal.training.scores import Score
 from shoal.training.worker.shared_vectors import DELTA_OUT, EVALUATE_IN, WEIGHTS_IN, SharedVectors
 
@@ -110,6 +111,20 @@ class Outbox:
                     line = line[os.write(self._descriptor, line) :]
         except OSError:
             os._exit(0)
+
+    def forward_fallbacks(self) -> None:
+        """Send each FallbackWarning to the parent from now on, instead of printing it."""
+        show, sent = warnings.showwarning, set[str]()
+
+        def forward(message: Warning | str, category: type[Warning], *where: Any) -> None:
+            if not issubclass(category, FallbackWarning):
+                show(message, category, *where)
+            elif str(message) not in sent:
+                sent.add(str(message))
+                self.send("fallback", what=str(message))
+
+        warnings.showwarning = forward  # type: ignore[assignment]
+        warnings.simplefilter("always", FallbackWarning)
 
     def fail(self, error: Exception) -> NoReturn:
         """Report an error in one line, and end this process."""

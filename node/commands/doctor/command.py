@@ -8,7 +8,8 @@ from typing import Annotated
 import typer
 
 from shoal.node.commands.doctor.findings import Finding, Report, problem
-from shoal.node.commands.options import AsJson
+from shoal.node.commands.options import AsJson, answer
+from shoal.node.common.errors import OK, PROBLEMS
 from shoal.node.common.progress import progress_bar
 from shoal.node.settings.node_settings import CONFIG_NAME
 
@@ -23,6 +24,14 @@ def doctor(
     strict: Annotated[
         bool, typer.Option("--strict", help="exit with code 5 if there are warnings")
     ] = False,
+    accelerator: Annotated[
+        bool,
+        typer.Option(
+            "--accelerator",
+            help="instead, train, evaluate and generate on the GPU and compare with the CPU; "
+            "takes up to about two minutes",
+        ),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Check a node, its machine and its connection to the mesh.
@@ -36,6 +45,8 @@ def doctor(
 
     Example: shoal doctor runs/mesh/node0
     """
+    if accelerator:
+        raise typer.Exit(_self_test(as_json=as_json))
     if directory is None and Path(CONFIG_NAME).is_file():
         directory = Path()
     with progress_bar("checking"):
@@ -48,6 +59,15 @@ def doctor(
 
         print_report(make_console(), report)
     raise typer.Exit(report.exit_code(strict=strict))
+
+
+def _self_test(*, as_json: bool) -> int:
+    with progress_bar("testing the accelerator"):
+        from shoal.node.commands.doctor.accelerator import report_lines, self_test
+
+        report = self_test()
+    answer(report, [*report_lines(report)], as_json=as_json)
+    return PROBLEMS if any(each["problem"] for each in report["checks"]) else OK
 
 
 def _examine(directory: Path | None) -> Report:

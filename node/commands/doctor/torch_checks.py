@@ -23,7 +23,9 @@ class TorchFacts:
     """What importing torch revealed.
 
     - `error`: why the import failed. `slow`: whether it timed out.
-    - `cuda`: the CUDA version of the build, or "". `gpus`: the name and memory of each usable GPU.
+    - `cuda`: the CUDA version of the build, or "". `rocm`: likewise for ROCm.
+    - `gpus`: the name and memory of each usable GPU. `kind`: their device type.
+    - `too_old`: the indices of further GPUs, for which torch has no kernels.
     - `nvidia`: whether the machine has an NVIDIA device. `driver`: its driver version, if known.
     """
 
@@ -34,6 +36,9 @@ class TorchFacts:
     slow: bool = False
     nvidia: bool = False
     driver: str = ""
+    rocm: str = ""
+    kind: str = "cuda"
+    too_old: tuple[int, ...] = ()
 
 
 def torch_facts(timeout_s: float) -> TorchFacts:
@@ -55,15 +60,22 @@ def torch_facts(timeout_s: float) -> TorchFacts:
     return _read(b"".join(last), done.returncode, nvidia, driver)
 
 
+def facts_of(answer: dict[str, Any], *, nvidia: bool, driver: str) -> TorchFacts:
+    """Convert the answer of torch_probe.py."""
+    if "error" in answer:
+        return TorchFacts(error=str(answer["error"]), nvidia=nvidia, driver=driver)
+    return TorchFacts(
+        **{name: answer[name] for name in ("version", "cuda", "rocm", "kind")},
+        gpus=tuple((str(each["name"]), int(each["bytes"])) for each in answer["gpus"]),
+        too_old=tuple(answer["too_old"]),
+        nvidia=nvidia,
+        driver=driver,
+    )
+
+
 def _read(line: bytes, code: int, nvidia: bool, driver: str) -> TorchFacts:
     try:
-        answer: dict[str, Any] = json.loads(line)
-        if "error" in answer:
-            return TorchFacts(error=str(answer["error"]), nvidia=nvidia, driver=driver)
-        gpus = tuple((str(each["name"]), int(each["bytes"])) for each in answer["gpus"])
-        return TorchFacts(
-            str(answer["version"]), str(answer["cuda"]), gpus, nvidia=nvidia, driver=driver
-        )
+        return facts_of(json.loads(line), nvidia=nvidia, driver=driver)
     except (ValueError, KeyError, TypeError):
         died = f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
         return TorchFacts(
@@ -95,7 +107,8 @@ def judge_torch(facts: TorchFacts) -> Finding:
         )
     if facts.error:
         return problem("torch", f"torch cannot be imported: {facts.error}", INSTALL)
-    return fine("torch", f"{facts.version}, {f'CUDA {facts.cuda}' if facts.cuda else 'CPU only'}")
+    build = f"CUDA {facts.cuda}" if facts.cuda else f"ROCm {facts.rocm}" if facts.rocm else ""
+    return fine("torch", f"{facts.version}, {build or (facts.kind if facts.gpus else 'CPU only')}")
 
 
 def judge_device(facts: TorchFacts, device: str, parameters: int, *, trains: bool) -> Finding:
@@ -104,19 +117,32 @@ def judge_device(facts: TorchFacts, device: str, parameters: int, *, trains: boo
         return not_checked("device", "this node does not train (train.enabled = false)")
     if facts.error or facts.slow:
         return not_checked("device", "torch could not be imported")
-    needs_gpu = device.startswith("cuda")
     if device == "cpu":
         return fine("device", "cpu")
-    if not facts.gpus:
-        return _no_gpu(facts, device) if needs_gpu or facts.nvidia else fine("device", "cpu (auto)")
-    index = int(device.partition(":")[2] or 0)
-    if index >= len(facts.gpus):
+    kind, _, number = (facts.kind if device == "auto" else device).partition(":")
+    index, count = int(number or 0), len(facts.gpus) + len(facts.too_old)
+    if not count and kind == "cuda":
+        is_missed = device != "auto" or facts.nvidia
+        return _no_gpu(facts, device) if is_missed else fine("device", "cpu (auto)")
+    if kind != facts.kind:
         return problem(
             "device",
-            f"train.device is {device}, but the last GPU is cuda:{len(facts.gpus) - 1}",
-            f'set device to "cuda:{len(facts.gpus) - 1}" or "auto" under [train]',
+            f"train.device is {device}, but torch {facts.version} finds no such device",
+            'set device = "auto" under [train]',
         )
-    name, size = facts.gpus[index]
+    if index >= count:
+        return problem(
+            "device",
+            f"train.device is {device}, but the last GPU is {kind}:{count - 1}",
+            f'set device to "{kind}:{count - 1}" or "auto" under [train]',
+        )
+    if index in facts.too_old:
+        return (warning if device == "auto" else problem)(
+            "device",
+            f"this build of torch has no kernels for {kind}:{index}, so the node cannot use it",
+            "install a build of torch for an older CUDA version: see pytorch.org/get-started",
+        )
+    name, size = facts.gpus[index - sum(each < index for each in facts.too_old)]
     needed = TRAINING_BYTES * parameters + _ACTIVATIONS_BYTES
     if size < needed:
         return problem(
@@ -125,7 +151,7 @@ def judge_device(facts: TorchFacts, device: str, parameters: int, *, trains: boo
             f"{needed / (1 << 30):.1f} GiB",
             'set device = "cpu" under [train], or use a larger GPU',
         )
-    return fine("device", f"cuda:{index}, {name}, {size / (1 << 30):.0f} GiB")
+    return fine("device", f"{kind}:{index}, {name}, {size / (1 << 30):.0f} GiB")
 
 
 def _no_gpu(facts: TorchFacts, device: str) -> Finding:

@@ -5,6 +5,7 @@ torch may crash the process.
 """
 
 import json
+from contextlib import suppress
 from typing import Any
 
 
@@ -15,18 +16,18 @@ def look() -> dict[str, Any]:
     except BaseException as error:  # Any error of a broken installation is a result.
         return {"error": f"{type(error).__name__}: {error}".splitlines()[0][:300]}
     found: dict[str, Any] = {"version": str(torch.__version__), "cuda": torch.version.cuda or ""}
-    try:
-        found["available"] = bool(torch.cuda.is_available())
-        found["gpus"] = [
-            {
-                "name": torch.cuda.get_device_name(index),
-                "bytes": torch.cuda.get_device_properties(index).total_memory,
-            }
-            for index in range(torch.cuda.device_count() if found["available"] else 0)
-        ]
-    except (RuntimeError, AssertionError, OSError):
-        # GPUs that torch lists but cannot use count as none.
-        found |= {"available": False, "gpus": []}
+    from shoal.training.device import accelerator, has_kernels, product_name, total_memory
+
+    found |= {"rocm": torch.version.hip or "", "kind": "cuda", "gpus": [], "too_old": []}
+    # GPUs that torch lists but cannot query count as none.
+    with suppress(RuntimeError, AssertionError, OSError):
+        kind = accelerator()
+        for index in range(torch.accelerator.device_count() if kind else 0):
+            found["kind"], device = kind, torch.device(kind, index)
+            if has_kernels(device):
+                found["gpus"].append({"name": product_name(device), "bytes": total_memory(device)})
+            else:
+                found["too_old"].append(index)
     return found
 
 

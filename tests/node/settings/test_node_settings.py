@@ -141,7 +141,7 @@ def test_a_variable_that_is_no_setting_of_ours_is_left_alone(
         ("node = 3\n", "write [node]"),
         ("[train]\nmax_rounds = -1\n", ":2: train.max_rounds"),
         ('[train]\nbatch = "many"\n', "valid integer"),
-        ('[train]\ndevice = "gpu"\n', "auto, cpu, cuda or cuda:N"),
+        ('[train]\ndevice = "gpu"\n', "auto, cpu, cuda, cuda:N, mps or xpu"),
         ('[node]\nlisten = "7400"\n', "use host:port"),
         ('[node]\npeers = ["a:1", "b"]\n', '"a:1" is not of the form ID@host:port'),
         ('[log]\nlevel = "loud"\n', "'debug', 'info', 'warning' or 'error'"),

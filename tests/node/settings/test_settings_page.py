@@ -31,7 +31,7 @@ def test_it_has_a_row_for_every_setting_with_its_variable_and_default() -> None:
     for each in fields(MeshParameters):
         assert f"| `{each.name}` | " in text
     assert "| integer, 0 to 19 | `10` |" in text, "nice, with its range"
-    assert r"`^(auto\|cpu\|cuda(:\d{1,3})?)$`" in text, "a bar would end the cell"
+    assert r"`^(auto\|cpu\|mps\|(cuda\|xpu)(:\d{1,3})?)$`" in text, "a bar would end the cell"
 
 
 def test_ranges_are_of_the_parameters_that_there_are() -> None:

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from shoal.training.errors import FallbackWarning
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.plan import plan_adapters
@@ -134,14 +135,16 @@ def test_the_cache_works_with_every_kind_of_step(tmp_path, way):
 
 def test_a_corpus_that_is_too_large_is_not_cached(monkeypatch, tmp_path):
     monkeypatch.setattr("shoal.training.models.activation_cache.BYTES_MAX", 1000)
-    _, model, feed = tuned(tmp_path, token_cache=str(tmp_path / "cache"))
+    with pytest.warns(FallbackWarning, match="cannot be stored"):
+        _, model, feed = tuned(tmp_path, token_cache=str(tmp_path / "cache"))
     assert f"GiB on {tmp_path / 'cache'}" in feed.status["lower_layers"]
     assert model.activations is None and feed.data.windows is None
 
 
 def test_models_that_need_all_layers_are_detected(tmp_path):
     # OPT counts positions from the start of a sequence and ignores position ids.
-    _, model, feed = tuned(tmp_path / "opt", "opt")
+    with pytest.warns(FallbackWarning, match="does not support"):
+        _, model, feed = tuned(tmp_path / "opt", "opt")
     assert model.activations is None and feed.data.windows is None
     assert "does not support the activation cache" in feed.status["lower_layers"]
     _, model, feed = tuned(tmp_path / "all", layers=(0, 1))
@@ -149,6 +152,7 @@ def test_models_that_need_all_layers_are_detected(tmp_path):
 
 
 @pytest.mark.parametrize(("data", "what"), [("chats.jsonl", "once"), ("notes.txt", "boundaries")])
+@pytest.mark.filterwarnings("ignore:.*no document boundaries")
 def test_a_session_learns_and_says_what_its_lower_layers_do(tmp_path, data, what):
     config = {**TINY_MODEL, "num_hidden_layers": 2}
     write_base(tmp_path, config)

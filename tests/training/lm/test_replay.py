@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 
+from shoal.training.errors import FallbackWarning
 from shoal.training.lm import replay as rehearsal
 from shoal.training.lm import token_files
 from shoal.training.lm.build import build_model
@@ -135,7 +136,8 @@ def test_a_model_that_ends_no_question_rehearses_nothing(model, tokenizer, corpu
     model.module.generate = lambda input_ids, max_new_tokens, **_: torch.cat(
         (input_ids, torch.full((len(input_ids), max_new_tokens), 50)), dim=1
     )
-    assert Replay.of(model, tokenizer, corpus, seed=1) is None
+    with pytest.warns(FallbackWarning, match="replay is off"):
+        assert Replay.of(model, tokenizer, corpus, seed=1) is None
 
 
 def test_a_manner_is_learned_for_all_questions(tmp_path, model, tokenizer):

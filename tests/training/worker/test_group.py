@@ -11,7 +11,6 @@ import psutil
 import pytest
 import torch
 
-from shoal.training.device import device_of_rank
 from shoal.training.errors import TrainingError
 from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
@@ -204,17 +203,3 @@ def test_the_parts_of_a_batch_of_examples_are_the_batch(settings: dict[str, Any]
 def test_a_batch_that_cannot_be_shared_equally_is_refused() -> None:
     with pytest.raises(TrainingError, match="batch of 4 cannot be shared equally by 3 processes"):
         SessionConfig.from_json(tiny_settings(processes=3))
-
-
-def test_ranks_have_a_gpu_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda device=None: (9, 0))
-    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_90"])
-    assert [device_of_rank(name, 1) for name in ("auto", "cuda", "cuda:2", "cpu")] == [
-        "cuda:1",
-        "cuda:1",
-        "cuda:3",
-        "cpu",
-    ]
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    assert device_of_rank("auto", 1) == "cpu"

@@ -1,0 +1,368 @@
+"""Every workload and command on an accelerator. To run them: pytest tests/accelerator/on_device.py
+
+Without an accelerator they use an emulated GPU. An unexpected fallback fails a test, like every
+warning.
+"""
+
+import io
+import json
+import math
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import shoal
+from shoal.node.commands.doctor import torch_checks, torch_probe
+from shoal.node.commands.doctor.findings import Verdict
+from shoal.node.commands.main import main
+from shoal.node.common.free_ports import free_ports
+from shoal.node.daemon.daemon import worker_configuration
+from shoal.node.models import serve, serve_task
+from shoal.node.settings.node_settings import load_settings
+from shoal.node.storage.genesis import load_genesis
+from shoal.serving.sampling import Sampling
+from shoal.training import device_check
+from shoal.training.device import accelerator, pick_device
+from shoal.training.errors import FallbackWarning
+from shoal.training.optim import loss_scaling
+from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.user.installed_tasks import task_config
+from testing import emulated_gpu
+from testing.forks.python import PYTHON
+from testing.mesh import TEXT, found_mesh
+from testing.processes import materialised_height, root_at, run_node, status, wait_until
+from tests.node.serving_fixtures import certify
+from tests.training.example_tasks import write_line
+from tests.training.tasks.test_builtin_tasks import Member
+from tests.training.tasks.tiny import examples, init
+from tests.training.worker_process import TINY_BERT, tiny_settings
+
+emulated_gpu.install()
+DEVICE = accelerator()
+WITH_GPU = (PYTHON, "-m", "testing.emulated_gpu")
+AMPERE, TURING, PASCAL = (8, 6), (7, 5), (6, 1)
+LORA, PRIVATE = "LoRA", "LoRA, DP-SGD"
+emulated_only = pytest.mark.skipif(not emulated_gpu.is_installed(), reason="chooses the GPU")
+
+
+@pytest.fixture(scope="module")
+def cases(tmp_path_factory):
+    return device_check.cases(tmp_path_factory.mktemp("cases"))
+
+
+@pytest.fixture
+def turing(monkeypatch):
+    """A GPU with float16 but without bfloat16, like a T4."""
+    monkeypatch.setattr(emulated_gpu.card, "capability", TURING)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    """A node with a checkpoint of a language model, and some text next to it."""
+    place = tmp_path_factory.mktemp("mesh")
+    (place / "text").mkdir()
+    for number in range(40):
+        (place / "text" / f"{number}.txt").write_text(f"Story {number}. {TEXT * 4}")
+    certify(place / "node", 1)
+    return place / "node"
+
+
+def session_of(settings, device=DEVICE, **changes):
+    return TrainingSession(SessionConfig.from_json(settings | {"device": device, **changes}))
+
+
+def train(session, steps, before_step=lambda: None):
+    order = RoundOrder(round=1, steps=steps, tokens_done=0, tokens_per_step=1)
+    return session.run_round(order, torch.empty(session.parameters), before_step).loss
+
+
+def require_few_waits(session):
+    """Check that the host waits for the device at most once in a step after the first."""
+    waits = []
+
+    def before_step():
+        waits.append(emulated_gpu.waits.copy())
+
+    train(session, 4, before_step)
+    assert (waits[3] - waits[1]).total() <= 2, waits[3] - waits[1]
+
+
+def require_like_cpu(settings, steps=6):
+    """Check that training lowers the loss as on the CPU, and return the session."""
+    losses = []
+    for device in ("cpu", DEVICE):
+        session = session_of(settings, device)
+        before = session.evaluate_file(None)["loss"]
+        train(session, steps)
+        losses.append((before, session.evaluate_file(None)["loss"]))
+    assert session.model.flat.device.type == DEVICE
+    assert losses[1] == pytest.approx(losses[0], rel=0.1) and losses[1][1] < losses[1][0]
+    return session
+
+
+def output_of(capsys, *words):
+    capsys.readouterr()
+    code = main([*map(str, words)])
+    printed = capsys.readouterr()
+    assert code == 0, printed
+    return printed.out
+
+
+def test_the_self_test_passes_for_whole_models_lora_and_dp_sgd(monkeypatch, capsys):
+    for name, value in {"SPEED_WIDTH": 32, "SPEED_LAYERS": 1, "SPEED_S": 0.1}.items():
+        monkeypatch.setattr(device_check, name, value)
+    text = output_of(capsys, "doctor", "--accelerator")
+    for case in ("whole model", "whole model, Muon", LORA, "LoRA, 8 bits", "LoRA, 4 bits", PRIVATE):
+        assert f"{case:<18} fine; loss on {DEVICE} " in text
+    assert text.count("tokens/s") == 2 and torch.__version__ in text
+
+
+def test_the_self_test_reports_a_fallback(monkeypatch, capsys, cases):
+    def fail(*_, **__):
+        raise RuntimeError("no such kernel")
+
+    monkeypatch.setattr(device_check, "cases", lambda _: {LORA: cases[LORA]})
+    monkeypatch.setattr("transformers.GenerationMixin.generate", fail)
+    assert main(["doctor", "--accelerator", "--json"]) == 6
+    (check,) = json.loads(capsys.readouterr().out)["checks"]
+    assert "cannot generate sample answers: no such kernel" in check["problem"]
+
+
+@emulated_only
+@pytest.mark.parametrize("case", ["whole model, Muon", LORA, "LoRA, 4 bits", PRIVATE])
+def test_a_gpu_without_bfloat16_trains_like_the_cpu(turing, cases, case):
+    on_cpu, found = (device_check.run(cases[case], each) for each in ("cpu", DEVICE))
+    assert not device_check.fault(found, on_cpu, cases[case])
+
+
+@emulated_only
+@pytest.mark.parametrize(
+    ("capability", "dtype"),
+    [(AMPERE, torch.bfloat16), (TURING, torch.float16), (PASCAL, torch.float32)],
+)
+def test_precision_follows_the_gpu(monkeypatch, cases, capability, dtype):
+    monkeypatch.setattr(emulated_gpu.card, "capability", capability)
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_60", "sm_75", "sm_80"])
+    gradients, seen = [], set()
+    for device in ("cpu", DEVICE):
+        session = session_of(cases[LORA], device)
+        session.trainer._add_gradient(round=1, step=0)
+        gradients.append(session.model.gradient.cpu())
+    assert (gradients[1] - gradients[0]).norm() < 0.05 * gradients[0].norm()
+    session.model.module.lm_head.register_forward_hook(lambda *call: seen.add(call[2].dtype))
+    train(session, 1)
+    assert dtype in seen and seen <= {dtype, torch.float32}
+
+
+@emulated_only
+def test_a_step_that_overflows_is_repeated_with_a_smaller_scale(turing, monkeypatch, cases):
+    monkeypatch.setattr(loss_scaling, "FIRST_SCALE", 2.0**30)
+    assert 1 < require_like_cpu(cases["whole model"], steps=2).trainer.scaler.scale < 2.0**30
+
+
+@emulated_only
+def test_a_model_that_overflows_in_float16_continues_in_float32(turing, cases):
+    session = session_of(cases[LORA])
+    # In a frozen layer, whose output is cached.
+    session.model.module.model.layers[0].mlp.down_proj.weight.data *= 1e8
+    with pytest.warns(FallbackWarning, match="overflows in float16"):
+        assert math.isfinite(train(session, 2))
+
+
+@emulated_only
+@pytest.mark.parametrize("capability", [AMPERE, TURING])
+@pytest.mark.parametrize("case", ["whole model, Muon", LORA, PRIVATE])
+def test_a_step_waits_for_the_gpu_at_most_once(monkeypatch, cases, case, capability):
+    monkeypatch.setattr(emulated_gpu.card, "capability", capability)
+    session = session_of(cases[case])
+    if (cached := session.model.activations) is not None:
+        # A step that adds to the cache has to wait for the new entries.
+        windows = session.data.windows[0]
+        cached.of(windows, torch.from_numpy(windows.begins)[None])
+    require_few_waits(session)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"model": TINY_BERT}, {"micro_batch": 2, "activation_checkpointing": True}],
+    ids=["masked", "checkpointing"],
+)
+def test_language_models_of_plain_text(changes):
+    require_few_waits(require_like_cpu(tiny_settings(**changes)))
+
+
+def test_the_loss_in_chunks(monkeypatch):
+    monkeypatch.setattr("shoal.training.lm.output_loss.AT_ONCE", 4096)
+    require_few_waits(require_like_cpu(tiny_settings()))
+
+
+def test_a_task_of_the_user(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    task = write_line(tmp_path)
+    settings = tiny_settings(model=task_config(task, {}), task=task, data="64", learning_rate=0.1)
+    require_few_waits(require_like_cpu(settings))
+
+
+@pytest.mark.parametrize(
+    ("name", "task", "options"),
+    [
+        ("bert", "text-classification", ()),
+        ("distilbert", "token-classification", ("--lora",)),
+        ("t5", "text2text-generation", ()),
+        ("whisper", "automatic-speech-recognition", ()),
+        ("vit", "image-classification", ()),
+        ("bert", "feature-extraction", ()),
+    ],
+)
+def test_built_in_tasks_train_evaluate_and_serve(tmp_path, monkeypatch, name, task, options):
+    monkeypatch.setenv("SHOAL_TRAIN__DEVICE", "cpu")
+    member, device = Member(tmp_path, name, task, *options), torch.device(DEVICE)
+    settings = worker_configuration(load_settings(tmp_path / "mesh" / "node0"), member.genesis)
+    session = session_of(settings, learning_rate=2e-3, warmup_tokens=0)
+    session.rebase(member.first)
+    expected = member.session.evaluate(member.first)["loss"]
+    assert session.evaluate(member.first)["loss"] == pytest.approx(expected, rel=0.05)
+    # This also fills the activation cache.
+    before = session.model.loss(session.data.train).item()
+    require_few_waits(session)
+    assert session.model.loss(session.data.train).item() < before
+    place, base = member.written(), tmp_path / "base"
+    served = serve_task.open_predictor(base, device, [SimpleNamespace(directory=place)], None)
+    assert served.predict(member.input)
+
+
+def test_dp_sgd_of_a_classifier(tmp_path):
+    examples(tmp_path / "data", "text-classification")
+    assert init(tmp_path, "bert") == 0
+    node = tmp_path / "mesh" / "node0"
+    settings = worker_configuration(load_settings(node), load_genesis(node / "genesis")[0])
+    assert math.isfinite(train(session_of(settings, privacy={"lot": 8, "steps": 4}), 2))
+
+
+def test_evaluate(node, capsys):
+    words = ("evaluate", node, "--data", node.parent / "text", "--json", "--device")
+    on_cpu, found = (json.loads(output_of(capsys, *words, each)) for each in ("cpu", DEVICE))
+    assert found["loss"] == pytest.approx(on_cpu["loss"], rel=0.01)
+
+
+@pytest.fixture
+def devices_used():
+    """The types of the devices on which embeddings are looked up."""
+    used = set()
+
+    def note(module, inputs):
+        if isinstance(module, torch.nn.Embedding):
+            used.add(inputs[0].device.type)
+
+    with torch.nn.modules.module.register_module_forward_pre_hook(note):
+        yield used
+
+
+def test_generate_uses_the_accelerator_and_samples_like_the_cpu(node, capsys, devices_used):
+    words = ("generate", node, "--prompt", "The shoal", "--tokens", 8)
+    text = output_of(capsys, *words)
+    assert devices_used == {DEVICE}
+    assert text == output_of(capsys, *words, "--device", "cpu")
+
+
+@emulated_only
+def test_a_model_that_does_not_fit_generates_on_the_cpu(node, capsys, monkeypatch, devices_used):
+    monkeypatch.setattr(emulated_gpu.card, "memory", 1000)
+    with pytest.warns(FallbackWarning, match="so the CPU is used"):
+        output_of(capsys, "generate", node, "--prompt", "The shoal", "--tokens", 2)
+    assert devices_used == {"cpu"}
+
+
+def test_chat_uses_the_accelerator(node, capsys, monkeypatch, devices_used):
+    monkeypatch.setattr(sys, "stdin", io.StringIO("Hi\n"))
+    assert output_of(capsys, "chat", node, "--threads", 1)
+    assert devices_used == {DEVICE}
+
+
+def test_serve_uses_the_accelerator(node, capsys, monkeypatch, devices_used):
+    async def answer(watcher, first, *_, **__):
+        assert first.engine is None
+        prompt, sampling = [*b"The shoal"], Sampling(tokens_max=4, logprobs=2)
+        texts = [[*first.model.stream(prompt, sampling)] for _ in range(2)]
+        # The second text reuses the KV cache of the first.
+        assert [each.text for each in texts[0]] == [each.text for each in texts[1]]
+        assert len([*first.model.score(prompt, 2)][1]) == len(prompt) - 1
+
+    monkeypatch.setattr(serve, "run", answer)
+    output_of(capsys, "serve", node)
+    assert devices_used == {DEVICE}
+
+
+@pytest.mark.parametrize(
+    "how", [("--prune", 0.3), ("--low-rank", 0.2), ("--zeros", 0.5, "--quantize", "bf16")]
+)
+def test_compress(node, tmp_path, capsys, how):
+    words = ("--data", node.parent / "text", "--steps", 2, "--json", "--device", DEVICE)
+    facts = json.loads(output_of(capsys, "compress", node, tmp_path / "small", *how, *words))
+    losses = facts["held_out_loss"]
+    assert losses["here"] == pytest.approx(losses["parent"], rel=0.02)
+
+
+def test_a_program_of_the_user(tmp_path):
+    model = torch.nn.Linear(64, 1).to(DEVICE)
+    (node,) = shoal.create_mesh(tmp_path / "mesh", model, host="127.0.0.1", port=free_ports(1)[0])
+    optimiser, inputs = torch.optim.SGD(model.parameters(), 0.05), torch.eye(64, device=DEVICE)
+
+    def loss(module):
+        return (module(inputs) - 3).square().mean()
+
+    daemon, before = run_node(node), loss(model).item()
+    try:
+        with shoal.join_training(node, model, lambda module: loss(module).item()) as mesh:
+            for _ in range(3 * mesh.steps):
+                loss(model).backward()
+                optimiser.step()
+                optimiser.zero_grad()
+                mesh.step(examples=64)
+    finally:
+        daemon.stop()
+    assert model.weight.device.type == DEVICE and loss(model).item() < before / 2
+
+
+def test_a_gpu_and_a_cpu_certify_the_same_roots_and_report_fallbacks(cases, tmp_path, capsys):
+    lora = {"rank": 2, "layers": [1]}
+    homes = found_mesh(tmp_path, nodes=2, base=Path(cases[LORA]["base"]), lora=lora)
+    addresses = [load_settings(each).node.inspect_listen for each in homes]
+    nodes = [
+        run_node(homes[0], "train.max_rounds=8", program=WITH_GPU),
+        run_node(homes[1], "train.max_rounds=8", "train.device=cpu"),
+    ]
+
+    def rounds(address):
+        return (reply := status(address)) and reply.training.round
+
+    def heights():
+        return {*map(materialised_height, addresses)}
+
+    try:
+        wait_until(lambda: all(rounds(each) == 8 for each in addresses), nodes)
+        wait_until(lambda: len(heights()) == 1 and min(heights()) > 0, nodes)
+        height = min(heights())
+        assert root_at(addresses[0], height) == root_at(addresses[1], height)
+        on_gpu, on_cpu = (status(each).training for each in addresses)
+        assert (on_gpu.device, on_cpu.device) == (DEVICE, "cpu")
+        # The activation cache needs documents, and this data is one stream of text.
+        assert on_gpu.fallbacks == on_cpu.fallbacks and len(on_gpu.fallbacks) == 1
+        assert "layers below the first adapters" in output_of(capsys, "status", homes[0])
+    finally:
+        for each in nodes:
+            each.stop()
+
+
+@emulated_only
+def test_a_gpu_without_kernels_is_reported_by_the_node_and_the_doctor(monkeypatch):
+    monkeypatch.setattr(emulated_gpu.card, "capability", PASCAL)
+    with pytest.warns(FallbackWarning, match="too old"):
+        assert pick_device("auto").type == "cpu"
+    facts = torch_checks.facts_of(torch_probe.look(), nvidia=True, driver="580.1")
+    for device, verdict in (("auto", Verdict.WARNING), ("cuda", Verdict.PROBLEM)):
+        finding = torch_checks.judge_device(facts, device, 1000, trains=True)
+        assert finding.verdict is verdict and "no kernels" in finding.what

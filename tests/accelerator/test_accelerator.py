@@ -1,0 +1,22 @@
+"""Runs the tests in on_device.py on this machine's accelerator, or else on an emulated GPU.
+
+They need a process of their own, because the emulated GPU cannot be removed from one.
+"""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from testing.forks.python import PYTHON
+
+ON_DEVICE = Path(__file__).with_name("on_device.py")
+
+
+@pytest.mark.timeout(900)
+def test_everything_works_on_an_accelerator(tmp_path):
+    options = ("-q", "--tb=short", "-p", "no:cacheprovider", "--basetemp", tmp_path)
+    done = subprocess.run(
+        [PYTHON, "-m", "pytest", *options, ON_DEVICE], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-5000:]
