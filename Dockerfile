@@ -6,8 +6,9 @@ ARG BASE=python:3.11-slim
 ARG BUILDER_BASE=${BASE}
 
 FROM ${BUILDER_BASE} AS builder
-# cpu or cuda (for NVIDIA GPUs; gigabytes more). PyTorch publishes a build for each in an index of
-# its own; TORCH_INDEX names another place.
+# The PyTorch build, as `sh scripts/torch_build.sh` prints it for a machine: cpu, or for GPUs cu130
+# (also called cuda), cu126, rocm7.2 or xpu, which take gigabytes more. PyTorch publishes each in an
+# index of its own; TORCH_INDEX names another place.
 ARG VARIANT=cpu
 ARG TORCH_INDEX=
 # Libraries for adapters, differential privacy, all data formats, and llama.cpp: the names under
@@ -26,12 +27,16 @@ project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
 extras = [project['optional-dependencies'][name] for name in sys.argv[1:]]; \
 print(*project['dependencies'], *sum(extras, []), sep='\n')" ${EXTRAS} > requirements.txt \
     && case "${VARIANT}" in \
-        cpu) builds=cpu ;; \
+        cpu | cu1* | rocm* | xpu) builds=${VARIANT} ;; \
         cuda) builds=cu130 ;; \
-        *) echo "VARIANT is cpu or cuda, not ${VARIANT}" >&2; exit 2 ;; \
+        *) echo "VARIANT is cpu, cuda, cu130, cu126, rocm7.2 or xpu, not ${VARIANT}" >&2; exit 2 ;; \
     esac \
+    && index="${TORCH_INDEX:-https://download.pytorch.org/whl/${builds}}" \
     && /opt/shoal/bin/pip install --no-deps --constraint constraints.txt \
-        --index-url "${TORCH_INDEX:-https://download.pytorch.org/whl/${builds}}" torch \
+        --index-url "${index}" torch \
+    && if [ "${builds}" != cpu ]; then \
+        /opt/shoal/bin/pip install --constraint constraints.txt --extra-index-url "${index}" torch; \
+    fi \
     && /opt/shoal/bin/pip install --constraint constraints.txt --requirement requirements.txt \
     && rm -rf /opt/shoal/lib/python3.*/site-packages/torch/test \
         /opt/shoal/lib/python3.*/site-packages/torch/include

@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /|/' | awk -F'|' '{printf "  %-14s %s\n", $$1, $$2}'
 
-install: $(VENV)/.installed ## create .venv with Shoal and LoRA support (CPU torch unless there is an NVIDIA GPU)
+install: $(VENV)/.installed ## create .venv with Shoal and LoRA support (with the torch build for this machine's GPU or CPU)
 
 install-dev: $(VENV)/.installed-dev ## add all extras and the development tools to .venv
 

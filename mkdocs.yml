@@ -79,6 +79,7 @@ nav:
       - Train language models: models.md
       - Train other tasks: tasks.md
       - Use your own training loop: your-program.md
+      - Use a GPU or a Mac: hardware.md
       - Evaluate a model: evaluate.md
       - Protect privacy: privacy.md
       - Join a mesh: join.md

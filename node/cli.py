@@ -1,5 +1,11 @@
 """Where the installed `shoal` command begins."""
 
+import sys
+
+# Checked first, because the imports below need POSIX modules.
+if sys.platform == "win32":
+    sys.exit("error: Shoal runs on Windows only in WSL2; see https://aka.ms/wsl")
+
 from shoal.node.commands.main import main
 
 __all__ = ["main"]

@@ -5,15 +5,17 @@
 # pip takes over. SHOAL_INSTALLER=pip or SHOAL_INSTALLER=uv allows only that installer.
 #
 # On Linux a plain `pip install torch` downloads gigabytes of CUDA libraries, even without a GPU.
-# So torch is installed first and alone, as a CPU build unless there is an NVIDIA GPU. Its
-# dependencies come from the default index, because the index of CPU builds rarely has the versions
+# So torch is installed first and alone, in the build that torch_build.sh or SHOAL_TORCH_BUILD names.
+# Its dependencies come from the default index, because PyTorch's indexes rarely have the versions
 # in constraints.txt.
 set -eu
 venv=${1:-.venv}
 project=".${2:+[$2]}"
 installer=${SHOAL_INSTALLER:-auto}
 python=${PYTHON:-python3}
-torch_cpu_index=${SHOAL_TORCH_CPU_INDEX:-https://download.pytorch.org/whl/cpu}
+torch_indexes=${SHOAL_TORCH_INDEXES:-https://download.pytorch.org/whl}
+torch_cpu_index=${SHOAL_TORCH_CPU_INDEX:-$torch_indexes/cpu}
+build=${SHOAL_TORCH_BUILD:-$(sh "$(dirname "$0")/torch_build.sh")}
 torch=$(sed -n 's/^torch==//p' constraints.txt)
 
 fail() {
@@ -53,7 +55,6 @@ has_torch() {
 import importlib.metadata, sys
 sys.exit(importlib.metadata.version("torch").split("+")[0] != sys.argv[1])' "$torch" 2>/dev/null
 }
-has_gpu() { command -v nvidia-smi >/dev/null 2>&1 && nvidia-smi -L >/dev/null 2>&1; }
 
 # Report progress in one line at a time. pip keeps its downloads in TMPDIR until it unpacks them.
 megabytes() { awk '{ kilobytes += $1 } END { printf "%d MB", kilobytes / 1000 }'; }
@@ -77,9 +78,16 @@ trap 'exit 143' TERM
 
 if has_torch; then
     echo "1/2 torch $torch is already installed"
-elif has_gpu || [ "$(uname -s)" != Linux ]; then
+elif [ "$build" = cu130 ] || [ "$build" = macos ]; then
     echo "1/2 torch $torch (default build; on Linux it needs several GB of CUDA libraries)"
     pip --no-deps torch || fail "could not install torch; fix the error above and try again"
+elif [ "$build" != cpu ]; then
+    echo "1/2 torch $torch ($build build, several GB)"
+    # Some libraries of these builds are only in PyTorch's index.
+    { pip --no-deps --index-url "$torch_indexes/$build" torch &&
+        pip --extra-index-url "$torch_indexes/$build" torch; } ||
+        fail "could not install torch $torch from $torch_indexes/$build; try again, or set" \
+            "SHOAL_TORCH_BUILD=cpu"
 else
     echo "1/2 torch $torch (CPU build, about 200 MB)"
     # An index or folder in pip's configuration may have the CPU build too.

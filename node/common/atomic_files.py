@@ -1,9 +1,24 @@
 """Durable, atomic file writes: write to a temporary file, sync, rename."""
 
+import errno
+import fcntl
 import os
 from pathlib import Path
 
 TEMPORARY = ".new"
+
+
+def sync(descriptor: int) -> None:
+    """Flush a file to permanent storage. On macOS, `os.fsync` leaves it in the drive's cache."""
+    if (full := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        try:
+            fcntl.fcntl(descriptor, full)
+            return
+        except OSError as error:
+            # Some network file systems lack it.
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+    os.fsync(descriptor)
 
 
 def write_durably(path: Path, data: bytes) -> None:
@@ -12,7 +27,7 @@ def write_durably(path: Path, data: bytes) -> None:
     with temporary.open("wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
     settle(temporary, path)
 
 
@@ -26,6 +41,6 @@ def sync_directory(path: Path) -> None:
     """Flush a directory's entries to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync(descriptor)
     finally:
         os.close(descriptor)

@@ -3,15 +3,19 @@
 Importing torch and transformers takes seconds, on top of fetching a mesh and opening a node. The
 command therefore imports torch once and forks, and the child loads what training needs while the
 node starts. The fork comes first, while there is only one thread and neither gRPC nor CUDA is in
-use, because they do not survive it.
+use, because they do not survive it. The system libraries of macOS are not safe to fork at all, so
+there the child is a new interpreter.
 """
 
 import json
 import multiprocessing
 import os
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
@@ -20,31 +24,36 @@ from shoal.node.settings.node_settings import TrainSettings
 from shoal.training.process import limit_threads, loading
 
 END_S = 5.0
+FORKS = sys.platform == "linux"
+# With -P, files in the current directory cannot hide installed modules.
+WORKER = (sys.executable, "-P", "-m", "shoal.training.worker")
 
 
 class TrainerChild:
     """The process, its two pipes, and the memory that it shares with the node."""
 
     def __init__(self, threads: int, *, has_model: bool = True) -> None:
-        """Fork the training process.
+        """Start the training process.
 
         `threads` is needed this early because torch reads it once, on import. `has_model` says
         whether the process will build a model.
         """
         limit_threads(threads)
-        # The progress display must not start a thread, because the process is forked below.
-        with progress_bar("loading", still=True), loading():
-            import torch  # noqa: F401 - for both of them
+        if FORKS:
+            # The progress display must not start a thread, because the process is forked below.
+            with progress_bar("loading", still=True), loading():
+                import torch  # noqa: F401 - for both of them
 
         # Unnamed, so nothing can be left behind; it gets its size when the model is known.
         self.memory = tempfile.TemporaryFile(  # noqa: SIM115
             prefix="shoal-", dir=_memory_directory()
         )
         commands, events = os.pipe(), os.pipe()
-        self._process = multiprocessing.get_context("fork").Process(
-            target=_become_trainer, args=(commands, events), name="trainer"
+        self._process = (
+            _forked(commands, events)
+            if FORKS
+            else _Spawned(commands[0], events[1], self.memory.fileno())
         )
-        self._process.start()
         os.close(commands[0])
         os.close(events[1])
         self.commands: IO[bytes] = os.fdopen(commands[1], "wb", buffering=0)
@@ -56,9 +65,9 @@ class TrainerChild:
     def wait(self) -> None:
         """Block until the process exits after its input is closed; kill it after END_S seconds."""
         self._process.join(END_S)
-        if self._process.is_alive():
-            self._process.kill()
-            self._process.join()
+        # This does nothing if it has exited.
+        self._process.kill()
+        self._process.join()
 
     def end(self) -> None:
         """End the process if it is still running (blocks)."""
@@ -67,6 +76,26 @@ class TrainerChild:
                 pipe.close()
         self.wait()
         self.memory.close()
+
+
+class _Spawned(subprocess.Popen[bytes]):
+    """The training process as a new interpreter, in its own process group like a forked one."""
+
+    def __init__(self, stdin: int, stdout: int, memory: int) -> None:
+        super().__init__(WORKER, stdin=stdin, stdout=stdout, pass_fds=[memory], process_group=0)
+
+    def join(self, timeout: float | None = None) -> None:
+        """Wait like `multiprocessing.Process.join`."""
+        with suppress(subprocess.TimeoutExpired):
+            self.wait(timeout)
+
+
+def _forked(commands: tuple[int, int], events: tuple[int, int]) -> BaseProcess:
+    process = multiprocessing.get_context("fork").Process(
+        target=_become_trainer, args=(commands, events), name="trainer"
+    )
+    process.start()
+    return process
 
 
 def _become_trainer(commands: tuple[int, int], events: tuple[int, int]) -> NoReturn:

@@ -22,6 +22,7 @@ from nacl.bindings import (
 )
 from nacl.exceptions import BadSignatureError, CryptoError
 
+from shoal.node.common.atomic_files import sync
 from shoal.node.common.errors import DamagedError, UserError
 
 ID_BYTES = 32
@@ -135,7 +136,7 @@ class Identity:
         with os.fdopen(descriptor, "wb") as file:
             file.write(pem)
             file.flush()
-            os.fsync(file.fileno())
+            sync(file.fileno())
 
     @classmethod
     def load(cls, path: Path) -> "Identity":

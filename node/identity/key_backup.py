@@ -11,6 +11,7 @@ A key restored to a directory without its votes must not vote: the node refuses 
 import os
 from pathlib import Path
 
+from shoal.node.common.atomic_files import sync
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.identity.identity import Identity
 
@@ -46,7 +47,7 @@ def export_key(directory: Path, target: Path, passphrase: str) -> Identity:
     with os.fdopen(descriptor, "wb") as file:
         file.write(identity.encrypted(passphrase.encode()))
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
     if _read(target, passphrase).node_id != identity.node_id:
         raise DamagedError(
             f"the backup {target} differs from what was written to it; try another disk"

@@ -20,7 +20,7 @@ from shoal.consensus.ledger.invitations import (
     InvitedRole,
     parse_invitation,
 )
-from shoal.node.common.atomic_files import settle
+from shoal.node.common.atomic_files import settle, sync
 from shoal.node.common.errors import NotAdmittedError, UserError
 from shoal.node.identity.identity import Identity, short, verify
 
@@ -138,7 +138,7 @@ def keep_invitation(directory: Path, invitation: Invitation) -> None:
         os.fchmod(file.fileno(), 0o600)
         file.write(as_line(invitation) + "\n")
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
     settle(temporary, path)
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from shoal.consensus.ledger.invitations import HINT_BYTES_MAX, Invitation, InvitedRole
 from shoal.node.common.addresses import is_loopback, is_sound_address
+from shoal.node.common.atomic_files import sync
 from shoal.node.common.clock import now_ms
 from shoal.node.common.errors import UserError
 from shoal.node.identity.identity import Identity
@@ -57,7 +58,7 @@ def next_number(directory: Path, floor: int, now_ms: int) -> int:
         file.truncate()
         file.write(str(number).encode())
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
     return number
 
 

@@ -7,7 +7,6 @@ incomplete pass is repeated later.
 """
 
 import asyncio
-import os
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -21,7 +20,7 @@ from shoal.consensus.replica import Replica
 from shoal.gossip.chunks.placement import copies
 from shoal.gossip.chunks.tree import CHUNK_BYTES
 from shoal.gossip.errors import GossipError
-from shoal.node.common.atomic_files import settle
+from shoal.node.common.atomic_files import settle, sync
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.common.token_bucket import TokenBucket
@@ -316,7 +315,7 @@ def _has(held: HeldChunks, address: bytes) -> bool:
 
 def _flush(file: BinaryIO) -> None:
     file.flush()
-    os.fsync(file.fileno())
+    sync(file.fileno())
 
 
 class Model(Protocol):

@@ -21,7 +21,6 @@ against the certificate before using it.
 """
 
 import json
-import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -39,7 +38,7 @@ from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import Manifest, chunk_sizes, manifest_bytes
 from shoal.gossip.relay.settled import SETTLED_BYTES_MAX
 from shoal.gossip.schema import PARAMETERS_MAX
-from shoal.node.common.atomic_files import sync_directory
+from shoal.node.common.atomic_files import sync, sync_directory
 from shoal.node.common.errors import DamagedError
 from shoal.node.network.transfer_messages import CERTIFICATE_BYTES_MAX
 
@@ -105,7 +104,7 @@ def write_model(path: Path, anchor: Anchor, height: int, root: bytes) -> None:
         for piece in anchor.pieces(PIECE_VALUES):
             file.write(piece.astype("<f4", copy=False).data)
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
 
 
 def model_file(directory: Path) -> Path:
@@ -118,7 +117,7 @@ def _write(path: Path, data: bytes | memoryview) -> None:
     with path.open("wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
 
 
 def _write_list(path: Path, items: Sequence[bytes]) -> None:
@@ -127,7 +126,7 @@ def _write_list(path: Path, items: Sequence[bytes]) -> None:
         for item in items:
             file.write(blob(item))
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
 
 
 def read_list(path: Path, item_bytes_max: int) -> Iterator[bytes]:

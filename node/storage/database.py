@@ -116,6 +116,8 @@ class Database:
         connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         connection.set_busy_timeout(0)
         connection.execute("PRAGMA locking_mode=EXCLUSIVE")
+        # Otherwise macOS leaves a commit in the drive's cache. Other systems ignore this.
+        connection.execute("PRAGMA fullfsync=ON")
         connection.execute("PRAGMA journal_mode=WAL")
         connection.execute("PRAGMA synchronous=FULL")
         if connection.execute("PRAGMA synchronous").get != 2:

@@ -66,7 +66,7 @@ def node(tmp_path_factory):
     (place / "text").mkdir()
     for number in range(40):
         (place / "text" / f"{number}.txt").write_text(f"Story {number}. {TEXT * 4}")
-    certify(place / "node", 1)
+    certify(place / "node", 2)
     return place / "node"
 
 
@@ -231,7 +231,7 @@ def test_built_in_tasks_train_evaluate_and_serve(tmp_path, monkeypatch, name, ta
     assert session.model.loss(session.data.train).item() < before
     place, base = member.written(), tmp_path / "base"
     served = serve_task.open_predictor(base, device, [SimpleNamespace(directory=place)], None)
-    assert served.predict(member.input)
+    assert served.answer(member.input)
 
 
 def test_dp_sgd_of_a_classifier(tmp_path):
@@ -245,7 +245,7 @@ def test_dp_sgd_of_a_classifier(tmp_path):
 def test_evaluate(node, capsys):
     words = ("evaluate", node, "--data", node.parent / "text", "--json", "--device")
     on_cpu, found = (json.loads(output_of(capsys, *words, each)) for each in ("cpu", DEVICE))
-    assert found["loss"] == pytest.approx(on_cpu["loss"], rel=0.01)
+    assert found["metrics"]["loss"] == pytest.approx(on_cpu["metrics"]["loss"], rel=0.01)
 
 
 @pytest.fixture

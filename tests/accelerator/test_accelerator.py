@@ -3,6 +3,7 @@
 They need a process of their own, because the emulated GPU cannot be removed from one.
 """
 
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from testing.forks.python import PYTHON
 ON_DEVICE = Path(__file__).with_name("on_device.py")
 
 
+@pytest.mark.skipif(not shutil.which("c++"), reason="the emulated GPU needs a C++ compiler")
 @pytest.mark.timeout(900)
 def test_everything_works_on_an_accelerator(tmp_path):
     options = ("-q", "--tb=short", "-p", "no:cacheprovider", "--basetemp", tmp_path)

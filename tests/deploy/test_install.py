@@ -78,8 +78,9 @@ class Clone:
         no_gpu.parent.mkdir()
         no_gpu.write_text("#!/bin/sh\nexit 9\n")
         no_gpu.chmod(0o755)
-        # A uv that fails, whether or not this machine has one.
-        shutil.copy(no_gpu, no_gpu.parent / "uv")
+        # Tools that fail, whether or not this machine has them.
+        for tool in ("uv", "rocminfo", "xpu-smi"):
+            shutil.copy(no_gpu, no_gpu.parent / tool)
         # Of torch it has the build that needs CUDA.
         ordinary: dict[str, dict[str, list[str]]] = {
             "torch": {"2.13.0": [CUDA, "filelock"], "2.14.0": [CUDA, "filelock"]},
@@ -173,3 +174,48 @@ def test_without_a_cpu_build_it_says_what_to_do_and_brings_no_cuda(clone: Clone)
     assert done.returncode == 1
     assert "set SHOAL_TORCH_CPU_INDEX to an index" in done.stderr.splitlines()[-1]
     assert clone.installed() == {}
+
+
+@pytest.mark.parametrize(
+    ("tool", "output", "build", "complaint"),
+    [
+        ("nvidia-smi", "580.65.06, 7.5", "cu130", ""),
+        ("nvidia-smi", "590.44, 12.0", "cu130", ""),
+        ("nvidia-smi", "580.65.06, 6.1", "cu126", ""),
+        ("nvidia-smi", "535.183.01, 8.6", "cu126", ""),
+        ("nvidia-smi", "570.172.08, 12.0", "cu130", "needs driver 580"),
+        ("nvidia-smi", "Field compute_cap is not a valid field", "cpu", "needs driver 580"),
+        ("rocminfo", "  Name:    gfx1100", "rocm7.2", ""),
+        ("rocminfo", "  Name:    AMD Ryzen 7", "cpu", ""),
+        ("xpu-smi", "| 0 | Device Name: Intel(R) Arc(TM) A770", "xpu", ""),
+        ("uname", "MINGW64_NT-10.0", "", "WSL2"),
+        ("uname", "Darwin", "", "Intel Macs"),
+    ],
+)
+def test_the_build_follows_the_card_and_its_driver(tmp_path, tool, output, build, complaint):
+    scripts = dict.fromkeys(("nvidia-smi", "rocminfo", "xpu-smi"), "exit 9")
+    for name, line in (scripts | {"uname": "echo Linux", tool: f"echo '{output}'"}).items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{line}\n")
+        (tmp_path / name).chmod(0o755)
+    done = subprocess.run(
+        ["sh", SCRIPT.with_name("torch_build.sh")],
+        env={"PATH": f"{tmp_path}:{os.environ['PATH']}"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.stdout.strip() == build and (done.returncode == 0) == bool(build)
+    assert complaint in done.stderr and bool(done.stderr) == bool(complaint)
+
+
+def test_a_gpu_build_gets_the_libraries_that_only_its_index_has(clone: Clone) -> None:
+    builds: dict[str, dict[str, list[str]]] = {
+        "torch": {"2.13.0+xpu": ["filelock", "triton_xpu"]},
+        "triton-xpu": {"3.7": []},
+    }
+    index(clone.place / "builds" / "xpu", builds)
+    indexes = (clone.place / "builds").as_uri()
+    clone.environment |= {"SHOAL_TORCH_BUILD": "xpu", "SHOAL_TORCH_INDEXES": indexes}
+    done = clone.install()
+    assert done.returncode == 0, done.stderr
+    assert clone.installed() == {**WANTED, "torch": "2.13.0+xpu", "triton_xpu": "3.7"}

@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("docs")]
 ELSEWHERE = {
     "make install": "it has made what these tests run in; tests/deploy/test_install.py",
     "make demo": "minutes; tests/node/commands/demo/test_demo_run.py runs the same demo, smaller",
+    "shoal doctor --accelerator": "needs a GPU; tests/accelerator runs it on an emulated one",
     "make test": "this very suite",
     "make check": "CI, before this suite",
     "make sim-consensus SEED=7 SCHEDULES=1000 MODE=core": "CI, with other seeds",

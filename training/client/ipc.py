@@ -21,7 +21,6 @@ import mmap
 import os
 import select
 import socket
-import sys
 import tempfile
 import threading
 from collections.abc import Iterator, Mapping
@@ -32,15 +31,21 @@ from typing import Any
 SOCKET = "program.sock"
 LINE_BYTES_MAX = 1 << 20
 POLL_S = 0.2
+# Only Linux has this directory.
+DESCRIPTORS = "/proc/self/fd"
 
 
 @contextmanager
 def socket_path(directory: Path) -> Iterator[str]:
     """Yield a short path of a directory's socket, because socket paths are limited in length."""
+    if not os.path.isdir(DESCRIPTORS):
+        with tempfile.TemporaryDirectory(prefix="shoal-") as short:
+            Path(short, "node").symlink_to(directory.absolute())
+            yield f"{short}/node/{SOCKET}"
+        return
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        parent = f"/proc/self/fd/{descriptor}" if sys.platform == "linux" else directory
-        yield f"{parent}/{SOCKET}"
+        yield f"{DESCRIPTORS}/{descriptor}/{SOCKET}"
     finally:
         os.close(descriptor)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import median
 
 from shoal.node.commands.doctor.findings import Finding, fine, not_checked, problem, warning
+from shoal.node.common.atomic_files import sync
 from shoal.node.settings.node_settings import RetentionSettings
 
 FSYNC_WARNING_MS = 20.0
@@ -73,7 +74,7 @@ def _measure(directory: Path) -> tuple[str, tuple[float, ...]]:
             while len(times) < _FSYNCS and time.monotonic() < until:
                 file.write(os.urandom(_WRITE_BYTES))
                 began = time.perf_counter()
-                os.fsync(file.fileno())
+                sync(file.fileno())
                 times.append((time.perf_counter() - began) * 1000)
     except OSError as error:
         full = error.errno in (errno.ENOSPC, errno.EDQUOT)

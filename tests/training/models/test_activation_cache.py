@@ -42,7 +42,7 @@ def test_each_entry_is_computed_once_and_keeps_its_shape_and_type(cache, dtype):
 def test_entries_beyond_the_size_limit_are_recomputed(tmp_path, monkeypatch):
     monkeypatch.setattr(activation_cache, "BYTES_MAX", STATES[:2].nbytes)
     cache = ActivationCache([], tmp_path)
-    with pytest.warns(FallbackWarning, match="cache is full"):
+    with pytest.warns(FallbackWarning, match="cache is full"):  # noqa: PT031
         assert computed(cache, [0, 1, 2, 3]) == [0, 1, 2, 3]
         assert computed(cache, [0, 1, 2, 3]) == [2, 3]
     with pytest.raises(OSError, match="exceeds its disk limit"):
@@ -62,7 +62,7 @@ def test_a_full_disk_only_costs_time(cache, monkeypatch, is_partial):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     computed(cache, [0])
-    with monkeypatch.context() as patch, pytest.warns(FallbackWarning, match="cache is full"):
+    with monkeypatch.context() as patch, pytest.warns(FallbackWarning, match="cache is full"):  # noqa: PT031
         patch.setattr(os, "pwrite", write_to_full_disk)
         assert computed(cache, [0, 1]) == computed(cache, [0, 1]) == [1]
     assert computed(cache, [2, 1, 0]) == [2, 1]
