@@ -34,7 +34,7 @@ from testing import emulated_gpu
 from testing.forks.python import PYTHON
 from testing.mesh import TEXT, found_mesh
 from testing.processes import materialised_height, root_at, run_node, status, wait_until
-from tests.node.serving_fixtures import certify
+from tests.node.serving_fixtures import ENDLESS, certify
 from tests.training.example_tasks import write_line
 from tests.training.tasks.test_builtin_tasks import Member
 from tests.training.tasks.tiny import examples, init
@@ -44,6 +44,7 @@ emulated_gpu.install()
 DEVICE = accelerator()
 WITH_GPU = (PYTHON, "-m", "testing.emulated_gpu")
 AMPERE, TURING, PASCAL = (8, 6), (7, 5), (6, 1)
+MODEL = {**ENDLESS, "intermediate_size": 256, "max_position_embeddings": 64}
 LORA, PRIVATE = "LoRA", "LoRA, DP-SGD"
 emulated_only = pytest.mark.skipif(not emulated_gpu.is_installed(), reason="chooses the GPU")
 
@@ -66,7 +67,7 @@ def node(tmp_path_factory):
     (place / "text").mkdir()
     for number in range(40):
         (place / "text" / f"{number}.txt").write_text(f"Story {number}. {TEXT * 4}")
-    certify(place / "node", 2)
+    certify(place / "node", 2, model=MODEL)
     return place / "node"
 
 
@@ -283,7 +284,8 @@ def test_chat_uses_the_accelerator(node, capsys, monkeypatch, devices_used):
 
 
 def test_serve_uses_the_accelerator(node, capsys, monkeypatch, devices_used):
-    async def answer(watcher, first, *_, **__):
+    async def answer(serving, *_, **__):
+        first = serving.served
         assert first.engine is None
         prompt, sampling = [*b"The shoal"], Sampling(tokens_max=4, logprobs=2)
         texts = [[*first.model.stream(prompt, sampling)] for _ in range(2)]

@@ -5,11 +5,10 @@ They need a process of their own, because the emulated GPU cannot be removed fro
 
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
-
-from testing.forks.python import PYTHON
 
 ON_DEVICE = Path(__file__).with_name("on_device.py")
 
@@ -19,6 +18,9 @@ ON_DEVICE = Path(__file__).with_name("on_device.py")
 def test_everything_works_on_an_accelerator(tmp_path):
     options = ("-q", "--tb=short", "-p", "no:cacheprovider", "--basetemp", tmp_path)
     done = subprocess.run(
-        [PYTHON, "-m", "pytest", *options, ON_DEVICE], capture_output=True, text=True, check=False
+        [sys.executable, "-m", "pytest", *options, ON_DEVICE],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-5000:]

@@ -1,5 +1,6 @@
 """What macOS and Windows need, as far as Linux can show it."""
 
+import asyncio
 import errno
 import fcntl
 import os
@@ -80,9 +81,9 @@ def test_files_are_flushed_from_the_cache_of_the_drive(tmp_path, monkeypatch, fa
 
 
 def test_votes_are_flushed_from_the_cache_of_the_drive(tmp_path):
-    connection = Database(tmp_path / "node.db")._connect()
-    assert connection.execute("PRAGMA fullfsync").get == 1
-    connection.close()
+    database = Database(tmp_path / "node.db")
+    assert database._connection.execute("PRAGMA fullfsync").get == 1
+    asyncio.run(database.close())
 
 
 def test_a_program_reaches_a_node_with_a_long_path_without_proc(tmp_path, monkeypatch):
