@@ -9,6 +9,7 @@ from shoal.training.errors import TrainingError
 from shoal.training.models.config import (
     BUILTIN_TASK,
     BY_PROGRAMS,
+    DATA_RULES,
     is_by_epochs,
     is_masked_lm,
     labels_of,
@@ -109,7 +110,7 @@ def require_compatible(task: str | None, *, has_model: bool) -> None:
 
 def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelRequest"]:
     """Choose the workload for a request, and fill in the task if it has been detected."""
-    from shoal.training.tasks.detection import detect_task
+    from shoal.training.tasks.detection import detect_task, require_unlabelled
 
     task = request.task
     if task is None and request.base is not None and request.config is not None:
@@ -119,6 +120,8 @@ def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelReque
             "--labels, --layers and --language do not apply to language models; remove them, or "
             f"pass a pretrained --model and choose a --task: {', '.join(TASKS)}"
         )
+    for source in dict.fromkeys(request.sources) if task is None else ():
+        require_unlabelled(request.config or {}, request.locate(source))
     name = _LANGUAGE_MODEL if task is None else _BUILTIN_TASK if task in TASKS else _CUSTOM_TASK
     return resolve_name(name), replace(request, task=task)
 
@@ -139,7 +142,8 @@ def with_known_loss(config: Mapping[str, Any], task: str | None = None) -> Mappi
         problem = "regression" if len(labels_of(config)) == 1 else config.get("problem_type")
         usual = _TASKS_BY_PROBLEM.get(str(problem), usual)
     if task := described.task or task or usual:
-        return {**config, BUILTIN_TASK: task}
+        # A model from outside a mesh has no earlier rules to keep.
+        return {**config, BUILTIN_TASK: task} | ({} if described.task else {DATA_RULES: True})
     if architecture.endswith(("LM", "LMHeadModel")):
         return {name: value for name, value in config.items() if name != BY_PROGRAMS}
     return config

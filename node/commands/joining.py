@@ -26,6 +26,7 @@ from shoal.node.commands.options import (
 from shoal.node.common.addresses import is_loopback, split_peer
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
+from shoal.node.common.terminal import printable
 
 if TYPE_CHECKING:
     from shoal.node.membership.join import MissingOptionsError
@@ -170,7 +171,7 @@ def join(
         while loaded is None:
             try:
                 with progress_bar("looking for a member"):
-                    loaded = join_and_configure(
+                    loaded, summary = join_and_configure(
                         asked,
                         directory,
                         data=data,
@@ -181,6 +182,8 @@ def join(
                     )
             except MissingOptionsError as missing:
                 flags |= _answers(missing, context.obj)
+        for line in summary:
+            print(f"data: {printable(line)}", flush=True)
         where, contacts = loaded.node.advertised, loaded.node.contacts
         print(f"ready: other members can reach this node at {where}", flush=True)
         if is_loopback(where) and not all(is_loopback(split_peer(each)[1]) for each in contacts):
@@ -235,9 +238,10 @@ def _read_data(answer: str) -> str:
 
     source = absolute_source(os.path.expanduser(answer))
     try:
+        # The mesh's task reads the files later, and they may be images or audio.
         documents = documents_of(local_data(source))
         if isinstance(documents, FileDocuments):
-            documents.stamps()
+            documents.files()
     except (TrainingError, UserError) as error:
         raise typer.BadParameter(str(error)) from None
     return source

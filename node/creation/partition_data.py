@@ -19,11 +19,22 @@ from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, T
 from shoal.training.data.columns import cell, pick_column
 from shoal.training.data.conversations import as_seen
 from shoal.training.data.examples import Columns, ExampleReader
+from shoal.training.data.layout import HEAD_ROWS
 from shoal.training.data.media import AUDIO_SUFFIXES, IMAGE_SUFFIXES
 from shoal.training.data.partition import COLUMN, IID, Scheme, group_indices, partition
+from shoal.training.data.published_splits import TRAIN, VALIDATION
 from shoal.training.data.report import NoColumns, Unreadable
-from shoal.training.data.rows import FORMATS, HEAD_ROWS, Row
-from shoal.training.data.source import ENCODING, FILES, RECORD, SPLIT, DataSource, options_of
+from shoal.training.data.rows import FORMATS, Row
+from shoal.training.data.source import (
+    ENCODING,
+    FILES,
+    FORMAT,
+    MEMBERS,
+    RECORD,
+    SPLIT,
+    DataSource,
+    options_of,
+)
 from shoal.training.tasks.token_classification import OUTSIDE, spans_of
 
 FOLDER = "data"
@@ -31,7 +42,7 @@ MEDIA = (*IMAGE_SUFFIXES, *AUDIO_SUFFIXES)
 LABEL_NAMES = (*NAMES[LABEL], "ner tag", "tag")
 # The names by which the header of a table is recognised.
 COLUMNS = Columns((*NAMES[TEXT], *NAMES[PROMPT]), (*LABEL_NAMES, *NAMES[COMPLETION]), MEDIA)
-LABELS_SHOWN = 3
+LABELS_SHOWN = SKIPPED_SHOWN = 3
 
 
 class Item(NamedTuple):
@@ -39,6 +50,7 @@ class Item(NamedTuple):
 
     file: Path
     row: Row | None
+    is_validation: bool = False
 
 
 class Share(NamedTuple):
@@ -47,6 +59,8 @@ class Share(NamedTuple):
     directory: Path
     rows: int
     labels: Counter[str]
+    # What was skipped in the whole dataset. Only the last share has it.
+    skipped: tuple[str, ...] = ()
 
     def line(self) -> str:
         """Describe it in one line."""
@@ -55,7 +69,8 @@ class Share(NamedTuple):
         more = ", ..." if len(self.labels) > LABELS_SHOWN else ""
         values = f"{len(self.labels):,} label{'s' * (len(self.labels) > 1)}"
         labels = f" with {values} ({counts}{more})" if common else ""
-        return printable(f"{self.directory} has {self.rows:,} examples{labels}")
+        skipped = "".join(f"; skipped for all members: {each}" for each in self.skipped)
+        return printable(f"{self.directory} has {self.rows:,} examples{labels}{skipped}")
 
     def as_plain(self) -> dict[str, object]:
         """Return it as JSON."""
@@ -72,19 +87,21 @@ def partitioned(
     TrainingError.
     """
     parsed, folder = Scheme.parse(scheme), directory / FOLDER
-    if data.startswith("builtin") or "{index}" in data or SPLIT in options_of(data):
+    if data.startswith("builtin") or "{index}" in data or options_of(data).get(SPLIT) == MEMBERS:
         raise UserError(f"--partition splits one dataset; pass a file or folder, not --data {data}")
     if folder.exists():
         raise UserError(f"--partition would write to {folder}, which exists; use a new directory")
     source = local_data(data)
-    items, options = _read(source), options_of(source)
+    (items, skipped), options = _read(source), options_of(source)
     labels = _labels(items, parsed, options, source)
     # Differential privacy requires all rows of a record to be at one member.
     record = options.get(RECORD)
     records = group_indices(_column(items, record, source) if record else range(len(items)))
     parts = partition([labels[rows[0]] if labels else "" for rows in records], nodes, scheme, seed)
     # The new files are UTF-8, and have other names.
-    kept = "&".join(f"{key}={options[key]}" for key in options if key not in (FILES, ENCODING))
+    kept = "&".join(
+        f"{key}={options[key]}" for key in options if key not in (FILES, ENCODING, FORMAT)
+    )
     try:
         shares = []
         for number, part in enumerate(parts):
@@ -92,6 +109,7 @@ def partitioned(
             _write([items[row] for row in rows], DataSource.parse(source).path, folder / target)
             counts = Counter(labels[row] for row in rows if labels)
             shares.append(Share(folder / target, len(rows), counts))
+        shares[-1] = shares[-1]._replace(skipped=skipped)
         yield f"{folder}/node{{index}}{'?' * bool(kept)}{kept}", shares
     except BaseException:
         keep = False
@@ -103,27 +121,35 @@ def partitioned(
                 directory.rmdir()
 
 
-def _read(source: str) -> list[Item]:
-    tables, media = ExampleReader(source, COLUMNS).files()
-    tables = [each for each in tables if each.path.is_dir() or each.suffix in FORMATS]
+def _read(source: str) -> tuple[list[Item], tuple[str, ...]]:
+    """Return the training and validation data, and the first files that are skipped."""
+    reader, parsed = ExampleReader(source, COLUMNS), DataSource.parse(source)
+    files, media = reader.files()
+    tables = [
+        (each, split)
+        for each, split in files
+        if each.path.is_dir() or each.suffix in FORMATS or each.looks_like_table()
+    ]
     if not tables and not media:
         raise UserError(
             f"--partition needs a table, a CoNLL file or a folder of images or audio, but {source} "
             "has none. To divide plain text among the members, append ?split=members to --data"
         )
     items = []
-    for table in tables:
+    for table, split in tables:
         try:
-            rows = [row for _, sheet in table.tables() for _, row in sheet]
+            found = [*parsed.convert(table, lambda _, rows: (row for _, row in rows))]
         except Unreadable as error:
             raise UserError(f"{table.path}: {error}") from None
-        if rows and export_messages(rows[:HEAD_ROWS], (), table.path) is not None:
+        head = [row for _, row in found[:HEAD_ROWS]]
+        if head and export_messages(head, (), table.path) is not None:
             raise UserError(
                 f"--partition cannot split the chat export {table.path}, because its rows are "
                 "single messages. To divide it among the members, append ?split=members to --data"
             )
-        items += [Item(table.path, row) for row in rows]
-    return items or [Item(file, None) for file in media]
+        items += [Item(table.path, row, (split or inner) == VALIDATION) for inner, row in found]
+    skipped = [f"{file}: {why}" for file, why in reader.report.left_out.items()]
+    return items or [Item(file, None) for file in media], tuple(skipped[:SKIPPED_SHOWN])
 
 
 def _labels(
@@ -166,14 +192,16 @@ def _label(value: Any, column: str) -> str:
 
 def _write(items: Sequence[Item], root: Path, target: Path) -> None:
     target.mkdir(parents=True)
-    tables: dict[Path, list[str]] = {}
-    for number, (file, row) in enumerate(items):
+    tables: dict[tuple[Path, bool], list[str]] = {}
+    for number, (file, row, is_validation) in enumerate(items):
         if row is not None:
             cells = {
                 name: _portable(value, file, target / f"{number}-{column}.bin")
                 for column, (name, value) in enumerate(row.items())
             }
-            tables.setdefault(file, []).append(json.dumps(cells, default=as_seen) + "\n")
+            tables.setdefault((file, is_validation), []).append(
+                json.dumps(cells, default=as_seen) + "\n"
+            )
             continue
         # A transcript belongs to the audio file beside it.
         for each in filter(Path.is_file, (file, file.with_suffix(".txt"))):
@@ -182,8 +210,10 @@ def _write(items: Sequence[Item], root: Path, target: Path) -> None:
             if not link.is_symlink():
                 link.symlink_to(each.resolve())
     # One file for each table, because tables may have different columns.
-    for number, (file, lines) in enumerate(tables.items()):
-        (target / f"{number}-{file.stem}.jsonl").write_text("".join(lines))
+    has_splits = len({is_validation for _, is_validation in tables}) > 1
+    for number, ((file, is_validation), lines) in enumerate(tables.items()):
+        name = (VALIDATION if is_validation else TRAIN) if has_splits else file.stem
+        (target / f"{number}-{name}.jsonl").write_text("".join(lines))
 
 
 def _portable(value: Any, table: Path, media_file: Path) -> Any:

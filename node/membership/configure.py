@@ -10,12 +10,12 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_address
 from shoal.node.common.own_address import own_address
 from shoal.node.membership.invitations import keep_invitation
-from shoal.node.membership.join import join_mesh, require_options
+from shoal.node.membership.join import join_mesh, require_options, training_settings
 from shoal.node.membership.whom_to_ask import JoinTarget
 from shoal.node.settings.data_sources import absolute_source
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings
-from shoal.node.settings.presets import Preset, apply_preset, load_preset
+from shoal.node.settings.presets import Preset, apply_preset, load_preset, with_preset
 from shoal.node.storage.genesis import load_genesis
 
 
@@ -28,12 +28,12 @@ def join_and_configure(
     advertise: str,
     preset: Path | None,
     flags: Mapping[str, object],
-) -> Settings:
+) -> tuple[Settings, tuple[str, ...]]:
     """Download a mesh's genesis into a directory, then write its node.toml.
 
     Calling this again resumes an interrupted join. An existing node receives the new invitation and
     the given settings. `data` is None for the built-in text. `flags` are further settings by dotted
-    name, which are also written to node.toml.
+    name, which are also written to node.toml. Returns the settings and a summary of the data.
 
     Raises UserError for invalid input, before any request, NotAdmittedError for an invitation from
     another history, UnreachableError if no member answers, and the errors of `join_mesh`.
@@ -48,7 +48,7 @@ def join_and_configure(
     listen, advertise = addresses_to_join(listen, advertise, split_address(target.address)[0])
     addresses = {"node.listen": listen, "node.advertise": advertise}
     load_settings(None, {**chosen.settings, **addresses, **flags})
-    asyncio.run(
+    summary = asyncio.run(
         join_mesh(
             target.address,
             directory,
@@ -61,7 +61,7 @@ def join_and_configure(
             flags=flags,
         )
     )
-    return load_settings(directory)
+    return load_settings(directory), summary
 
 
 def addresses_to_join(listen: str | None, advertise: str, contact: str) -> tuple[str, str]:
@@ -81,7 +81,7 @@ def addresses_to_join(listen: str | None, advertise: str, contact: str) -> tuple
 
 def _invited_again(
     directory: Path, invitation: Invitation, preset: Preset, flags: Mapping[str, object]
-) -> Settings:
+) -> tuple[Settings, tuple[str, ...]]:
     """Give an existing node a new invitation and other settings; raises UserError."""
     genesis, _, _ = load_genesis(directory / "genesis")
     if genesis.mesh_id != invitation.mesh_id:
@@ -90,7 +90,13 @@ def _invited_again(
             f"{invitation.mesh_id.hex()}; use a new directory"
         )
     keep_invitation(directory, invitation)
+    summary = tuple[str, ...]()
+    if flags["train.data"] is not None:
+        # Unusable data must not replace the node's own.
+        train = load_settings(directory).train.model_dump(exclude_unset=True)
+        chosen = with_preset(preset, {f"train.{key}": each for key, each in train.items()}, flags)
+        _, summary = training_settings(genesis, chosen, directory, with_data=True)
     apply_preset(preset, directory, flags)
     settings = load_settings(directory)
     require_options(genesis, {f"train.{key}": value for key, value in settings.train})
-    return settings
+    return settings, summary

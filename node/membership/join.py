@@ -82,7 +82,7 @@ async def join_mesh(
     contact: bytes | None,
     preset: Preset = NO_PRESET,
     flags: Mapping[str, object] | None = None,
-) -> None:
+) -> tuple[str, ...]:
     """Fetch a mesh from `address` and write its genesis, newest checkpoint, a key and node.toml.
 
     After an interruption, call it again to resume: the key, complete chunks and checkpoints are
@@ -90,7 +90,7 @@ async def join_mesh(
 
     `invitation` identifies the mesh and an epoch of its history, and is stored for the node.
     `contact` is the ID required at the join port `address`; None trusts any. If `data` is None, the
-    built-in text is used.
+    built-in text is used. Returns a summary of how much of the data the mesh's task can use.
 
     Raises UnreachableError if no member responds, and UserError if the data is invalid or belongs
     to another mesh or history than the invitation or the directory; only chunks are left behind
@@ -115,7 +115,7 @@ async def join_mesh(
             raise
 
     def check(genesis: Genesis) -> None:
-        _training_settings(genesis, chosen, directory)
+        training_settings(genesis, chosen, directory)
 
     fetched = await fetch_mesh(
         address,
@@ -126,7 +126,7 @@ async def join_mesh(
         check=check,
     )
     report_progress("verifying and saving the download")
-    await asyncio.to_thread(
+    return await asyncio.to_thread(
         _write_directory,
         directory,
         invitation,
@@ -149,18 +149,19 @@ async def join_mesh(
     )
 
 
-def _training_settings(
+def training_settings(
     genesis: Genesis, chosen: Mapping[str, Any], directory: Path, *, with_data: bool = False
-) -> dict[str, object]:
+) -> tuple[dict[str, object], tuple[str, ...]]:
     """Return settings that suit the mesh's model, this machine and this node's data.
 
+    With `with_data`, also return a summary of the data as the mesh's task reads it.
     The data can be read once `directory` has the tokenizer. Raises UserError if the model cannot be
     trained here or the data is unusable.
     """
     train = load_settings(None, {n: v for n, v in chosen.items() if n.startswith("train.")}).train
     # The code of a custom task first runs in the training process.
     if not train.enabled or genesis.workload.runs_user_code:
-        return {}
+        return {}, ()
     has_data = with_data and not train.program and not train.data.startswith("builtin")
     try:
         workload = workload_of(
@@ -175,9 +176,10 @@ def _training_settings(
         raise UserError(f"{prefix}{error}") from None
     if defaults.savings and with_data:
         log.info("training.memory", step=gib(defaults.step_bytes), **defaults.savings)
-    return {
-        f"train.{name}": each for name, each in {**defaults.settings, **defaults.savings}.items()
-    }
+    values = {**defaults.settings, **defaults.savings}
+    workload.settings = workload.settings.model_copy(update=defaults.settings)
+    summary = workload.describe(data) if data else ()
+    return {f"train.{name}": each for name, each in values.items()}, summary
 
 
 def _own_key(path: Path) -> Identity:
@@ -197,16 +199,17 @@ def _write_directory(
     fetched: FetchedMesh,
     values: Mapping[str, object],
     chosen: Mapping[str, Any],
-) -> None:
+) -> tuple[str, ...]:
     directory.mkdir(parents=True, exist_ok=True)
     keep_invitation(directory, invitation)
     identity = _own_key(directory / "identity.key")
     write_mesh(directory, fetched)
-    values = {**values, **_training_settings(fetched.genesis, chosen, directory, with_data=True)}
-    write_durably(directory / CONFIG_NAME, document_settings(values).encode())
+    settings, summary = training_settings(fetched.genesis, chosen, directory, with_data=True)
+    write_durably(directory / CONFIG_NAME, document_settings({**values, **settings}).encode())
     log.info(
         "mesh.fetched",
         mesh=fetched.genesis.mesh_id.hex(),
         height=0 if fetched.part is None else fetched.part.height,
         node=short(identity.node_id),
     )
+    return summary

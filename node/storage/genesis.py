@@ -31,7 +31,7 @@ from shoal.node.identity.identity import verify
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.training.lora import Lora
-from shoal.training.models.config import MODULE_FILE, is_by_epochs
+from shoal.training.models.config import MODULE_FILE, has_legacy_data_rules, is_by_epochs
 from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import Description, describe
 
@@ -45,7 +45,7 @@ FORMAT_PRIVATE = 4
 FORMAT_TUNING = 5
 # Adds built-in tasks other than language modelling.
 FORMAT_KINDS = 6
-# Adds training in shuffled epochs, and frozen tensors that are left out of deltas.
+# Adds training in shuffled epochs, frozen tensors that are left out of deltas, and new data rules.
 FORMAT_EPOCHS = 7
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
@@ -245,7 +245,7 @@ def _format(
 ) -> int:
     """The oldest format that can represent the mesh, so that older versions can join if
     possible."""
-    if schema.frozen or is_by_epochs(model):
+    if schema.frozen or is_by_epochs(model) or not has_legacy_data_rules(model):
         return FORMAT_EPOCHS
     if describe(model).predicts:
         return FORMAT_KINDS

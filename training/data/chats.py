@@ -7,7 +7,7 @@ assistant, unless the data source names one person as the assistant (source.py).
 import html
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, groupby
 from pathlib import Path
@@ -21,7 +21,8 @@ from shoal.training.data.conversations import (
     NoDocument,
     conversation_of,
 )
-from shoal.training.data.rows import HEAD_ROWS, Row
+from shoal.training.data.layout import HEAD_ROWS
+from shoal.training.data.rows import Row
 
 NOTE = (
     "each day's first writer is treated as the user and everyone else as the assistant; to train "
@@ -37,6 +38,42 @@ _AUTHORED = re.compile(r"([^:]{1,80}): (.*)")
 # Placeholders for media or deleted messages. WhatsApp prefixes most of them with U+200E.
 _NO_TEXT = re.compile(r"\u200e.*|<[^<>]+>", re.DOTALL)
 _EDITED = re.compile(r"\s*\u200e<[^<>]*>\s*$")
+# What WhatsApp writes in a person's name. Android has no mark for it, so the words must tell.
+_WHATSAPP_NOTICE = re.compile(
+    r"""
+    \s*<[^<>\n]*(edited|bearbeitet|edit[óa]|modifi|bewerkt|edytow|измен|düzenlen|diedit)[^<>\n]*>$
+    | \A<[^<>\n]+\ [^<>\n]+>$
+    | ^.*\u200e<[^<>\n]+:[^<>\n]+>$
+    | \s*\u200e\w+\ omitted$
+    | ^\u200e?((IMG|VID|AUD|PTT|STK|DOC)-\d{8}-WA\d+\S*|.+\.(?:pdf|docx?|xlsx?|pptx?|vcf|zip))
+        \ \([^()\n]+\)$
+    | ^.+\ \(file\ attached\)$
+    | \A(
+        this\ message\ was\ deleted | you\ deleted\ this\ message
+        | diese\ nachricht\ wurde\ gelöscht | du\ hast\ diese\ nachricht\ gelöscht
+        | se\ eliminó\ este\ mensaje | eliminaste\ este\ mensaje
+        | ce\ message\ a\ été\ supprimé | vous\ avez\ supprimé\ ce\ message
+        | mensagem\ apagada | (essa|esta)\ mensagem\ foi\ apagada | você\ apagou\ esta\ mensagem
+        | questo\ messaggio\ è\ stato\ eliminato | hai\ eliminato\ questo\ messaggio
+        | dit\ bericht\ is\ verwijderd | данное\ сообщение\ удалено | pesan\ ini\ (telah\ )?dihapus
+        | missed\ (group\ )?(voice|video)\ call | waiting\ for\ this\ message
+        | live\ location\ shared | \w+:\ https://maps\.google\.com/\?q=\S+ | (?-i:null)
+    )\.?\Z
+    | \A(?-i:POLL):\n(?s:.*)
+    """,
+    re.VERBOSE | re.MULTILINE | re.IGNORECASE,
+)
+# DiscordChatExporter's tables do not have the type of a message.
+_DISCORD_NOTICE = re.compile(
+    r"\A(Pinned a message|Joined the server|Started a call that lasted .*|Started a thread"
+    r"|(Added|Removed) .+ (to|from) the group|Left the group|Changed the channel (name|icon).*)\.\Z"
+)
+# ChatGPT shows the name of an entity, and replaces all other markers by links or images.
+_CHATGPT_ENTITY = re.compile('\ue200\\w*entity\ue202\\["[^"]*", ?"([^"]*)"[^\ue201]*\ue201')
+_CHATGPT_MARKER = re.compile(
+    r" ?(\ue200[^\ue201]*\ue201|【[^【】]*†[^【】]*】|(&#8203;)?:contentReference\[oaicite:\d+\]"
+    r"\{index=\d+\})|[\ue203-\ue206]"
+)
 _SECONDS_OF_DAY = 86_400
 
 
@@ -69,6 +106,20 @@ def whatsapp_messages(lines: Iterable[str]) -> Iterator[ChatMessage]:
         last = message and ChatMessage(found[1], message[1].strip("\u200e~ \u202f"), message[2])
     if last is not None:
         yield last
+
+
+def without_notices(
+    messages: Iterable[ChatMessage], on_notice: Callable[[], object], *, is_whatsapp: bool
+) -> Iterator[ChatMessage]:
+    """Remove what the messenger wrote, such as "This message was deleted", from messages."""
+    for each in messages:
+        # Android quotes the name of a group, in which a colon looks like the end of an author.
+        is_event = is_whatsapp and any(mark in each.person for mark in '"“„«')
+        notice = _WHATSAPP_NOTICE if is_whatsapp else _DISCORD_NOTICE
+        text = "" if is_event else notice.sub("", each.text)
+        if text != each.text:
+            on_notice()
+        yield each._replace(text=text)
 
 
 def _slack(row: Row, people: Mapping[str, str]) -> ChatMessage | None:
@@ -181,7 +232,7 @@ def conversations(
             yield conversation_of(turns, learns_all=learns_all)
 
 
-def flatten_chatgpt(row: Row) -> Row:
+def flatten_chatgpt(row: Row, *, legacy: bool) -> Row:
     """Flatten a ChatGPT conversation tree to its visible messages; return other rows unchanged.
 
     The visible messages are those of the branch that was open last, without tool calls.
@@ -195,7 +246,11 @@ def flatten_chatgpt(row: Row) -> Row:
         message = node.get("message") or {}
         content = message.get("content") or {}
         role = (message.get("author") or {}).get("role")
-        text = "\n".join(part for part in content.get("parts") or () if isinstance(part, str))
+        parts = content.get("parts") or ()
+        text = "\n".join(part for part in parts if isinstance(part, str))
+        if not legacy:
+            is_hidden = (message.get("metadata") or {}).get("is_visually_hidden_from_conversation")
+            text = "" if is_hidden else _visible_text(parts)
         if (
             role in ("user", ASSISTANT)
             and message.get("recipient", "all") == "all"
@@ -204,3 +259,10 @@ def flatten_chatgpt(row: Row) -> Row:
             found.append({"role": role, "content": text})
         node = nodes.pop(node.get("parent"), None)
     return {MESSAGES: found[::-1]}
+
+
+def _visible_text(parts: Iterable[object]) -> str:
+    """Return what was written or spoken in a ChatGPT message, without citation markers."""
+    texts = (part.get("text") if isinstance(part, Mapping) else part for part in parts)
+    text = "\n".join(each for each in texts if isinstance(each, str))
+    return _CHATGPT_MARKER.sub("", _CHATGPT_ENTITY.sub(r"\1", text))

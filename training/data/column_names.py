@@ -6,6 +6,7 @@ If a file has several of them, the one listed first wins. Names may also have a 
 
 import re
 import unicodedata
+from collections.abc import Collection, Iterable
 
 TEXT, MESSAGES, PROMPT, COMPLETION = "text", "messages", "prompt", "completion"
 SYSTEM, TOOLS = "system", "tools"
@@ -13,6 +14,8 @@ SYSTEM, TOOLS = "system", "tools"
 CONTEXT = "context"
 # The rejected answer in preference data, and a text's class label.
 REJECTED, LABEL = "rejected", "label"
+# A column that may hold either labels or text to generate.
+TARGET = "target"
 
 
 def plain(name: str) -> str:
@@ -21,6 +24,19 @@ def plain(name: str) -> str:
     letters = unicodedata.normalize("NFKD", spaced).casefold()
     bare = "".join(each for each in letters if not unicodedata.combining(each))
     return " ".join(re.findall(r"[^\W_]+", bare))
+
+
+def is_identifier(name: str) -> bool:
+    """Return whether a column only identifies its rows, judging by its name."""
+    return re.fullmatch(r"|(.* )?(id|idx|index|uid)|nr|no|unnamed \d+", plain(name)) is not None
+
+
+def ignored_note(names: Iterable[str], used: Collection[str]) -> str:
+    """Return a note on the columns that are not used, or "" if there are none."""
+    tops = {name.split(".")[0] for name in used}
+    ignored = [f'"{n:.40}"' for n in names if n not in {*used, *tops} and not is_identifier(n)]
+    more = " and more" * (len(ignored) > 8)
+    return f"unused columns: {', '.join(ignored[:8])}{more}" if ignored else ""
 
 
 _NAMES = {
@@ -46,6 +62,7 @@ _NAMES = {
     CONTEXT: "input, context, passage, text",
     SYSTEM: "system, system prompt, system message",
     TOOLS: "tools, functions",
+    TARGET: "target, y, gold label, class label, label text, label name, polarity, emotion",
     REJECTED: "rejected, non preferred output",
     LABEL: """
         label, category, class, sentiment, intent, topic, kategorie, klasse, catégorie, classe,

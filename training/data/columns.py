@@ -19,8 +19,11 @@ from shoal.training.data.column_names import (
     PROMPT,
     REJECTED,
     SYSTEM,
+    TARGET,
     TEXT,
     TOOLS,
+    ignored_note,
+    is_identifier,
     plain,
 )
 from shoal.training.data.conversations import (
@@ -39,6 +42,7 @@ from shoal.training.data.conversations import (
     prompt_or_answer,
     text_of,
 )
+from shoal.training.data.layout import HEAD_ROWS, NUMBERED, SAMPLE_ROWS, is_number
 from shoal.training.data.report import NoColumns
 from shoal.training.data.rows import Row
 
@@ -48,6 +52,7 @@ QUESTION_MARKS = ("?", "？", "؟", "՞")  # noqa: RUF001
 # Prose has more words than names and addresses do, or is in a script without spaces.
 PROSE_WORDS = 5
 PROSE_CHARACTERS = 12
+LABEL_CHARACTERS = 64
 SELECT_ADVICE = (
     "to select columns, append ?text=NAME, ?messages=NAME or ?prompt=NAME&completion=NAME to the "
     "data path"
@@ -59,12 +64,13 @@ class DocumentColumns:
     """The columns of one table that contain documents.
 
     These are the ones the user selected, or else those with common names, or else those that the
-    table's first rows suggest. The first three fields are those of DataSource.
+    table's first rows suggest. The first four fields are those of DataSource.
     """
 
     selected: Mapping[str, str] = field(default_factory=dict)
     learns_all: bool = False
     record: str = ""
+    legacy: bool = False
     _guessed: dict[str, str] = field(default_factory=dict)
     # Empty columns, which are used only if no other column has that role.
     _empty: frozenset[str] = frozenset()
@@ -98,10 +104,33 @@ class DocumentColumns:
                 return _notes(self._roles(tuple(row)), filled)
             except NoColumns as error:
                 failure = error
+        if not self.legacy:
+            require_text(rows, "?format=txt to train a language model on it as it is")
         self._guessed = _guess_roles(values)
         if not self._guessed:
+            if names == ("tokens", "tags"):
+                raise NoColumns(
+                    "it has words with tags; pass an encoder such as BERT as --model to train "
+                    "token classification"
+                )
+            if any(categorical(rows, names)) or all(map(NUMBERED.fullmatch, names)):
+                raise NoColumns(f"{failure}, or for a classifier ?text=NAME&label=NAME")
             raise failure
         return _notes(self._guessed, filled)
+
+    def text_and_label(self, rows: Sequence[Row], by_content: bool) -> tuple[str, str] | None:
+        """Return the column that is read as plain text, and a column of labels beside it."""
+        self.detect(rows[:HEAD_ROWS])
+        names = _names(rows)
+        text = self._roles(names).get(TEXT) if rows else None
+        if text is None or _is_messages(cell(rows[0], text)):
+            return None
+        others = [name for name in names if name != text and not is_identifier(name)]
+        # A corpus may have metadata, such as the language of each text.
+        possible = [name for name in others if by_content or NUMBERED.fullmatch(name)]
+        named = pick_column(None, (*NAMES[LABEL], *NAMES[TARGET]), others)
+        label = named or next(iter(categorical(rows, possible)), "")
+        return (text, label) if label else None
 
     def _roles(self, names: tuple[str, ...]) -> dict[str, str]:
         try:
@@ -158,6 +187,8 @@ class ExampleColumns(NamedTuple):
     label: str
     inputs: Sequence[str]
     targets: Sequence[str]
+    # As in DataSource.
+    legacy: bool = False
 
     def by_name(self, names: Sequence[str]) -> tuple[str, str]:
         """Return the input and target columns, each "" if not found; raises NoColumns."""
@@ -168,7 +199,10 @@ class ExampleColumns(NamedTuple):
 
     def select(self, names: Sequence[str]) -> list[str]:
         """Return the columns with known names; raises NoColumns if there are none."""
-        if found := [*filter(None, self.by_name(names))]:
+        inputs, target = self.by_name(names)
+        if not target and not self.legacy and LABEL in self.targets:
+            target = pick_column(None, [TARGET], [name for name in names if name != inputs])
+        if found := [*filter(None, (inputs, target))]:
             return found
         raise NoColumns
 
@@ -178,11 +212,16 @@ class ExampleColumns(NamedTuple):
         inputs, target = named = self.by_name(names)
         used = ("", "id", *map(plain, (*named, record)))
         others = [name for name in names if plain(name) not in used]
+        if not self.legacy and LABEL in self.targets and not target:
+            target = guess_label(rows, [name for name in others if not is_identifier(name)], inputs)
+            others = [name for name in others if name != target]
         if target and not inputs and others:
             inputs = max(others, key=lambda name: sum(len(str(row.get(name))) for row in rows))
-        elif len(others) == named.count(""):
-            inputs, target = (name or others.pop(0) for name in named)
+        elif len(others) == (inputs, target).count("") > 0:
+            inputs, target = (name or others.pop(0) for name in (inputs, target))
         advice = "append ?text=NAME&label=NAME to the data path"
+        if not self.legacy and not named[0]:
+            require_text(rows, "?text=NAME&label=NAME to read a column as text")
         if not inputs or not target:
             quoted = json.dumps(names[:8], ensure_ascii=False)[1:-1][:200]
             raise NoColumns(
@@ -190,6 +229,55 @@ class ExampleColumns(NamedTuple):
             )
         note = f'using "{inputs}" as the input and "{target}" as the target; to change this, '
         return inputs, target, "" if (inputs, target) == named else note + advice
+
+
+def guess_label(rows: Sequence[Row], names: Sequence[str], text: str | None = None) -> str:
+    """Return the column among `names` that evidently holds the labels of a text, or "".
+
+    It has a name such as "target", or it is the only column beside the text and has few values.
+    With `text` "", the text is among `names` too.
+    """
+    if named := pick_column(None, NAMES[TARGET], names):
+        values = {str(row.get(named)) for row in rows}
+        are_few = len(values) <= HEAD_ROWS and not any(map(_is_prose, values))
+        if are_few or categorical(rows, [named]):
+            return named
+    found = categorical(rows, names)
+    if text == "" and len(found) == len(names) == 2:
+        # In a small table the texts may repeat too, but they are longer.
+        found = [min(found, key=lambda name: sum(len(str(row.get(name))) for row in rows))]
+    return found[0] if len(found) == 1 and len(names) == 1 + (text == "") else ""
+
+
+def categorical(rows: Sequence[Row], names: Sequence[str]) -> list[str]:
+    """Return the columns whose values are short and recur, as labels do."""
+    found = []
+    for name in names:
+        filled = (row[name] for row in rows if _is_filled(row.get(name)))
+        cells = [str(each) for each in filled if not isinstance(each, Mapping)]
+        values = {*cells}
+        # Published tables are often sorted by label, but a constant column with a name is metadata.
+        least = 1 if NUMBERED.fullmatch(name) and len(rows) >= SAMPLE_ROWS else 2
+        if least <= len(values) <= len(cells) / 2 and not any(map(_is_sentence, values)):
+            found.append(name)
+    return found
+
+
+def _is_sentence(text: str) -> bool:
+    return len(text.split()) > PROSE_WORDS or len(text) > LABEL_CHARACTERS
+
+
+def require_text(rows: Sequence[Row], option: str) -> None:
+    """Raise NoColumns for a table of numbers, which may have a column of labels."""
+    names = _names(rows)
+    words = [name for name in names if not all(is_number(row.get(name)) for row in rows)]
+    if len(names) > 1 and (
+        not words or (len(words) == 1 and categorical(rows, words) and len(names) > 2)
+    ):
+        raise NoColumns(
+            "the table has numbers and no text; train on it with a custom task (--task), or append "
+            + option
+        )
 
 
 def pick_column(selected: str | None, defaults: Iterable[str], names: Sequence[str]) -> str:
@@ -305,6 +393,10 @@ def _notes(found: Mapping[str, str], names: Sequence[str]) -> list[str]:
             f'"{text}" is appended to the question unless it repeats the question; to train on it '
             f"alone, append ?text={text} to the data path"
         )
+    context = _contexts(found, names) if PROMPT in found else []
+    mentioned = filter(None, (rejected, label if TEXT in found else None))
+    if unused := ignored_note(names, [*found.values(), *context, *mentioned]):
+        notes.append(unused)
     return notes
 
 

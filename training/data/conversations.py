@@ -33,6 +33,8 @@ ROLES = {
 
 # Matches the turns of a conversation written as one string, as in preference datasets.
 _TRANSCRIPT = re.compile(r"(?:^|\n)\s*(Human|Assistant): ")
+# A string or the end of another value, and the space before a value that follows without a comma.
+_ITEM_END = re.compile(r"""('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[]}\d.])(\s+(?=['"[{\d-]))?""")
 
 Message = dict[str, Any]
 # The size limit for conversations that are shown as sample questions.
@@ -176,9 +178,18 @@ def parse_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else []
 
 
+def with_commas(text: str) -> str:
+    """Add the commas that are missing in a list that NumPy printed, such as ['a' 'b'] or [1 2]."""
+    return _ITEM_END.sub(lambda found: found[1] + ("," if found[2] else ""), text)
+
+
 def _parse_literal(value: Any) -> Any:
     if isinstance(value, str):
-        for parse in (json.loads, ast.literal_eval):
+        for parse in (
+            json.loads,
+            lambda text: ast.literal_eval(with_commas(text)),
+            ast.literal_eval,
+        ):
             try:
                 return parse(value)
             except (ValueError, SyntaxError, RecursionError, MemoryError):

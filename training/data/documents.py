@@ -7,7 +7,7 @@ day of a chat (chats.py). Any other file is text, which is split at line ends in
 
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,17 +18,26 @@ from typing import Self
 from shoal.training.data import chats, office
 from shoal.training.data.columns import DocumentColumns
 from shoal.training.data.conversations import Document, InvalidRow, NoDocument, in_record
+from shoal.training.data.layout import HEAD_ROWS, SAMPLE_ROWS
 from shoal.training.data.report import NoColumns, Report, Unreadable
 from shoal.training.data.rows import (
     BLOCK_CHARACTERS,
     CONLL,
     FORMATS,
-    HEAD_ROWS,
+    SNIFFED_FILES,
+    XML,
     DataFile,
     Rows,
     suffix_of,
 )
-from shoal.training.data.source import ADVICE, ANSWERS, SPLIT, DataSource
+from shoal.training.data.source import (
+    ADVICE,
+    ANSWERS,
+    DATA_SUFFIXES,
+    DOCUMENTATION,
+    SPLIT,
+    DataSource,
+)
 from shoal.training.data.source import options_of as options_of
 from shoal.training.data.text_encoding import is_text
 from shoal.training.errors import TrainingError
@@ -41,9 +50,14 @@ ReadProgress = Callable[[int, int], object]
 AMBIGUOUS = (".txt", ".text", "")
 OFFICE_TEXT = {".docx": office.document_text, ".pdf": office.pdf_text}
 # Files read as plain text in a directory; a file named explicitly may have any extension.
-TEXT_SUFFIXES = re.compile(
-    r"\.(txt|text|md|rst|tex|org|adoc|html?|xml|log|ya?ml|toml|ini|pyi?|c|h|cc|cpp|hpp"
-    r"|rs|go|java|kt|[jt]sx?|rb|pl|sh|lua|sql|swift)"
+PROSE_SUFFIXES = (".txt", ".text", ".md", ".rst", ".tex", ".org", ".adoc", ".htm", ".html", XML)
+CODE_SUFFIXES = re.compile(
+    r"\.(log|ya?ml|toml|ini|pyi?|c|h|cc|cpp|hpp|rs|go|java|kt|[jt]sx?|rb|pl|sh|lua|sql|swift)"
+)
+ABOUT_THE_DATA = "it describes the dataset; to read it, append ?files=* to the data path"
+TABLE_AS_TEXT = (
+    "it looks like a table, but is read as plain text; to read its rows, append ?format=csv to the "
+    "data path"
 )
 
 
@@ -55,9 +69,9 @@ class FileDocuments(DataSource):
     report: Report = field(default_factory=Report)
 
     @classmethod
-    def of(cls, source: str, tell: ReadProgress | None = None) -> Self:
-        """Parse a data source. `tell` is called about once per second during an iteration."""
-        documents = cls.parse(source)
+    def of(cls, source: str, tell: ReadProgress | None = None, **rules: bool) -> Self:
+        """Like `parse`. `tell` is called about once per second during an iteration."""
+        documents = cls.parse(source, **rules)
         documents.progress = tell
         return documents
 
@@ -66,6 +80,7 @@ class FileDocuments(DataSource):
         """Identifies these documents, apart from the files' content."""
         columns = (f"{role}={name}" for role, name in self.columns.items())
         extra = [self.record, self.answers and f"{ANSWERS}={self.answers}", SPLIT * self.is_shared]
+        extra += [self.format, "" if self.legacy else f"published splits={not self.ignores_splits}"]
         options = (self.encoding or "", str(self.learns_all), *filter(None, extra))
         return (str(self.path.resolve()), *columns, *options, *self.patterns)
 
@@ -73,10 +88,15 @@ class FileDocuments(DataSource):
         """Return (path, size in bytes, modification time in ns) of each file that is read."""
         files = self.files()
         if self.path.is_dir() and (self.patterns or not self.is_dataset):
-            reasons = {path: _skip_reason(path, is_named=bool(self.patterns)) for path in files}
+            reasons = {path: self._skip_reason(path) for path in files}
+            if not self.legacy and not self.patterns:
+                reasons |= dict.fromkeys(_documentation(files, reasons), ABOUT_THE_DATA)
             self.report.left_out |= {str(path): reasons[path] for path in files if reasons[path]}
             files = [path for path in files if not reasons[path]]
         if not files:
+            for name, why in self.report.left_out.items():
+                if why in ADVICE.values():
+                    raise TrainingError(f"{name}: {why}")
             which = f" in files that match {' or '.join(self.patterns)}" if self.patterns else ""
             raise TrainingError(
                 f"{self.path} contains no text{which}; the supported formats are text files (such "
@@ -91,28 +111,57 @@ class FileDocuments(DataSource):
             ) from None
 
     def __iter__(self) -> Iterator[Document]:
-        self.report = Report()
-        sizes = {Path(name): size for name, size, _ in self.stamps()}
-        self.report.files = len(sizes)
+        return (document for _, document in self.with_splits())
+
+    def with_splits(self) -> Iterator[tuple[str, Document]]:
+        """Yield each document with its published split, or with "" if it has none."""
+        sizes, splits = self.sizes_and_splits()
         total, done, reported = sum(sizes.values()), 0, time.monotonic()
-        if self.is_dataset and not self.patterns:
-            sizes = {self.path: total}
         for path, size in sizes.items():
-            file = DataFile(path, self._columns().select, self.encoding)
-            for document in self._read_or_skip(file):
-                yield document
+            file = self.open(path, self._columns().select, self.report)
+            for split, document in self._read_or_skip(file):
+                yield splits.get(path) or split, document
                 if self.progress and time.monotonic() - reported >= PROGRESS_INTERVAL_S:
                     reported = time.monotonic()
                     self.progress(done + file.position, total)
             done += size
 
-    def _read_or_skip(self, file: DataFile) -> Iterator[Document]:
+    def unused_labels(self, *, by_content: bool) -> tuple[Path, str, str] | None:
+        """Return a table that is read as plain text although it has labels, and the two columns.
+
+        With `by_content`, any column with a few recurring values counts, whatever its name.
+        """
+        for path in islice(self.sizes_and_splits()[0], HEAD_ROWS):
+            file = self.open(path, self._columns().select, Report())
+            with suppress(Unreadable):
+                for _, rows in file.tables() if _is_table(file) else ():
+                    first = [row for _, row in islice(rows, SAMPLE_ROWS)]
+                    is_chat = chats.export_messages(first, (), path) is not None
+                    if not is_chat and (found := self._columns().text_and_label(first, by_content)):
+                        return path, *found
+        return None
+
+    def sizes_and_splits(self) -> tuple[dict[Path, int], dict[Path, str]]:
+        """Begin a new report, and return the sizes and splits of the files to read."""
+        self.report = Report()
+        sizes = {Path(name): size for name, size, _ in self.stamps()}
+        self.report.files = len(sizes)
+        if self.is_dataset and not self.patterns:
+            return {self.path: sum(sizes.values())}, {}
+        # train.py and test.py are programs, not splits.
+        code = {path for path in sizes if CODE_SUFFIXES.fullmatch(suffix_of(path))}
+        splits = self.splits([path for path in sizes if path not in code], self.report)
+        sizes = {path: size for path, size in sizes.items() if path in splits or path in code}
+        self.report.files = len(sizes)
+        return sizes, splits
+
+    def _read_or_skip(self, file: DataFile) -> Iterator[tuple[str, Document]]:
         """Report an unreadable file as skipped, or raise if the user selected it or its columns."""
         has_text, skipped = False, len(self.report.left_out)
         try:
-            for document in self._read(file):
+            for split, document in self._read(file):
                 has_text = has_text or not isinstance(document, str) or not document.isspace()
-                yield document
+                yield split, document
         except Unreadable as error:
             if file.path == self.path or self.columns or self.record:
                 raise TrainingError(f"{file.path}: {error}") from None
@@ -121,33 +170,41 @@ class FileDocuments(DataSource):
             advice = "; if it is a scan, run OCR on it first" if file.suffix == ".pdf" else ""
             self.report.left_out.setdefault(str(file.path), f"it contains no text{advice}")
 
-    def _read(self, file: DataFile) -> Iterator[Document]:
-        path = file.path
+    def _read(self, file: DataFile) -> Iterator[tuple[str, Document]]:
         if _is_table(file):
-            yield from file.convert(partial(self._table, path), self.report)
-        elif file.suffix in OFFICE_TEXT:
+            return self.convert(file, partial(self._table, file.path))
+        return (("", each) for each in self._text(file))
+
+    def _text(self, file: DataFile) -> Iterator[Document]:
+        path = file.path
+        if file.suffix in OFFICE_TEXT:
             yield from _pieces(path, OFFICE_TEXT[file.suffix](path))
         else:
             is_chat = chats.is_whatsapp(_first_line(file))
             with file.text() as text:
                 blocks = iter(partial(text.read, BLOCK_CHARACTERS), "")
                 if is_chat:
-                    yield from self._chat(path, chats.whatsapp_messages(text))
+                    yield from self._chat(path, chats.whatsapp_messages(text), is_whatsapp=True)
                 elif file.suffix in (".html", ".htm", ".xhtml"):
                     yield from _pieces(path, office.page_text(blocks))
                 else:
                     yield from _pieces(path, blocks)
+            is_sniffed = self.report.files <= SNIFFED_FILES and not (is_chat or self.format)
+            if is_sniffed and _is_table_as_text(file):
+                self.report.note(path, TABLE_AS_TEXT)
 
     def _table(self, path: Path, name: str, rows: Rows) -> Iterator[Document]:
-        rows = ((number, chats.flatten_chatgpt(row)) for number, row in rows)
+        rows = ((number, chats.flatten_chatgpt(row, legacy=self.legacy)) for number, row in rows)
         head = [*islice(rows, HEAD_ROWS)]
         first = [row for _, row in head]
         if messages := chats.export_messages(first, (row for _, row in rows), path):
             yield from self._chat(path, messages)
             return
         columns = self._columns()
-        if notes := columns.detect(first):
-            self.report.notes[name] = "; ".join(notes)
+        for note in columns.detect(first):
+            self.report.note(name, note)
+        if self.label:
+            self.report.note(name, f"a language model does not train on ?label={self.label}")
         skipped, reason = 0, ""
         for number, row in chain(head, rows):
             try:
@@ -159,26 +216,67 @@ class FileDocuments(DataSource):
         if skipped:
             self.report.left_out[name] = f"{skipped} row{'s' * (skipped > 1)}: {reason}"
 
-    def _chat(self, path: Path, messages: Iterable[chats.ChatMessage]) -> Iterator[Document]:
+    def _chat(
+        self, path: Path, messages: Iterable[chats.ChatMessage], *, is_whatsapp: bool = False
+    ) -> Iterator[Document]:
         if not self.answers:
-            self.report.notes[str(path)] = chats.NOTE
+            self.report.note(path, chats.NOTE)
+        if not self.legacy:
+            note = partial(self.report.note, path, "the messenger's own notices are removed")
+            messages = chats.without_notices(messages, note, is_whatsapp=is_whatsapp)
         for each in chats.conversations(messages, self.answers, learns_all=self.learns_all):
             yield in_record(each, f"file {path}")
 
     def _columns(self) -> DocumentColumns:
-        return DocumentColumns(self.columns, self.learns_all, self.record)
+        return DocumentColumns(self.columns, self.learns_all, self.record, self.legacy)
+
+    def _skip_reason(self, path: Path) -> str:
+        """Return why a file in a directory is skipped, or "" if it is read."""
+        suffix = suffix_of(path)
+        if _is_table_suffix(suffix) or suffix in OFFICE_TEXT or _is_text_suffix(suffix):
+            return ""
+        if suffix in ADVICE:
+            return ADVICE[suffix]
+        if suffix and not self.patterns and (self.legacy or suffix not in DATA_SUFFIXES):
+            return f"to read {suffix} files, append ?files=*{suffix} to the data path"
+        try:
+            return "" if is_text(path) else "not a text file"
+        except OSError as error:
+            return f"{error.strerror}; check its permissions"
 
 
 def _is_table(file: DataFile) -> bool:
     if file.path.is_dir() or _is_table_suffix(file.suffix):
         return True
+    if file.format:
+        return False
     if file.suffix in AMBIGUOUS and file.is_workbook():
         return True
+    if not file.legacy and file.suffix in (*DATA_SUFFIXES, XML):
+        return file.looks_like_table()
     # Excel exports text with a tab-separated header.
     names = _first_line(file).removesuffix("\n").split("\t")
     with suppress(NoColumns):
         return len(names) > 1 and bool(file.select(names))
     return False
+
+
+def _is_table_as_text(file: DataFile) -> bool:
+    return file.suffix in (*AMBIGUOUS, *CONLL) and file.looks_like_table()
+
+
+def _is_text_suffix(suffix: str) -> bool:
+    return suffix in PROSE_SUFFIXES or CODE_SUFFIXES.fullmatch(suffix) is not None
+
+
+def _documentation(files: Sequence[Path], skipped: Mapping[Path, str]) -> list[Path]:
+    """Return the README and the licence if the other files are a dataset and not more such text."""
+    found = [path for path in files if DOCUMENTATION.fullmatch(path.name)]
+    others = {
+        suffix_of(p) for p in {*files}.difference(found) if not skipped[p] or suffix_of(p) in ADVICE
+    }
+    is_dataset = others and others <= {*FORMATS, *DATA_SUFFIXES, *ADVICE, XML}
+    return found if is_dataset else []
 
 
 def _is_table_suffix(suffix: str) -> bool:
@@ -192,21 +290,6 @@ def _first_line(file: DataFile) -> str:
         return ""
     with file.text() as text:
         return text.readline(BLOCK_CHARACTERS)
-
-
-def _skip_reason(path: Path, *, is_named: bool) -> str:
-    """Return why a file in a directory is skipped, or "" if it is read."""
-    suffix = suffix_of(path)
-    if _is_table_suffix(suffix) or suffix in OFFICE_TEXT or TEXT_SUFFIXES.fullmatch(suffix):
-        return ""
-    if suffix in ADVICE:
-        return ADVICE[suffix]
-    if suffix and not is_named:
-        return f"to read {suffix} files, append ?files=*{suffix} to the data path"
-    try:
-        return "" if is_text(path) else "not a text file"
-    except OSError as error:
-        return f"{error.strerror}; check its permissions"
 
 
 def _pieces(path: Path, blocks: Iterable[str]) -> Iterator[Document]:

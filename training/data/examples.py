@@ -1,9 +1,12 @@
 """Read examples as pairs of an input and a target.
 
-They come from two columns of a table, from folders named after their labels, or from audio files
-with a transcript next to each.
+They come from the columns of a table, from parallel files, from folders named after their labels,
+or from audio files with a transcript next to each.
 """
 
+import glob
+import os
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -11,15 +14,21 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal.training.data.column_names import LABEL
+from shoal.training.data import annotations
+from shoal.training.data.column_names import LABEL, ignored_note
 from shoal.training.data.columns import ExampleColumns, cell, find_column
+from shoal.training.data.layout import HEAD_ROWS
+from shoal.training.data.parallel import parallel_files
+from shoal.training.data.published_splits import named_split
 from shoal.training.data.report import NoColumns, Report, Unreadable
-from shoal.training.data.rows import FORMATS, HEAD_ROWS, DataFile, Row, Rows, suffix_of
-from shoal.training.data.source import DataSource
+from shoal.training.data.rows import FORMATS, SNIFFED_FILES, XML, DataFile, Row, Rows, suffix_of
+from shoal.training.data.source import ADVICE, DATA_SUFFIXES, DOCUMENTATION, DataSource
 from shoal.training.errors import TrainingError
 
-# A task that arranges the columns itself judges them by this many rows.
+# The columns of a table are judged by this many rows.
 LAYOUT_ROWS = 5000
+# In a directory without other tables, these files are read if their content is a table.
+POSSIBLE_TABLES = (".txt", "", XML, *DATA_SUFFIXES)
 
 
 class Example(NamedTuple):
@@ -30,6 +39,8 @@ class Example(NamedTuple):
     file: Path
     row: int = 0
     record: str = ""
+    # The publisher's split, if the data has one.
+    split: str = ""
 
 
 class Layout(NamedTuple):
@@ -56,39 +67,62 @@ class Columns(NamedTuple):
 class ExampleReader:
     """The examples of a data source (source.py). All methods may raise TrainingError."""
 
-    def __init__(self, source: str, columns: Columns) -> None:
+    def __init__(self, source: str, columns: Columns, **rules: bool) -> None:
+        """`rules` are the options of `DataSource.parse`."""
         self.source = source
         self.report = Report()
-        self._source = parsed = DataSource.parse(source)
+        self._source = parsed = DataSource.parse(source, **rules)
+        # The media files of splits that are not read.
+        self._other_splits: set[Path] = set()
         self._media, self._arrange = columns.media, columns.arrange
-        self._columns = ExampleColumns(parsed.columns, parsed.label, columns.inputs, columns.target)
+        self._columns = ExampleColumns(
+            parsed.columns, parsed.label, columns.inputs, columns.target, parsed.legacy
+        )
 
     def __iter__(self) -> Iterator[Example]:
         tables, media = self.files()
         if not tables and not media:
+            why = "".join(f"; {name}: {why}" for name, why in [*self.report.left_out.items()][:1])
             raise TrainingError(
-                f"{self.source} contains no table and no media files that this task can read"
+                f"{self.source} contains no table and no media files that this task can read{why}"
             )
-        for file in tables:
+        listed = set()
+        for file, split in tables:
             try:
-                yield from file.convert(partial(self._table, file.path), self.report)
+                for inner, example in self._source.convert(file, partial(self._table, file)):
+                    is_file = isinstance(example.inputs, Path)
+                    if is_file:
+                        listed.add(example.inputs)
+                    # One table may list the images of all splits.
+                    if not split and is_file and example.inputs in self._other_splits:
+                        continue
+                    of_media = media.get(example.inputs, "") if is_file else ""
+                    yield example._replace(split=split or inner or of_media)
             except Unreadable as error:
                 self.report.left_out[str(file.path)] = str(error)
         if not self.report.files:
-            yield from map(self._media_example, media)
+            yield from (self._media_example(*each) for each in media.items())
+        elif unlisted := [path for path in media if path not in listed]:
+            self._skip(unlisted, "not listed in a table that is read")
 
     def are_named(self) -> bool:
         """Return whether a table has a column whose name identifies it as the target."""
-        for file in self.files()[0][:HEAD_ROWS]:
+        for rows in self.heads():
             with suppress(Unreadable):
-                for _, rows in file.tables():
-                    names = [name for _, row in islice(rows, 1) for name in row]
-                    if len(names) > 1 and self._columns.by_name(names)[1]:
-                        return True
+                if len(rows[0]) > 1 and self._columns.by_name([*rows[0]])[1]:
+                    return True
         return False
 
-    def files(self) -> tuple[list[DataFile], list[Path]]:
-        """Return the tables, and the image or audio files."""
+    def heads(self) -> Iterator[list[Row]]:
+        """Yield the first rows of the first tables."""
+        for file, _ in self.files()[0][:HEAD_ROWS]:
+            with suppress(Unreadable):
+                for name, rows in file.tables():
+                    if head := [row for _, row in islice(self._plain(name, rows), HEAD_ROWS)]:
+                        yield head
+
+    def files(self) -> tuple[list[tuple[DataFile, str]], dict[Path, str]]:
+        """Return the tables, and the image or audio files, each with its published split."""
         source = self._source
         if source.is_shared:
             raise TrainingError(
@@ -96,52 +130,140 @@ class ExampleReader:
                 "member its own data"
             )
         files = [source.path] if source.is_dataset else source.files()
-        tables = [
-            DataFile(path, self._columns.select, source.encoding, labelled=True)
-            for path in files
-            if path == source.path or suffix_of(path) in FORMATS
-        ]
+        if files == [source.path]:
+            return [(self._named_file(), "")], {}
         media = [path for path in files if path.suffix.lower() in self._media]
-        return tables, [] if files == [source.path] else media
-
-    def _table(self, path: Path, name: str, rows: Rows) -> Iterator[Example]:
-        # Translation datasets nest both languages in one column.
-        rows = (
-            (number, inner if isinstance(inner := row.get("translation"), dict) else row)
-            for number, row in rows
+        tables = [self._open(path) for path in files if suffix_of(path) in FORMATS]
+        if not source.legacy and not media:
+            tables = self._text_tables(files, tables)
+        read = {*media, *(path for each in tables for path in (each.path, *each.translations))}
+        read |= {path.with_suffix(".txt") for path in media if LABEL not in self._columns.targets}
+        by_suffix = defaultdict[str, list[Path]](list)
+        for path in files:
+            if path not in read and not DOCUMENTATION.fullmatch(path.name):
+                by_suffix[suffix_of(path)].append(path)
+        for suffix, paths in by_suffix.items():
+            self._skip(paths, ADVICE.get(suffix, "not in a format that this task reads"))
+        splits = source.splits([each.path for each in tables], self.report)
+        # Tables that are split themselves decide which media files belong to which split.
+        kept = (
+            dict.fromkeys(media, "") if any(splits.values()) else source.splits(media, self.report)
         )
-        head = [*islice(rows, LAYOUT_ROWS if self._arrange else HEAD_ROWS)]
+        self._other_splits = {*media}.difference(kept)
+        return [(each, splits[each.path]) for each in tables if each.path in splits], kept
+
+    def _open(self, path: Path, translations: Sequence[Path] = ()) -> DataFile:
+        file = self._source.open(path, self._columns.select, self.report)
+        file.labelled, file.translations = True, translations
+        return file
+
+    def _named_file(self) -> DataFile:
+        """Return the user's file. One of several parallel files is the source language."""
+        path = self._source.path
+        beside = sorted(path.parent.glob(f"{glob.escape(path.name.split('.')[0])}.*"))
+        for first, others in self._parallel(beside).items():
+            if path in (first, *others):
+                return self._open(path, [each for each in (first, *others) if each != path])
+        return self._open(path)
+
+    def _parallel(self, files: Sequence[Path]) -> dict[Path, list[Path]]:
+        has_labels = LABEL in self._columns.targets
+        return {} if self._source.legacy or self._media or has_labels else parallel_files(files)
+
+    def _text_tables(self, files: Sequence[Path], tables: list[DataFile]) -> list[DataFile]:
+        """Add parallel files, and tables whose extensions do not identify them."""
+        source, known = self._source, {each.path for each in tables}
+        others = [
+            path for path in files if not (path in known or DOCUMENTATION.fullmatch(path.name))
+        ]
+        # Beside other tables, a text file is documentation unless it is named as a split.
+        is_alone = all(each.suffix == ".json" for each in tables)
+        possible = [
+            path
+            for path in others
+            if suffix_of(path) in POSSIBLE_TABLES and (is_alone or named_split(path.name))
+        ]
+        if source.format or source.patterns:
+            possible = others
+        elif len(possible) > SNIFFED_FILES:
+            has_tables = any(self._open(path).looks_like_table() for path in possible[:HEAD_ROWS])
+            possible = possible if has_tables else []
+        tables += [it for it in map(self._open, possible) if source.format or it.looks_like_table()]
+        parallel = self._parallel(files)
+        sides = {path for first, others in parallel.items() for path in (first, *others)}
+        tables = [each for each in tables if each.path not in sides]
+        return [*tables, *(self._open(*each) for each in parallel.items())]
+
+    def _skip(self, paths: Sequence[Path], why: str) -> None:
+        more = f" and {len(paths) - 1:,} more files" if len(paths) > 1 else ""
+        self.report.left_out[f"{paths[0]}{more}"] = why
+
+    def _plain(self, name: str, rows: Rows) -> Rows:
+        for number, row in rows:
+            # Translation datasets nest both languages in one column.
+            cells = inner if isinstance(inner := row.get("translation"), dict) else row
+            if self._source.legacy:
+                yield number, cells
+            elif annotations.is_rejected(cells):
+                self.report.note(name, 'rows whose "answer" is not "accept" are skipped')
+            else:
+                is_selected = self._source.columns or self._source.label or self._source.record
+                plain = annotations.without_tool_fields(cells)
+                yield number, cells | plain if is_selected else plain
+
+    def _table(self, file: DataFile, name: str, rows: Rows) -> Iterator[Example]:
+        source, path, rows = self._source, file.path, self._plain(name, rows)
+        head = [*islice(rows, HEAD_ROWS if source.legacy and not self._arrange else LAYOUT_ROWS)]
         if not head:
             raise Unreadable("the table has no rows")
-        first, record = [row for _, row in head], self._source.record
+        first, record = [row for _, row in head], source.record
+        lists = [] if source.legacy else annotations.single_class_columns(first)
+        first = [annotations.unwrapped(row, lists) for row in first]
         try:
             record = record and find_column(record, tuple(dict.fromkeys(chain(*first))))
         except NoColumns as error:
             raise TrainingError(f"{path}: {error}") from None
         inputs, target, note = self._layout(first, record)
+        if self._media and not any(_exists(resolve_media(inputs(row), path)) for row in first):
+            raise Unreadable(
+                f'it names no existing files (the first is "{inputs(first[0])!s:.60}"); select the '
+                "column of file names with ?text=NAME"
+            )
         if note:
-            self.report.notes[name] = note
+            self.report.note(name, note)
         self.report.files += 1
-        for number, row in chain(head, rows):
+        for number, listed in chain(head, rows):
+            row = annotations.unwrapped(listed, lists) if lists else listed
             value = resolve_media(inputs(row), path) if self._media else inputs(row)
-            yield Example(value, target(row), path, number, record and f"={cell(row, record)}")
+            label = target(row)
+            if source.label_names:
+                label = annotations.with_names(label, source.label_names)
+            yield Example(value, label, path, number, record and f"={cell(row, record)}")
 
     def _layout(self, rows: Sequence[Row], record: str) -> Layout:
         if self._arrange:
             return self._arrange(rows, self._source)
         inputs, target, note = self._columns.detect(rows, record)
-        return Layout(partial(cell, name=inputs), partial(cell, name=target), note)
+        filled = {name: None for row in rows for name in row if row[name] not in (None, "", [])}
+        notes = filter(None, (note, ignored_note(filled, (inputs, target, record))))
+        return Layout(partial(cell, name=inputs), partial(cell, name=target), "; ".join(notes))
 
-    def _media_example(self, path: Path) -> Example:
+    def _media_example(self, path: Path, split: str) -> Example:
         """Pair a media file with its folder's name if the task has labels, else its transcript."""
+        target = None
         if LABEL in self._columns.targets:
-            return Example(
-                path, None if path.parent == self._source.path else path.parent.name, path
-            )
-        if not (transcript := path.with_suffix(".txt")).is_file():
-            return Example(path, None, path)
-        with DataFile(transcript, list).text() as text:
-            return Example(path, text.read(), path)
+            folders = path.relative_to(self._source.path).parts[:-1]
+            # A file directly in the folder of its split has no label.
+            is_in_split = split and folders and [*filter(named_split, folders)] == [folders[-1]]
+            target = folders[-1] if folders and not is_in_split else None
+        elif (transcript := path.with_suffix(".txt")).is_file():
+            with DataFile(transcript, list).text() as text:
+                target = text.read()
+        return Example(path, target, path, split=split)
+
+
+def _exists(medium: Path | bytes | None) -> bool:
+    return os.path.isfile(medium) if isinstance(medium, Path) else medium is not None
 
 
 def resolve_media(value: Any, table: Path) -> Path | bytes | None:

@@ -12,6 +12,11 @@ class Report:
     left_out: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
 
+    def note(self, file: object, text: str) -> None:
+        """Add to the notes on a file."""
+        if text not in (earlier := self.notes.get(str(file), "")):
+            self.notes[str(file)] = f"{earlier}; {text}" if earlier else text
+
 
 class Unreadable(Exception):
     """A file has no readable content; the message gives the reason."""

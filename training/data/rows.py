@@ -7,16 +7,32 @@ memory. Errors are TrainingErrors that name the file, the row and the cause.
 import csv
 import json
 import re
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from itertools import chain, groupby, islice
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain, groupby, islice, zip_longest
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, TextIO, TypeVar
+from typing import Any, BinaryIO, TextIO
+from xml.etree.ElementTree import ParseError, XMLPullParser
 
 from shoal.training.data import office
+from shoal.training.data.column_names import ignored_note, plain
+from shoal.training.data.layout import (
+    DOCUMENT_START,
+    SAMPLE_ROWS,
+    Header,
+    HeaderFinder,
+    Select,
+    conll_fields,
+    is_conll,
+    is_delimited,
+    is_numeric,
+    numbered,
+    split_lines,
+)
 from shoal.training.data.optional import library
+from shoal.training.data.published_splits import TRAIN, named_split
 from shoal.training.data.report import NoColumns, Report, Unreadable
 from shoal.training.data.text_encoding import explained, is_text, open_text
 from shoal.training.errors import TrainingError
@@ -24,7 +40,6 @@ from shoal.training.errors import TrainingError
 Row = dict[str, Any]
 # Rows with their line or row numbers.
 Rows = Iterator[tuple[int, Row]]
-T = TypeVar("T")
 
 # Longer documents are rejected: they are tokenised in one piece, and a small compressed file could
 # contain one that exceeds memory.
@@ -34,11 +49,14 @@ EXPORT_CHARACTERS_MAX = 256 * 1024 * 1024
 BLOCK_CHARACTERS = 256 * 1024
 # The number of Parquet or dataset rows held in memory at a time.
 BATCH_ROWS = 256
-TRAIN_SPLIT = "train"
-# The number of rows searched for a table's separator and header, because spreadsheets may begin
-# with a title.
-HEAD_ROWS = 20
-SEPARATORS = ",;\t|"
+# The number of lines by which a file of unknown format is recognised.
+SNIFFED_LINES = 200
+# A directory with more text files than this is judged by its first ones.
+SNIFFED_FILES = 200
+FASTTEXT_LABEL = re.compile(r"(?<!\S)__label__(\S+)\s*")
+# The keys under which a JSON object wraps the rows of a table.
+ROW_KEYS = ("data", "rows", "examples", "records", "items")
+XML = ".xml"
 COMPRESSED = (".gz", ".zst", ".bz2", ".xz")
 CONLL = (".conll", ".iob", ".iob2", ".bio")
 # The first bytes of ZIP-based and of legacy binary workbooks.
@@ -53,17 +71,24 @@ class DataFile:
     """A file, or a directory saved by `datasets`, and how to read it."""
 
     path: Path
-    # Returns the columns that the caller needs, or raises NoColumns. It also identifies the header.
-    select: Callable[[Sequence[str]], list[str]]
+    # Returns the columns that the caller needs. It also identifies the header.
+    select: Select
     encoding: str | None = None
     # For Arrow data: read all columns, replace label IDs by their names, and do not decode media.
     labelled: bool = False
+    # As in DataSource.
+    legacy: bool = False
+    format: str = ""
+    # The files whose lines translate those of this one.
+    translations: Sequence[Path] = ()
+    # Receives notes on guesses.
+    report: Report = field(default_factory=Report)
     _stream: BinaryIO | None = None
 
     @property
     def suffix(self) -> str:
-        """The extension, apart from that of the compression."""
-        return suffix_of(self.path)
+        """The extension, apart from that of the compression, unless the user chose a format."""
+        return f".{self.format}" if self.format else suffix_of(self.path)
 
     @property
     def position(self) -> int:
@@ -86,31 +111,42 @@ class DataFile:
             with open_text(self._stream, self.encoding) as text:
                 yield text
 
+    def lines(self) -> list[str]:
+        """Return the first lines, or none if the file is not text."""
+        if not is_text(self.path):
+            return []
+        with self.text() as text:
+            return [*islice(iter(partial(text.readline, BLOCK_CHARACTERS), ""), SNIFFED_LINES)]
+
     def tables(self) -> Iterator[tuple[str, Rows]]:
         """Yield the name and rows of each table. If the extension is unknown, try CSV."""
         if self.path.is_dir():
-            yield str(self.path), _dataset_rows(self)
+            yield from _dataset_tables(self)
         elif self.is_workbook():
-            for name, cells in office.sheets(self.path):
+            for sheet, cells in office.sheets(self.path):
                 if any(map(any, cells)):
-                    head = cells[:HEAD_ROWS]
-                    header = _known_header(head, self) or _inferred_header(head)
-                    yield f"{self.path}, {name}", _body(self.path, enumerate(cells, 1), header, "")
-        else:
+                    name = f"{self.path}, {sheet}"
+                    header = HeaderFinder(self.select, self.legacy).header(cells[:SAMPLE_ROWS])
+                    yield name, _body(self, name, enumerate(cells, 1), header, "")
+        elif self.translations:
+            yield str(self.path), _parallel_rows(self)
+        elif self.legacy:
             yield str(self.path), FORMATS.get(self.suffix, _csv_rows)(self)
+        elif self.suffix == ".json":
+            yield from _json_tables(self)
+        else:
+            other = _xml_rows if self.suffix == XML else _csv_rows
+            read = FORMATS.get(self.suffix, other)
+            if read is _csv_rows and self.suffix != ".csv":
+                read = _line_format(self.lines()) or read
+            yield str(self.path), read(self)
 
-    def convert(self, convert: Callable[[str, Rows], Iterator[T]], report: Report) -> Iterator[T]:
-        """Apply `convert` to each table. Reports unusable tables; raises Unreadable if all are."""
-        skipped, has_table = dict[str, Unreadable](), False
-        for name, rows in self.tables():
-            try:
-                yield from convert(name, rows)
-                has_table = True
-            except Unreadable as error:
-                skipped[name] = error
-        if skipped and not has_table:
-            raise next(iter(skipped.values()))
-        report.left_out |= {name: str(error) for name, error in skipped.items()}
+    def looks_like_table(self) -> bool:
+        """Return whether the content is a table, for extensions that do not tell."""
+        if self.suffix == XML:
+            return next(_xml_rows(self, blocks=1), None) is not None
+        lines = self.lines()
+        return bool(_line_format(lines)) or is_delimited(lines) or is_numeric(lines)
 
 
 def suffix_of(path: Path) -> str:
@@ -119,15 +155,25 @@ def suffix_of(path: Path) -> str:
     return Path(name.stem).suffix if name.suffix in COMPRESSED else name.suffix
 
 
+def _line_format(lines: Sequence[str]) -> Callable[[DataFile], Rows] | None:
+    """Return the reader for a format that is published with extensions such as .txt and .tsv."""
+    if lines and FASTTEXT_LABEL.match(lines[0]):
+        return _fasttext_rows
+    return _conll_rows if is_conll(lines) else None
+
+
 def _json_lines_rows(file: DataFile) -> Rows:
+    # One list may hold all rows, or each line may be a list of cells.
+    lines = [] if file.legacy else [*filter(str.strip, file.lines())][:2]
+    is_list_per_line = len(lines) == 2 and all(re.fullmatch(r"\[.*\]\s*", each) for each in lines)
     with file.text() as text:
-        yield from _json_objects(file.path, text, ROW_CHARACTERS_MAX)
+        yield from _json_objects(file, text, ROW_CHARACTERS_MAX, may_be_list=not is_list_per_line)
 
 
 def _json_rows(file: DataFile) -> Rows:
     """Read a .json file, which is Unreadable instead of invalid if it does not begin with a row."""
     with file.text() as text:
-        rows = _json_objects(file.path, text, EXPORT_CHARACTERS_MAX)
+        rows = _json_objects(file, text, EXPORT_CHARACTERS_MAX)
         try:
             head = [*islice(rows, 1)]
         except TrainingError as error:
@@ -135,7 +181,40 @@ def _json_rows(file: DataFile) -> Rows:
         yield from chain(head, rows)
 
 
-def _json_objects(path: Path, text: TextIO, object_max: int) -> Rows:
+def _json_tables(file: DataFile) -> Iterator[tuple[str, Rows]]:
+    """Read a .json file whose only object may have a list of rows for each split, or in "data"."""
+    rows = _json_rows(file)
+    head = [*islice(rows, 2)]
+    lists = {
+        key: value
+        for key, value in (head[0][1].items() if len(head) == 1 else ())
+        if isinstance(value, list) and (named_split(key) or key in ROW_KEYS)
+    }
+    for key, values in lists.items():
+        rows = ((number, _json_row(each) or {}) for number, each in enumerate(values, start=1))
+        yield f"{file.path}, {key}", rows
+    if not lists:
+        yield str(file.path), chain(head, rows)
+
+
+def _json_row(value: Any) -> Row | None:
+    """Return the row that a JSON value stands for: a text, an object or a list of cells."""
+    match value:
+        case str():
+            return {"text": value}
+        case dict():
+            return value
+        case [str(text), dict(annotations)]:
+            # The format of spaCy's training data.
+            return {"text": text, **annotations}
+        case [first, _, *_] if not isinstance(first, dict):
+            return numbered(value)
+    return None
+
+
+def _json_objects(
+    file: DataFile, text: TextIO, object_max: int, *, may_be_list: bool = True
+) -> Rows:
     """Parse objects that are one per line, in a list, or spread over several lines.
 
     `object_max` limits the characters of an object outside a list.
@@ -146,7 +225,7 @@ def _json_objects(path: Path, text: TextIO, object_max: int) -> Rows:
 
     def error_at(position: int, reason: str) -> TrainingError:
         number = line + buffer.count("\n", index, position)
-        return TrainingError(f"{path}:{number}: {reason}")
+        return TrainingError(f"{file.path}:{number}: {reason}")
 
     def check_length(end: int) -> None:
         if end - index > (ROW_CHARACTERS_MAX if opened else object_max):
@@ -158,7 +237,7 @@ def _json_objects(path: Path, text: TextIO, object_max: int) -> Rows:
         while token := _VALUE_START.search(buffer, index):
             line += buffer.count("\n", index, token.start())
             index = token.start()
-            if token[0] == ("]" if opened else "["):
+            if may_be_list and token[0] == ("]" if opened else "["):
                 opened, closed, index = True, opened, index + 1
                 continue
             try:
@@ -172,9 +251,10 @@ def _json_objects(path: Path, text: TextIO, object_max: int) -> Rows:
                 reason = "invalid JSON: a value is too large or too deeply nested"
                 raise error_at(index, reason) from None
             check_length(end)
-            if not isinstance(value, str | dict) or closed:
+            row = _json_row(value)
+            if row is None or closed or (file.legacy and isinstance(value, list)):
                 raise error_at(index, 'each row must be a JSON object, such as {"text": "..."}')
-            yield line, {"text": value} if isinstance(value, str) else value
+            yield line, row
             line += buffer.count("\n", index, end)
             index, size = end, BLOCK_CHARACTERS
         else:
@@ -187,29 +267,30 @@ def _json_objects(path: Path, text: TextIO, object_max: int) -> Rows:
         raise error_at(index, reason)
 
 
-class _Header(NamedTuple):
-    """A table's column names and the zero-based index of its header row, or -1 if it has none."""
-
-    names: list[str]
-    row: int
-
-
 def _csv_rows(file: DataFile) -> Rows:
     """Read CSV or TSV. The separator and the header are detected."""
     # The library's own limit is 128 KiB; it is the same for all readers of a process.
     csv.field_size_limit(ROW_CHARACTERS_MAX)
     with file.text() as text:
-        head = list(islice(text, HEAD_ROWS))
-        separator, header = _detect_layout(head, file)
-        # Spaces after separators are not part of the text.
-        padded = any(name.startswith(" ") for name in header.names[1:])
-        lines = chain(head, text)
-        reader = csv.reader(lines, delimiter=separator, skipinitialspace=padded, strict=True)
-        try:
-            numbered = ((reader.line_num, cells) for cells in reader)
-            yield from _body(file.path, numbered, header, separator.replace("\t", "a tab"))
-        except csv.Error as error:
-            raise TrainingError(f"{file.path}:{reader.line_num}: not valid CSV: {error}") from None
+        head = list(islice(text, SAMPLE_ROWS))
+    separator, header = HeaderFinder(file.select, file.legacy).of_lines(head)
+    name = separator.replace("\t", "a tab")
+    yield from _body(file, str(file.path), _csv_cells(file, separator, header), header, name)
+
+
+def _csv_cells(file: DataFile, separator: str, header: Header) -> Iterator[tuple[int, list[str]]]:
+    # Spaces after separators are not part of the text.
+    padded, done = any(name.startswith(" ") for name in header.names[1:]), 0
+    try:
+        with file.text() as text:
+            for done, cells in split_lines(text, separator, skipinitialspace=padded, strict=True):
+                yield done, cells
+    except csv.Error as error:
+        if separator != "\t":
+            raise TrainingError(f"{file.path}:{error}") from None
+        # Many tab-separated files have no quoting, so a text may begin with a quotation mark.
+        with file.text() as text:
+            yield from islice(split_lines(text, separator, quoted=False), done, None)
 
 
 def _misnamed_workbook_rows(file: DataFile) -> Rows:
@@ -220,84 +301,96 @@ def _misnamed_workbook_rows(file: DataFile) -> Rows:
 
 
 def _body(
-    path: Path, numbered: Iterable[tuple[int, list[str]]], header: _Header, separator: str
+    file: DataFile, name: str, rows: Iterable[tuple[int, list[str]]], header: Header, separator: str
 ) -> Rows:
     """Yield the non-empty rows below a table's header."""
     width = len(header.names)
-    for index, (number, cells) in enumerate(numbered):
-        if index <= header.row or not any(map(str.strip, cells)):
+    for index, (number, cells) in enumerate(rows):
+        if not any(map(str.strip, cells)):
+            continue
+        if index <= header.row:
+            if cells != header.names:
+                file.report.note(name, f"row {number} is above the table and is skipped")
             continue
         if any(cells[width:]):
             raise TrainingError(
-                f"{path}:{number}: the row has {len(cells)} fields, but the table has {width} "
+                f"{file.path}:{number}: the row has {len(cells)} fields, but the table has {width} "
                 f'columns; put quotes around text that contains "{separator}"'
             )
         missing = [None] * (width - len(cells))
         yield number, dict(zip(header.names, [*cells, *missing], strict=False))
 
 
-def _detect_layout(head: Sequence[str], file: DataFile) -> tuple[str, _Header]:
-    """Return the separator and header with the most known names, else with the most equal rows."""
-    parsed: dict[str, list[list[str]]] = {separator: [] for separator in SEPARATORS}
-    for separator, rows in parsed.items():
-        # A quoted field may continue beyond these lines.
-        with suppress(csv.Error):
-            rows.extend(csv.reader(head, delimiter=separator))
-    known = {each: header for each in parsed if (header := _known_header(parsed[each], file))}
-
-    def score(separator: str) -> tuple[int, int]:
-        names, start = known[separator]
-        equal_rows = sum(len(row) == len(names) for row in parsed[separator][start:])
-        return len(file.select(names)), equal_rows
-
-    separator = (
-        max(known, key=score) if known else max(parsed, key=lambda s: _common_width(parsed[s]))
-    )
-    return separator, known.get(separator) or _inferred_header(parsed[separator])
-
-
-def _known_header(rows: Sequence[list[str]], file: DataFile) -> _Header | None:
-    """Return the row with the most names that the caller recognises, if any."""
-    scores = {}
-    for number, cells in enumerate(rows):
-        with suppress(NoColumns):
-            scores[number] = len(file.select(cells))
-    best = max(scores, key=scores.__getitem__, default=None)
-    return None if best is None else _Header(rows[best], best)
-
-
-def _common_width(rows: Sequence[list[str]]) -> tuple[int, int]:
-    """Return the row count and the width of the most common row width above 1."""
-    widths = Counter(len(row) for row in rows if len(row) > 1)
-    return max(((count, width) for width, count in widths.items()), default=(0, 1))
-
-
-def _inferred_header(rows: Sequence[list[str]]) -> _Header:
-    """Infer the header from row lengths. A first row of sentences or numbers is not a header."""
-    filled = [sum(map(bool, row)) for row in rows]
-    # A title fills one cell, and a header may lack the name of a column.
-    most = max(filled, default=0)
-    least = min(most, max(2, most - 1))
-    header = next((index for index, count in enumerate(filled) if count >= least), 0)
-    names = rows[header] if rows else []
-    if any(_is_value(each.strip()) for each in names):
-        return _Header([f"column {number}" for number in range(1, len(names) + 1)], header - 1)
-    return _Header(names, header)
-
-
-def _is_value(cell: str) -> bool:
-    return cell.endswith((".", "?", "!", "。", "？")) or cell.replace(".", "").isdigit()  # noqa: RUF001
-
-
 def _conll_rows(file: DataFile) -> Rows:
     """Read CoNLL: one word and its tag per line, and a blank line after each sentence."""
     with file.text() as text:
-        lines = enumerate(map(str.split, text), start=1)
+        parsed = enumerate(map(str.split if file.legacy else conll_fields, text), start=1)
+        lines = ((number, fields) for number, fields in parsed if fields is not None)
         for is_filled, group in groupby(lines, key=lambda line: bool(line[1])):
             numbers, fields = zip(*group, strict=True)
-            if is_filled and fields[0][0] != "-DOCSTART-":
-                tokens, tags = ([each[column] for each in fields] for column in (0, -1))
+            if not is_filled or (file.legacy and fields[0][0] == DOCUMENT_START):
+                continue
+            has_header = numbers[0] == 1 and plain(fields[0][-1]).endswith(("tag", "tags", "label"))
+            if not file.legacy and (has_header or fields[0][0] == DOCUMENT_START):
+                fields = fields[1:]
+            # Some corpora number the words of each sentence.
+            is_counted = not file.legacy and all(
+                len(each) > 2 and each[0] == str(place) for place, each in enumerate(fields, 1)
+            )
+            tokens, tags = ([each[column] for each in fields] for column in (is_counted, -1))
+            if tokens:
                 yield numbers[0], {"tokens": tokens, "tags": tags}
+
+
+def _fasttext_rows(file: DataFile) -> Rows:
+    """Read lines such as "__label__spam Call now"."""
+    with file.text() as text:
+        for number, line in enumerate(text, start=1):
+            if line.strip():
+                labels = FASTTEXT_LABEL.findall(line)
+                yield number, {"text": FASTTEXT_LABEL.sub("", line), "label": labels}
+
+
+def _parallel_rows(file: DataFile) -> Rows:
+    """Read files with one sentence per line. Their extensions are the names of the columns."""
+    paths = [file.path, *file.translations]
+    names = [suffix_of(path)[1:] for path in paths]
+    with ExitStack() as stack:
+        texts = [stack.enter_context(replace(file, path=path).text()) for path in paths]
+        for number, lines in enumerate(zip_longest(*texts), start=1):
+            if not any(line and line.strip() for line in lines):
+                continue
+            if None in lines:
+                raise TrainingError(
+                    f"{paths[lines.index(None)]} ends after line {number - 1}, but its "
+                    "translation goes on; parallel files need equally many lines"
+                )
+            yield number, dict(zip(names, lines, strict=True))
+
+
+def _xml_rows(file: DataFile, blocks: int | None = None) -> Rows:
+    """Read the elements whose children have the names of two needed columns, and some prose."""
+    parser: Any = XMLPullParser()
+    number = 0
+    with file.text() as text:
+        for block in islice(iter(partial(text.read, BLOCK_CHARACTERS), ""), blocks):
+            try:
+                parser.feed(block)
+                for _, element in parser.read_events():
+                    row = {
+                        child.tag.rpartition("}")[2]: "".join(child.itertext()).strip()
+                        for child in element
+                    }
+                    with suppress(NoColumns):
+                        needed = [row.get(name, "") for name in file.select([*row])] if row else []
+                        if len(needed) > 1 and any(len(each.split()) > 2 for each in needed):
+                            number += 1
+                            yield number, row
+                            element.clear()
+            except ParseError as error:
+                if blocks:
+                    return
+                raise TrainingError(f"{file.path}: not valid XML: {error}") from None
 
 
 def _parquet_rows(file: DataFile) -> Rows:
@@ -314,6 +407,20 @@ def _parquet_rows(file: DataFile) -> Rows:
         raise TrainingError(f"{file.path}: not a readable Parquet file: {error}") from None
 
 
+def _dataset_tables(file: DataFile) -> Iterator[tuple[str, Rows]]:
+    """Read a `save_to_disk` directory, with a table for each split if it has the usual ones."""
+    splits = []
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        splits = [*map(str, json.loads((file.path / "dataset_dict.json").read_bytes())["splits"])]
+    if file.legacy or TRAIN not in splits or not {*map(named_split, splits)} - {TRAIN, ""}:
+        if others := ", ".join(each for each in splits if each != TRAIN):
+            file.report.note(file.path, f"only the training split is read, not {others}")
+        yield str(file.path), _dataset_rows(file)
+        return
+    for split in splits:
+        yield f"{file.path}, {split}", _dataset_rows(replace(file, path=file.path / split))
+
+
 def _dataset_rows(file: DataFile) -> Rows:
     """Read a `save_to_disk` directory; of several splits, the training split."""
     directory = file.path
@@ -324,13 +431,13 @@ def _dataset_rows(file: DataFile) -> Rows:
         reason = " ".join(str(error).split())[:300]
         raise TrainingError(f"{directory}: not a readable dataset: {reason}") from None
     if isinstance(dataset, datasets.DatasetDict):
-        if TRAIN_SPLIT not in dataset:
+        if TRAIN not in dataset:
             names = ", ".join(map(str, list(dataset)[:8]))
             raise TrainingError(
-                f'{directory} has no split "{TRAIN_SPLIT}"; use the subdirectory of one of its '
+                f'{directory} has no split "{TRAIN}"; use the subdirectory of one of its '
                 f"splits: {names}"
             )
-        dataset = dataset[TRAIN_SPLIT]
+        dataset = dataset[TRAIN]
     features = dataset.features.to_dict() if file.labelled else {}
     dataset = dataset.select_columns(_needed(dataset.column_names, file))
     batches = dataset.with_format("arrow" if file.labelled else None).iter(BATCH_ROWS)
@@ -342,7 +449,10 @@ def _dataset_rows(file: DataFile) -> Rows:
 def _needed(names: list[str], file: DataFile) -> list[str]:
     """Return the columns to read, or all of them if the names alone do not decide."""
     with suppress(NoColumns):
-        return names if file.labelled else file.select(names)
+        needed = names if file.labelled else file.select(names)
+        if note := ignored_note(names, needed):
+            file.report.note(file.path, note)
+        return needed
     return names
 
 

@@ -2,19 +2,38 @@
 
 import os
 import re
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Self
+from typing import Self, TypeVar
 
 from shoal.training.data.column_names import COMPLETION, LABEL, PROMPT
 from shoal.training.data.columns import PURPOSES
+from shoal.training.data.layout import Select
+from shoal.training.data.published_splits import TEST, TRAIN, TRAIN_ONLY, VALIDATION, find_splits
+from shoal.training.data.report import Report, Unreadable
+from shoal.training.data.rows import FORMATS, DataFile, Rows, suffix_of
 from shoal.training.data.text_encoding import known_encoding
 from shoal.training.errors import TrainingError
 
 FILES, ENCODING, LEARN, RECORD, ANSWERS = "files", "encoding", "learn", "record", "answers"
-SPLIT, MEMBERS = "split", "members"
-OPTION_NAMES = (*PURPOSES, LABEL, FILES, ENCODING, LEARN, RECORD, ANSWERS, SPLIT)
+SPLIT, MEMBERS, NO_SPLITS = "split", "members", "none"
+FORMAT, LABEL_NAMES = "format", "names"
+# The formats that users can choose, by their usual extensions.
+CHOSEN_FORMATS = ("txt", "csv", "jsonl", "json", "conll")
+OPTION_NAMES = (
+    *PURPOSES,
+    LABEL,
+    FILES,
+    ENCODING,
+    LEARN,
+    RECORD,
+    ANSWERS,
+    SPLIT,
+    FORMAT,
+    LABEL_NAMES,
+)
 _OPTION = rf"(?:{'|'.join(OPTION_NAMES)})=[^?&]+"
 OPTIONS = re.compile(rf"\?({_OPTION}(?:&{_OPTION})*)$")
 # Advice for common formats that contain text but are not supported.
@@ -28,6 +47,14 @@ ADVICE = {
     )
     for suffix in suffixes.split()
 }
+# Extensions that say nothing about the format, but often belong to tables.
+DATA_SUFFIXES = (".data", ".dat", ".tab", ".train", ".dev", ".test")
+# The files that describe a dataset.
+DOCUMENTATION = re.compile(
+    r"(read_?me|licen[cs]e|copying|credits?|citation|notice|changelog)(\.(md|txt|rst|cff))?",
+    re.IGNORECASE,
+)
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -50,9 +77,19 @@ class DataSource:
     answers: str = ""
     # Whether the members divide this dataset among themselves (lm/shared_corpus.py).
     is_shared: bool = False
+    # Whether to read everything as one dataset, whatever the names of its files are.
+    ignores_splits: bool = False
+    # One of CHOSEN_FORMATS, if the user overrides the extension.
+    format: str = ""
+    # The names of labels or tags that the data has as numbers.
+    label_names: tuple[str, ...] = ()
+    # Whether the mesh has legacy data rules (models/config.py).
+    legacy: bool = False
+    # Whether to read the publisher's test split instead of the training and validation splits.
+    for_test: bool = False
 
     @classmethod
-    def parse(cls, source: str) -> Self:
+    def parse(cls, source: str, *, legacy: bool = False, for_test: bool = False) -> Self:
         """Parse a path, optionally followed by options with OPTION_NAMES."""
         options = options_of(source)
         if (PROMPT in options) != (COMPLETION in options):
@@ -64,8 +101,12 @@ class DataSource:
             raise TrainingError(
                 f'{source}: learn must be "answers" or "all", not "{options[LEARN]}"'
             )
-        if options.get(SPLIT, MEMBERS) != MEMBERS:
-            raise TrainingError(f'{source}: split must be "members", not "{options[SPLIT]}"')
+        if options.get(SPLIT, MEMBERS) not in (MEMBERS, NO_SPLITS):
+            raise TrainingError(
+                f'{source}: split must be "members" or "none", not "{options[SPLIT]}"'
+            )
+        if options.get(FORMAT, "txt") not in CHOSEN_FORMATS:
+            raise TrainingError(f"{source}: format must be one of {', '.join(CHOSEN_FORMATS)}")
         return cls(
             Path(OPTIONS.sub("", source)),
             patterns=tuple(each for each in options.get(FILES, "").split(",") if each),
@@ -74,7 +115,12 @@ class DataSource:
             learns_all=options.get(LEARN) == "all",
             record=options.get(RECORD, ""),
             answers=options.get(ANSWERS, ""),
-            is_shared=SPLIT in options,
+            is_shared=options.get(SPLIT) == MEMBERS,
+            ignores_splits=options.get(SPLIT) == NO_SPLITS,
+            format=options.get(FORMAT, ""),
+            label_names=tuple(filter(None, options.get(LABEL_NAMES, "").split(","))),
+            legacy=legacy,
+            for_test=for_test,
             label=options.get(LABEL, ""),
         )
 
@@ -99,7 +145,7 @@ class DataSource:
         except OSError as error:
             fail(error)
         if not self.path.is_dir():
-            if advice := ADVICE.get(self.path.suffix.lower()):
+            if advice := ADVICE.get(suffix_of(self.path)):
                 raise TrainingError(f"{self.path}: {advice}")
             return [self.path]
         files: list[Path] = []
@@ -107,6 +153,65 @@ class DataSource:
             folders[:] = sorted(name for name in folders if not name.startswith("."))
             files += (Path(folder, name) for name in sorted(names) if not name.startswith("."))
         return [*filter(self._matches, files)] if self.patterns else files
+
+    def open(self, path: Path, select: Select, report: Report) -> DataFile:
+        """Return one of the files, to be read with these options."""
+        return DataFile(
+            path, select, self.encoding, legacy=self.legacy, format=self.format, report=report
+        )
+
+    def splits(self, files: Sequence[Path], report: Report) -> dict[Path, str]:
+        """Return the files to read with their published splits, or "", and report the others."""
+        names = {path.relative_to(self.path).as_posix(): path for path in files}
+        tables = frozenset(name for name in names if suffix_of(names[name]) in FORMATS)
+        chosen = self._chosen([*names], tables, f"{self.path}/", report)
+        return {names[name]: split for name, split in chosen.items()}
+
+    def convert(
+        self, file: DataFile, convert: Callable[[str, Rows], Iterator[T]]
+    ) -> Iterator[tuple[str, T]]:
+        """Apply `convert` to each table of a file, and yield its results with their splits.
+
+        Reports unusable tables, and raises Unreadable if all are.
+        """
+        prefix = f"{file.path}, "
+        tables = {name.removeprefix(prefix): (name, rows) for name, rows in file.tables()}
+        skipped, has_table = dict[str, Unreadable](), False
+        for key, split in self._chosen([*tables], frozenset(tables), prefix, file.report).items():
+            try:
+                yield from ((split, each) for each in convert(*tables[key]))
+                has_table = True
+            except Unreadable as error:
+                skipped[tables[key][0]] = error
+        if skipped and not has_table:
+            raise next(iter(skipped.values()))
+        file.report.left_out |= {name: str(error) for name, error in skipped.items()}
+
+    def _chosen(
+        self, names: Sequence[str], tables: frozenset[str], prefix: str, report: Report
+    ) -> dict[str, str]:
+        found = {} if self.legacy or self.ignores_splits else find_splits(names, tables)
+        present = {each.split for each in found.values()}
+        advice = f"to read everything as one dataset, append ?{SPLIT}={NO_SPLITS} to the data path"
+        if found and TRAIN not in present and not self.for_test:
+            raise TrainingError(
+                f"{prefix.rstrip('/, ')} has a validation and a test split, but no training split; "
+                f"pass one of them, or {advice}"
+            )
+        wanted = (
+            (TEST if TEST in present else VALIDATION,) if self.for_test else (TRAIN, VALIDATION)
+        )
+        chosen = {}
+        for name in names:
+            split, part = found.get(name, ("", ""))
+            if part and split not in wanted:
+                what = f"it is the {split} split" if split else "it belongs to none of the splits"
+                report.left_out[prefix + part] = f"{what}; {advice}"
+                continue
+            chosen[name] = TRAIN_ONLY if split == TRAIN and VALIDATION not in present else split
+            if split == VALIDATION and not self.for_test:
+                report.note(prefix + part, "held out as the validation split")
+        return chosen
 
     def _matches(self, path: Path) -> bool:
         name = path.relative_to(self.path).as_posix()

@@ -1,7 +1,8 @@
 """A node's tokenised data, split into training and validation (held-out) data.
 
-Documents are assigned by their hash (data/split.py). With fewer than 160 conversations that would
-leave too few for validation, so those with the lowest hashes are held out, up to one in twelve.
+A publisher's validation split is held out. Otherwise documents are assigned by their hash
+(data/split.py). With fewer than 160 conversations that would leave too few for validation, so those
+with the lowest hashes are held out, up to one in twelve.
 
 `Corpus.batch` samples with replacement, as a function of the cursor, so runs are
 reproducible and a restarted node does not repeat its batches. shuffled_epochs.py samples without
@@ -13,6 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import groupby, repeat
+from operator import itemgetter
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +24,7 @@ import torch
 from shoal.training.data.builtin_text import builtin_documents
 from shoal.training.data.conversations import Conversation, Document, record_of, size_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
+from shoal.training.data.published_splits import TRAIN, VALIDATION
 from shoal.training.data.split import DOCUMENTS_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
 from shoal.training.lm.encoding import TARGET, DocumentEncoder, Marks
@@ -116,16 +120,17 @@ def load(
     cache: Path | None = None,
     bound: int = MEMORY_BYTES,
     progress: ReadProgress | None = None,
+    legacy: bool = False,
     one_stream: bool = False,
     by_record: bool = False,
 ) -> Corpus:
     """Load and tokenise "builtin:I/N", a file or a directory.
 
     cache: the directory for tokens that exceed `bound` bytes, reused until the files change; None
-    keeps them in memory. progress: see FileDocuments. one_stream, by_record: see DocumentEncoder.
-    Raises TrainingError if the data cannot be used.
+    keeps them in memory. progress, legacy: see FileDocuments. one_stream, by_record: see
+    DocumentEncoder. Raises TrainingError if the data cannot be used.
     """
-    documents = documents_of(source, progress)
+    documents = documents_of(source, progress, legacy=legacy)
     encoder = DocumentEncoder(tokenizer, one_stream=one_stream, by_record=by_record)
     try:
         if isinstance(documents, FileDocuments):
@@ -135,10 +140,7 @@ def load(
     except _TooFew as error:
         raise TrainingError(f"{source}: {error}") from None
     if not len(split.train) or not len(split.held_out):
-        why = next(iter(split.summary.left_out.items()), None)
-        raise TrainingError(
-            f"{source}: contains no usable text{f'; {why[0]}: {why[1]}' if why else ''}"
-        )
+        raise no_text_error(source, split.summary)
     return Corpus(
         source,
         split.train,
@@ -151,10 +153,18 @@ def load(
     )
 
 
-def documents_of(source: str, progress: ReadProgress | None = None) -> Iterable[Document]:
+def no_text_error(source: str, summary: Summary) -> TrainingError:
+    """Return the error for a source without documents, with the reason for the last file read."""
+    why = "".join(f"; {file}: {why}" for file, why in [*summary.left_out.items()][-1:])
+    return TrainingError(f"{source}: contains no usable text{why}")
+
+
+def documents_of(
+    source: str, progress: ReadProgress | None = None, **rules: bool
+) -> Iterable[Document]:
     """Return the documents of a source; raises TrainingError as `load`."""
     if not source.startswith("builtin"):
-        return FileDocuments.of(source, progress)
+        return FileDocuments.of(source, progress, **rules)
     shard = re.fullmatch(r"builtin:(\d{1,4})/(\d{1,4})", source)
     if shard is None:
         raise TrainingError(
@@ -202,18 +212,26 @@ def split_held_out(
         marked = _is_shared(documents) or (separates and not encoder.one_stream)
         spool.restart(marked=marked)
         by_hash = partial(is_held_out, share=DOCUMENTS_SHARE)
+        published = set[str]()
+
+        def holds_out(digest: bytes, split: str) -> bool:
+            published.add(split)
+            return split == VALIDATION or (split != TRAIN and by_hash(digest))
+
         try:
-            summary, lowest = _collect(documents, encoder, spool, by_hash)
+            summary, lowest = _collect(documents, encoder, spool, holds_out)
         except _MarksNeeded:
             spool.restart(marked=True)
-            summary, lowest = _collect(documents, encoder, spool, by_hash)
+            summary, lowest = _collect(documents, encoder, spool, holds_out)
+        if VALIDATION in published and all(spool.counts):
+            return spool.finish(summary)
         if summary.documents == 1:
             return _cut(documents, encoder, spool, summary)
         least = 1 if encoder.by_record else max(1, summary.conversations // LEAST_OF)
         last = lowest[:least][-1:]
         if not all(spool.counts) or not all(map(by_hash, last)):
             spool.restart(marked=spool.marked)
-            summary, _ = _collect(documents, encoder, spool, lambda it: [it] <= last)
+            summary, _ = _collect(documents, encoder, spool, lambda it, _: [it] <= last)
         if not all(spool.counts):
             if encoder.by_record and any(spool.counts):
                 raise _TooFew(
@@ -245,13 +263,13 @@ def _collect(
     documents: Iterable[Document],
     encoder: DocumentEncoder,
     spool: Spool | None = None,
-    holds_out: Callable[[bytes], bool] = lambda digest: False,
+    holds_out: Callable[[bytes, str], bool] = lambda digest, split: False,
 ) -> tuple[Summary, list[bytes]]:
     """Add the documents' tokens to the spool, if any. Return a summary and the lowest hashes."""
     summary, lowest = Summary(), list[bytes]()
     is_numbered = encoder.by_record or _is_shared(documents)
     encoder.refused.clear()
-    for batch in batches(documents):
+    for split, batch in _batches_by_split(documents):
         if (
             spool is not None
             and not (spool.marked or encoder.one_stream)
@@ -266,8 +284,9 @@ def _collect(
                 if len(lowest) < LEAST_HELD_OUT or digest < lowest[-1]:
                     lowest = sorted({*lowest, digest})[:LEAST_HELD_OUT]
                 owner = int.from_bytes(digest[-8:]) if is_numbered else None
-                spool.add(tokens, marks, held_out=holds_out(digest), owner=owner)
-                if holds_out(digest) and isinstance(document, Conversation):
+                held_out = holds_out(digest, split)
+                spool.add(tokens, marks, held_out=held_out, owner=owner)
+                if held_out and isinstance(document, Conversation):
                     summary.ask(document)
             targets = int(np.count_nonzero(marks & TARGET))
             is_conversation = isinstance(document, Conversation)
@@ -276,6 +295,17 @@ def _collect(
     if isinstance(documents, FileDocuments):
         summary.note(documents.report)
     return summary, lowest
+
+
+def _batches_by_split(documents: Iterable[Document]) -> Iterator[tuple[str, list[Document]]]:
+    """Yield batches with their published split, or with "" if they have none."""
+    pairs = (
+        documents.with_splits()
+        if isinstance(documents, FileDocuments)
+        else zip(repeat(""), documents)
+    )
+    for split, group in groupby(pairs, key=itemgetter(0)):
+        yield from ((split, batch) for batch in batches(map(itemgetter(1), group)))
 
 
 def _digest(document: Document, *, by_record: bool) -> bytes:

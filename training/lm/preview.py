@@ -7,7 +7,7 @@ import numpy as np
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.report import Report
 from shoal.training.lm.build import outline
-from shoal.training.lm.corpus import batches, documents_of, summarise
+from shoal.training.lm.corpus import batches, documents_of, no_text_error, summarise
 from shoal.training.lm.encoding import TARGET, DocumentEncoder, Encoded
 from shoal.training.lm.sizing import fitting_sequence
 from shoal.training.lm.tokenizer import Tokenizer
@@ -25,9 +25,13 @@ def preview(settings: WorkloadSettings, tokenizer: Tokenizer, source: str, count
     documents = documents_of(source)
     encoder = DocumentEncoder(tokenizer, one_stream=is_masked_lm(settings.model))
     summary = summarise(documents, encoder)
+    if not summary.documents:
+        raise no_text_error(source, summary)
     sequence = fitting_sequence(settings, context_length(outline(settings.model)), summary)
     first = encoder.encode([*islice(chain.from_iterable(batches(documents)), count)])
-    files = [each[0] for each in documents.stamps()] if isinstance(documents, FileDocuments) else []
+    files = (
+        [*map(str, documents.sizes_and_splits()[0])] if isinstance(documents, FileDocuments) else []
+    )
     lengths = {name: summary.length_at(share) for name, share in LENGTHS.items()}
     longer = summary.longer_than(sequence)
     lines = [

@@ -32,7 +32,14 @@ from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lm.trial import require_learning
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.build import count
-from shoal.training.models.config import BY_EPOCHS, KEPT_TENSORS, is_by_epochs, is_masked_lm
+from shoal.training.models.config import (
+    BY_EPOCHS,
+    DATA_RULES,
+    KEPT_TENSORS,
+    has_legacy_data_rules,
+    is_by_epochs,
+    is_masked_lm,
+)
 from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
 from shoal.training.models.frozen import convert_to_float32
 from shoal.training.models.inspection import context_length, layers_of, output_layer
@@ -126,6 +133,7 @@ class LanguageWorkload(Workload):
             self.tokenizer,
             cache=self.settings.cache,
             progress=progress,
+            legacy=has_legacy_data_rules(self.settings.model),
             one_stream=self._masked,
             by_record=self.settings.privacy is not None,
         )
@@ -268,7 +276,9 @@ class LanguageWorkload(Workload):
         return module  # type: ignore[no-any-return]
 
     def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
-        documents, model = documents_of(source), LanguageModel(module, device)
+        legacy = has_legacy_data_rules(self.settings.model)
+        documents = documents_of(source, legacy=legacy, for_test=True)
+        model = LanguageModel(module, device)
         model.chunks_loss, sequence = True, self.settings.sequence
         if "sequence" not in self.settings.model_fields_set:
             sequence = min(EVALUATION_SEQUENCE, model.context_length or EVALUATION_SEQUENCE)
@@ -290,12 +300,16 @@ class LanguageWorkload(Workload):
 
 
 def _configured(request: ModelRequest) -> tuple[dict[str, Any], Tokenizer, dict[str, bytes]]:
-    """Like `plan.with_tokenizer`, and mark a pretrained causal model for shuffled epochs."""
+    """Like `plan.with_tokenizer`, and mark the rules of a new mesh."""
     config, tokenizer, files = plan.with_tokenizer(
         request.config, request.base or request.tokenizer
     )
-    # A checkpoint of another mesh may bring the mark along. DP-SGD needs its own sampling.
+    # A checkpoint of another mesh may bring the mark along.
     config.pop(BY_EPOCHS, None)
+    # A new model on the built-in text needs no mark, so older versions can still join.
+    if request.base or not all(each.startswith("builtin") for each in request.sources):
+        config[DATA_RULES] = True
+    # DP-SGD needs its own sampling.
     if request.base is not None and request.privacy is None and not is_masked_lm(config):
         config[BY_EPOCHS] = True
     return config, tokenizer, files

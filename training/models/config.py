@@ -25,6 +25,10 @@ BUILTIN_TASK = "shoal_kind"
 BY_EPOCHS = "shoal_by_epochs"
 # The only files of a checkpoint's model that are in a folder: those of sentence-transformers.
 MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safetensors)")
+# Marks a mesh that respects a publisher's splits, detects formats and headers by their content,
+# merges spellings of a label and removes notices from chats. Older meshes lack it, so that their
+# members keep the same documents and examples.
+DATA_RULES = "shoal_data_rules"
 # Keys that make transformers load code or kernels, such as attn_implementation.
 # cache_implementation only selects one of its own classes.
 _OTHER_CODE = re.compile(
@@ -66,11 +70,12 @@ def as_trained(config: Mapping[str, Any]) -> dict[str, Any]:
 
     Otherwise transformers would round them to the base model's type when loading. Settings for
     loading it on one machine, or from other code, are left out: no supported model needs them.
+    So are the data rules of the mesh that the model may come from.
     """
     kept = {
         name: value
         for name, value in config.items()
-        if name != "_name_or_path" and not names_other_code(name)
+        if name not in ("_name_or_path", DATA_RULES) and not names_other_code(name)
     }
     for name, value in kept.items():
         if name in ("dtype", "torch_dtype") and value is not None:
@@ -99,6 +104,11 @@ def is_by_epochs(config: Mapping[str, Any]) -> bool:
     bfloat16, no dropout in classifiers, and dense deltas without the kept tensors.
     """
     return config.get(BY_EPOCHS) is True
+
+
+def has_legacy_data_rules(config: Mapping[str, Any]) -> bool:
+    """Whether a mesh reads its data as meshes before genesis format 7 do."""
+    return config.get(DATA_RULES) is not True
 
 
 def is_masked_lm(config: Mapping[str, Any]) -> bool:

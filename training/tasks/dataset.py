@@ -1,21 +1,26 @@
 """Validate and count a member's examples, and split them into training and held-out sets."""
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
+from shoal.training.data.conversations import format_names
 from shoal.training.data.examples import Example, ExampleReader
+from shoal.training.data.published_splits import VALIDATION
 from shoal.training.data.report import Report
+from shoal.training.data.spellings import Spellings
 from shoal.training.data.split import EXAMPLES_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
+from shoal.training.models.config import has_legacy_data_rules
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.workload import Preview
 
 # All examples are kept in memory, except images and audio that are stored in separate files.
 EXAMPLES_MAX = 5_000_000
 LABELS_SHOWN = 20
+FILES_SHOWN = 4
 
 
 @dataclass
@@ -25,11 +30,17 @@ class Dataset:
     report: Report
     examples: list[Example] = field(default_factory=list)
     labels: Counter[str] = field(default_factory=Counter)
+    # The number of examples that the task cannot use, and the labels that the mesh lacks.
+    unusable: int = 0
+    unknown_labels: Counter[str] = field(default_factory=Counter)
     is_shared = False
 
     @cached_property
     def held_out(self) -> list[Example]:
-        """The validation examples: those with a low hash, or else the last one."""
+        """The validation examples: the publisher's, or those with a low hash, or the last one."""
+        published = [each for each in self.examples if each.split == VALIDATION]
+        if 0 < len(published) < len(self.examples):
+            return published
         low = [*filter(_has_low_hash, self.examples)]
         return low if 0 < len(low) < len(self.examples) else self.examples[-1:]
 
@@ -40,21 +51,30 @@ class Dataset:
         return [each for each in self.examples if id(each) not in held_out]
 
 
-def read_examples(task: BuiltinTask, source: str) -> Dataset:
+def read_examples(task: BuiltinTask, source: str, *, for_test: bool = False) -> Dataset:
     """Read a source. If the model already has labels, examples with other labels are skipped.
 
     Raises TrainingError if the source is unreadable or has fewer than two usable examples.
     """
-    reader = ExampleReader(source, task.columns)
+    legacy = has_legacy_data_rules(task.config)
+    reader = ExampleReader(source, task.columns, legacy=legacy, for_test=for_test)
+    # A token classifier's outputs have a prefix that the labels in its data lack.
+    prefix = task.outputs_for([""])[-1] if len(task.labels) > 1 else ""
+    spellings = Spellings(each.removeprefix(prefix) for each in ([] if legacy else task.labels))
     dataset, refused, first = Dataset(reader.report), Counter[Path](), dict[Path, str]()
     for example in reader:
         try:
             inputs, target = task.validated(example.inputs, example.target)
-            _require_known(task, task.labels_in(target))
+            if task.labels_in(target):
+                target = spellings.apply(target, dataset.report, example.file)
+            if unknown := _unknown(task, task.labels_in(target)):
+                dataset.unknown_labels.update(unknown)
+                raise ValueError(f'the mesh has no label "{unknown[0]:.60}"')
         except TrainingError:
             raise
         except ValueError as error:
             refused[example.file] += 1
+            dataset.unusable += 1
             first.setdefault(
                 example.file, f"{error} (row {example.row})" if example.row else str(error)
             )
@@ -70,9 +90,36 @@ def read_examples(task: BuiltinTask, source: str) -> Dataset:
             f"{count} rows: {first[file]}" if count > 1 else first[file]
         )
     if len(dataset.examples) < 2:
-        why = next(iter(dataset.report.left_out.values()), "at least two are needed")
-        raise TrainingError(f"{source} has too few usable examples for {task.name}: {why}")
+        raise TrainingError(
+            f"{source} has too few usable examples for {task.name}: "
+            + _cause(task, dataset, source, [*map(str, refused)])
+        )
     return dataset
+
+
+def merge_spellings(task: BuiltinTask, datasets: Collection[Dataset]) -> None:
+    """Give each label of a new mesh its most common spelling in all members' data."""
+    counts = sum((each.labels for each in datasets), Counter[str]())
+    spellings = Spellings(sorted(counts, key=lambda label: (-counts[label], label)), exact=False)
+    for data in datasets:
+        if all(spellings.of(label) == label for label in data.labels):
+            continue
+        data.examples = [
+            each._replace(target=spellings.apply(each.target, data.report, each.file))
+            for each in data.examples
+        ]
+        data.labels = Counter(n for each in data.examples for n in task.labels_in(each.target))
+
+
+def _cause(task: BuiltinTask, data: Dataset, source: str, refused: Sequence[str]) -> str:
+    """Explain why a source has too few examples. Its own rows matter more than other splits."""
+    skipped = data.report.left_out
+    file = next(iter(refused), None) or next(reversed(skipped), None)
+    if file is None:
+        return "at least two are needed"
+    where = "" if source.startswith(file) else f"{file}: "
+    labels = f"; its labels are {format_names(task.labels)}" if data.unknown_labels else ""
+    return f"{where}{skipped[file]}{labels}"
 
 
 def describe(sources: Sequence[Dataset]) -> tuple[str, ...]:
@@ -81,18 +128,24 @@ def describe(sources: Sequence[Dataset]) -> tuple[str, ...]:
     counted = ", ".join(f"{label} {count:,}" for label, count in labels.most_common(LABELS_SHOWN))
     left_out = [f"{file}: {why}" for each in sources for file, why in each.report.left_out.items()]
     notes = [f"{file}: {note}" for each in sources for file, note in each.report.notes.items()]
-    more = f" (and data in {len(left_out) - 1} more files)" if len(left_out) > 1 else ""
-    return (
-        f"{sum(len(each.examples) for each in sources):,} examples"
-        + (f"; {len(labels)} labels: {counted}" if labels else ""),
-        f"skipped in {left_out[0]}{more}" if left_out else "nothing skipped",
-        *notes[:1],
-    )
+    usable, unusable = (sum(len(n.examples) for n in sources), sum(n.unusable for n in sources))
+    lines = [f"{usable:,} examples" + (f"; {len(labels)} labels: {counted}" if labels else "")]
+    if unusable:
+        unknown = sum((each.unknown_labels for each in sources), Counter[str]())
+        names = format_names([f"{name:.60} ({count:,})" for name, count in unknown.most_common()])
+        why = f"; the mesh lacks the labels {names}" if unknown else ""
+        lines.append(f"{unusable:,} of {usable + unusable:,} examples cannot be used{why}")
+    lines += [f"skipped in {each}" for each in left_out[:FILES_SHOWN]] or ["nothing skipped"]
+    lines += notes[:FILES_SHOWN]
+    if more := len(left_out[FILES_SHOWN:]) + len(notes[FILES_SHOWN:]):
+        lines.append(f"`shoal data` shows {more:,} more remarks")
+    return tuple(lines)
 
 
 def preview(task: BuiltinTask, source: str, count: int) -> Preview:
     """Return the statistics of a source and its first `count` examples, for `shoal data`."""
     data = read_examples(task, source)
+    merge_spellings(task, [data])
     lines = [
         f"task:      {task.name}",
         f"examples:  {len(data.examples):,}, of which {len(data.held_out):,} are held out",
@@ -110,10 +163,9 @@ def _segments(task: BuiltinTask, example: Example) -> list[tuple[str, bool]]:
     return [(f"{text}\n", False), (task.target_text(target), True)]
 
 
-def _require_known(task: BuiltinTask, labels: Iterable[str]) -> None:
-    for label in labels if task.labels else ():
-        if task.outputs_for([label])[-1] not in task.label_numbers:
-            raise ValueError(f'the mesh has no label "{label:.60}"')
+def _unknown(task: BuiltinTask, labels: Iterable[str]) -> list[str]:
+    known = task.label_numbers
+    return [each for each in labels if known and task.outputs_for([each])[-1] not in known]
 
 
 def _has_low_hash(example: Example) -> bool:

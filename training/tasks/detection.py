@@ -1,15 +1,19 @@
 """Detect the built-in task from a pretrained model and its data."""
 
 import re
-from collections.abc import Mapping
-from itertools import islice
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import chain, islice
 from typing import Any
 
-from shoal.training.data.column_names import LABEL
-from shoal.training.data.columns import PURPOSES
-from shoal.training.data.examples import Columns, ExampleReader
-from shoal.training.data.rows import HEAD_ROWS
-from shoal.training.data.source import options_of
+from shoal.training.data.column_names import LABEL, NAMES, TEXT, is_identifier
+from shoal.training.data.columns import PURPOSES, guess_label, pick_column
+from shoal.training.data.conversations import parse_list
+from shoal.training.data.documents import FileDocuments
+from shoal.training.data.examples import Columns, Example, ExampleReader, Layout
+from shoal.training.data.layout import HEAD_ROWS, is_number
+from shoal.training.data.rows import FORMATS, Row
+from shoal.training.data.source import DataSource, options_of
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import is_masked_lm
 from shoal.training.tasks.classification import ImageClassifier, TextClassifier
@@ -37,24 +41,82 @@ def detect_task(config: Mapping[str, Any], source: str) -> str | None:
     names_text = is_masked_lm(config) and LABEL not in options and options.keys() & PURPOSES
     if names_text or model_type not in modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES:
         return None
-    try:
-        return _of_encoder(config, source)
-    except TrainingError:
-        # The source is not a table. The text reader will report any problem with it.
+    if source.startswith("builtin"):
         return None
+    # If the source is not a table, the text reader will report any problem with it.
+    with suppress(TrainingError):
+        if task := _of_encoder(config, source):
+            return task
+    if not is_masked_lm(config):
+        # The model cannot train on plain text, so the reason is that no labels were found.
+        _explain_columns(source)
+    return None
+
+
+def require_unlabelled(config: Mapping[str, Any], source: str) -> None:
+    """Raise TrainingError if a language model would drop a table's labels without being told to."""
+    if source.startswith("builtin") or options_of(source).keys() & PURPOSES:
+        return
+    found = None
+    with suppress(TrainingError):
+        found = FileDocuments.of(source).unused_labels(by_content=is_masked_lm(config))
+    if found:
+        path, text, label = found
+        raise TrainingError(
+            f'{path} has labels in the column "{label}", which a language model would ignore; pass '
+            f"an encoder such as BERT as --model to train a classifier, or append ?text={text} to "
+            f"the data path to train on the text alone, or ?prompt={text}&completion={label} to "
+            "generate the labels"
+        )
+
+
+def _explain_columns(source: str) -> None:
+    """Raise TrainingError with the reason why no task can read a table. Plain text passes."""
+    reader = ExampleReader(source, TextClassifier.columns)
+    if not any(it.suffix in FORMATS or it.looks_like_table() for it, _ in reader.files()[0]):
+        return
+    why = "select the columns with ?text=NAME&label=NAME, or set --task"
+    if next(iter(reader), None) is None:
+        why = next(reversed(reader.report.left_out.values()), why)
+    raise TrainingError(f"found no labels in {source}, which this model needs: {why}")
 
 
 def _of_encoder(config: Mapping[str, Any], source: str) -> str | None:
     tagged = ExampleReader(source, TokenClassifier.columns)
-    if tagged.are_named() and any(_has_tags(each.target) for each in islice(tagged, HEAD_ROWS)):
+    head = [*islice(tagged, HEAD_ROWS)] if tagged.are_named() else []
+    if any(_has_tags(each.target) for each in head) or (head and all(map(_has_tag_numbers, head))):
         return TokenClassifier.name
     if task := detect_table_task(config, source):
         return task
     if ExampleReader(source, TextClassifier.columns).are_named():
         return TextClassifier.name
+    if ExampleReader(source, Columns((), ("positive",))).are_named():
+        return Embedder.name
+    if _has_unnamed_labels(source):
+        return TextClassifier.name
     # For a masked language model, question-answer pairs are plain training text.
-    pairs = Columns((), ("positive",)) if is_masked_lm(config) else Embedder.columns
-    return Embedder.name if ExampleReader(source, pairs).are_named() else None
+    has_pairs = not is_masked_lm(config) and ExampleReader(source, Embedder.columns).are_named()
+    return Embedder.name if has_pairs else None
+
+
+def _has_unnamed_labels(source: str) -> bool:
+    """Return whether the first table has a text and a column that evidently holds its labels."""
+    found = []
+
+    def look(rows: Sequence[Row], _: DataSource) -> Layout:
+        names = [name for name in dict.fromkeys(chain(*rows)) if not is_identifier(name)]
+        text = pick_column(None, NAMES[TEXT], names)
+        found.append(guess_label(rows, [name for name in names if name != text], text))
+        return Layout(len, len)
+
+    next(iter(ExampleReader(source, TextClassifier.columns._replace(arrange=look))), None)
+    return any(found)
+
+
+def _has_tag_numbers(example: Example) -> bool:
+    """Return whether an example has a list with one number for each of its words."""
+    words, tags = (parse_list(each) or str(each).split() for each in example[:2])
+    return len(words) == len(tags) and all(map(is_number, tags)) and tags != [str(example.target)]
 
 
 def _has_tags(cell: object) -> bool:

@@ -11,6 +11,7 @@ from shoal.training.models.config import (
     BUILTIN_TASK,
     BY_EPOCHS,
     BY_PROGRAMS,
+    DATA_RULES,
     GENERATION_CONFIG,
     KEPT_TENSORS,
     as_trained,
@@ -46,7 +47,7 @@ def requested_task(request: ModelRequest) -> BuiltinTask:
     config = {
         name: each for name, each in as_trained(request.config).items() if name not in _PREVIOUS
     }
-    return task_of(config | {BUILTIN_TASK: request.task}, request.base)
+    return task_of(config | {BUILTIN_TASK: request.task, DATA_RULES: True}, request.base)
 
 
 def with_labels(task: BuiltinTask, labels: Sequence[str], *, widen: bool = False) -> BuiltinTask:

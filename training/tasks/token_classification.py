@@ -6,14 +6,16 @@ spans to B-, I- and O tags on the model's own tokens.
 
 import ast
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any
 
 import torch
 
 from shoal.training.data.column_names import NAMES, TEXT
+from shoal.training.data.conversations import with_commas
 from shoal.training.data.examples import Columns
-from shoal.training.models.config import IGNORE_INDEX
+from shoal.training.models.config import IGNORE_INDEX, has_legacy_data_rules
 from shoal.training.scores import Score, count_labels
 from shoal.training.tasks.base import BuiltinTask, Tensors, text_of
 
@@ -36,9 +38,15 @@ class TokenClassifier(BuiltinTask):
     rate_share = 1.5
 
     def validated(self, inputs: Any, target: Any) -> tuple[str, list[Span]]:
-        annotations = _as_list(target)
+        annotations = self._as_list(target)
+        are_numbers = annotations and all(str(each).isdecimal() for each in annotations)
+        if are_numbers and not has_legacy_data_rules(self.config):
+            raise ValueError(
+                "the tags are numbers; append their names in order to the data path, as in "
+                "?names=O,B-PER,I-PER"
+            )
         if annotations and all(isinstance(each, str) for each in annotations):
-            words = [*map(text_of, _as_list(inputs))]
+            words = [*map(text_of, self._as_list(inputs))]
             if len(words) != len(annotations):
                 raise ValueError(f"the row has {len(words)} words but {len(annotations)} tags")
             starts = [0, *accumulate(len(word) + 1 for word in words)]
@@ -49,6 +57,17 @@ class TokenClassifier(BuiltinTask):
         # Span offsets refer to the original characters, so the text must not be stripped.
         text = str(inputs).encode(errors="replace").decode()
         return text, [_span(each, len(text)) for each in annotations]
+
+    def _as_list(self, cell: Any) -> list[Any]:
+        """Parse a real list, a list as JSON, Python or NumPy write it, or space-separated items."""
+        if isinstance(cell, list):
+            return cell
+        text = text_of(cell)
+        if text.startswith("["):
+            literal = text if has_legacy_data_rules(self.config) else with_commas(text)
+            with suppress(SyntaxError, ValueError, TypeError, RecursionError, MemoryError):
+                return list(ast.literal_eval(literal))
+        return text.split()
 
     def labels_in(self, target: list[Span]) -> Sequence[str]:
         return [label for label, _, _ in target]
@@ -103,23 +122,13 @@ def spans_of(tags: Sequence[str]) -> Iterator[Span]:
         has_ended = part in "ELSU"
 
 
-def _as_list(cell: Any) -> list[Any]:
-    """Parse a cell as a list: a real list, a JSON or Python literal, or space-separated items."""
-    if isinstance(cell, list):
-        return cell
-    text = text_of(cell)
-    try:
-        return list(ast.literal_eval(text)) if text.startswith("[") else text.split()
-    except (SyntaxError, ValueError, TypeError, RecursionError, MemoryError):
-        return text.split()
-
-
 def _span(annotation: Any, length: int) -> Span:
     match annotation:
         case (
             [int(start), int(end), label]
             | {"start": int(start), "end": int(end), "label": label}
             | {"start": int(start), "end": int(end), "labels": [label]}
+            | {"start_offset": int(start), "end_offset": int(end), "label": label}
         ) if 0 <= start < end <= length:
             return text_of(label), start, end
     raise ValueError(

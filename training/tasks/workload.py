@@ -23,7 +23,7 @@ from shoal.training.settings import WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
-from shoal.training.tasks.dataset import Dataset, describe, preview, read_examples
+from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, preview, read_examples
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
 from shoal.training.tasks.recipe import Trains, task_recipe
@@ -74,6 +74,8 @@ class BuiltinWorkload(Workload):
         with task_errors(task.name):
             files = plan.processor_files(task)
             datasets = {source: read_examples(task, source) for source in dict.fromkeys(sources)}
+        if not task.labels:
+            merge_spellings(task, datasets.values())
         if not task.labels and (labels := {n for each in datasets.values() for n in each.labels}):
             # Sorted, so that the order does not reveal which member has which label.
             task = plan.with_labels(task, sorted(labels), widen=True)
@@ -225,7 +227,9 @@ class BuiltinWorkload(Workload):
         return module
 
     def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
-        data, model = self.read(source), BuiltinModel(self.task, module, device, has_adapters=False)
+        with task_errors(self.task.name):
+            data = read_examples(self.task, source, for_test=True)
+        model = BuiltinModel(self.task, module, device, has_adapters=False)
         with evaluating(module):
             score = model.score(batched(sorted(data.examples, key=_length), self.task.batch))
         return Evaluation(score, data.report.left_out)

@@ -101,7 +101,8 @@ def test_conversations_stay_whole(tmp_path):
     ],
 )
 def test_data_that_cannot_be_split_is_refused(tmp_path, name, scheme, message):
-    (tmp_path / name).write_text("question,answer\n" + "Why?,Because.\n" * 9)
+    table = "question,answer\n" + "Why?,Because.\n" * 9
+    (tmp_path / name).write_text(table if name.endswith(".csv") else "Well, it rained.\n" * 9)
     with pytest.raises(UserError, match=message):
         split(tmp_path, tmp_path / name, scheme)
     assert not (tmp_path / "mesh").exists()
@@ -114,3 +115,13 @@ def test_a_failed_init_leaves_no_files_and_keeps_existing_ones(tmp_path, capsys)
     assert not (tmp_path / "mesh").exists()
     assert main(["init", str(tmp_path), *words]) == 2
     assert "which exists" in capsys.readouterr().err and (data / "rows.csv").is_file()
+
+
+def test_published_splits_stay_apart(tmp_path):
+    (tmp_path / "data").mkdir()
+    for name in ("train", "dev", "test"):
+        rows = "".join(f"{name} {n},{colour}\n" for n in range(4) for colour in COLOURS)
+        (tmp_path / "data" / f"{name}.csv").write_text(f"text,label\n{rows}")
+    for source in split(tmp_path, tmp_path / "data", "label"):
+        found = [(it.inputs[:-2], it.split) for it in ExampleReader(source, TextClassifier.columns)]
+        assert sorted(found) == [("dev", "validation")] * 4 + [("train", "train")] * 4

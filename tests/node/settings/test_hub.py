@@ -157,7 +157,7 @@ def documents(data: str) -> list[str]:
 
 def test_data_of_the_hub_is_its_rows_and_neither_its_page_nor_its_scripts(tmp_path: Path) -> None:
     assert len(documents("hub:org/texts")) == 80, "and none of data/test.jsonl"
-    assert len(documents("hub:org/texts#*.jsonl")) == 120
+    assert len(documents("hub:org/texts#*.jsonl?split=none")) == 120
     train = documents(f"hub:org/texts@{REVISION}#data/train-*.jsonl")
     assert len(train) == 80 and train[0].startswith("data/train-0.jsonl 0 ")
     assert set(documents("hub:org/texts#data/test.jsonl,none.txt?text=body")) == {"another"}

@@ -10,12 +10,15 @@ from hypothesis import strategies as st
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.errors import DamagedError, PeerError, UserError
+from shoal.node.creation.create import create_mesh
+from shoal.node.creation.request import MeshRequest
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.genesis import load_genesis, make_document, parse_document
 from shoal.node.verify.formats import OURS, Refused, parse_genesis
 from shoal.training.errors import TrainingError
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import Lora
+from shoal.training.models.config import DATA_RULES
 from testing.mesh import found_mesh
 
 
@@ -41,7 +44,10 @@ def test_what_was_written_is_what_is_read(founded: Path) -> None:
     assert sum(weights.values()) == pytest.approx(1.0)
 
 
-def test_older_versions_can_read_what_needs_nothing_new(document: dict[str, Any]) -> None:
+def test_older_versions_can_read_what_needs_nothing_new(tmp_path: Path) -> None:
+    genesis = create_mesh(MeshRequest(tmp_path / "mesh", nodes=1, host="127.0.0.1")).genesis
+    assert genesis is not None
+    document = json.loads(genesis.document)
     assert document["format"] == 2
     assert not {"ends", "epochs"} & document["parameters"].keys()
 
@@ -58,7 +64,7 @@ def test_both_readers_know_a_run_that_ends_and_the_layers_of_adapters(
     written = make_document(
         name="tuning",
         schema=genesis.schema,
-        model_config=genesis.model_config,
+        model_config={**genesis.model_config, DATA_RULES: False},
         parameters=MeshParameters(ends=True, epochs=3.0),
         initial_members=genesis.initial_members,
         anchor_root=genesis.anchor_root,

@@ -335,7 +335,7 @@ def test_each_day_of_a_chat_is_a_conversation_of_its_people(tmp_path: Path) -> N
     def said(options: str = "") -> list[list[tuple[str, str]]]:
         documents = FileDocuments.of(f"{tmp_path / '_chat.txt'}{options}")
         found = [[(each["role"], each["content"]) for each in doc.messages] for doc in documents]
-        assert bool(documents.report.notes) == (not options)
+        assert ("?answers=NAME" in str(documents.report.notes)) == (not options)
         return found
 
     last = [("user", "Lunch?\nAt one?"), ("assistant", "Yes.")]

@@ -62,7 +62,9 @@ def test_a_file_with_rows_gives_the_clean_documents(
     (tmp_path / name).write_bytes(content)
     documents = FileDocuments(tmp_path / name)
     assert list(documents) == TEXTS
-    assert not documents.report.left_out and not documents.report.notes
+    assert not documents.report.left_out
+    notes = {note for each in documents.report.notes.values() for note in each.split("; ")}
+    assert notes <= {'unused columns: "score"', "row 1 is above the table and is skipped"}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
@@ -129,7 +131,8 @@ def test_everything_in_a_directory_is_read_or_named(tmp_path: Path) -> None:
         "photo": "not a text file",
         "photo.heic": "to read .heic files, append ?files=*.heic to the data path",
         "letter.odt": "unsupported document format; save it as .docx",
-        "numbers.csv": f"found no column with text or conversations among id, score; {ADVICE}",
+        "numbers.csv": "the table has numbers and no text; train on it with a custom task "
+        "(--task), or append ?format=txt to train a language model on it as it is",
         "settings.json": f"found no column with text or conversations among colour; {ADVICE}",
     }
     assert list(FileDocuments.of(f"{tmp_path}?files=*.heic")) == ["x"]
@@ -158,7 +161,7 @@ def test_everything_in_a_directory_is_read_or_named(tmp_path: Path) -> None:
         ("a.csv", 'text,n\na,1\n"b,2\n', "a.csv:3: not valid CSV"),
         ("a.xlsx", "PK", "a.xlsx: the file cannot be opened: .*; save it again"),
         ("a.doc", "x", "unsupported document format; save it as .docx"),
-        ("a.csv", "id,score\n1,2\n", "a.csv: found no column with text .* among id, score;"),
+        ("a.csv", "id,score\n1,2\n", "a.csv: the table has numbers and no text;"),
     ],
 )
 def test_a_broken_file_is_refused_with_the_row_and_the_cause(

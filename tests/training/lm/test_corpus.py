@@ -224,7 +224,7 @@ def test_a_source_may_say_which_column_and_which_files(tmp_path: Path) -> None:
     def documents(options: str) -> list[str]:
         return list(FileDocuments.of(f"{tmp_path}{options}"))
 
-    assert len(documents("")) == 7
+    assert len(documents("")) == 4 and len(documents("?split=none&files=*")) == 7
     assert documents("?files=data/train-*,*.md&text=body") == [ROWS.decode(), "1", "2", "1", "2"]
     assert documents("/data/test-0.jsonl?text=body") == ["1", "2"]
     with pytest.raises(TrainingError, match=r'no column "title"; the columns are text, body'):

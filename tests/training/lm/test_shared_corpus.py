@@ -120,7 +120,7 @@ def test_who_gets_too_little_learns_all(source: str) -> None:
 def test_other_text_is_not_dealt(source: str) -> None:
     text = load(source.partition("?")[0], ByteTokenizer())
     assert part_of(text, MEMBERS, one_stream=False, least=1, directory=None) is text
-    with pytest.raises(TrainingError, match='split must be "members", not "train"'):
+    with pytest.raises(TrainingError, match='split must be "members" or "none", not "train"'):
         FileDocuments.of("x?split=train")
 
 

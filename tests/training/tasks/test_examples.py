@@ -99,6 +99,7 @@ def test_what_cannot_be_learned_is_counted_or_refused(tmp_path):
     found = read_examples(TextClassifier({"id2label": {"0": "a", "1": "b"}}, Path()), str(path))
     assert describe([found]) == (
         "2 examples; 2 labels: a 1, b 1",
+        "2 of 4 examples cannot be used; the mesh lacks the labels c (1)",
         f'skipped in {path}: 2 rows: the mesh has no label "c" (row 4)',
     )
     path.write_text("x,y,z\none,two,three\n")

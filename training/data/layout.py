@@ -1,0 +1,205 @@
+"""Infer the layout of a table from its first lines: the separator, the header, or CoNLL."""
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from shoal.training.data.report import NoColumns
+
+# The number of rows searched for a table's separator and header, because spreadsheets may begin
+# with a title.
+HEAD_ROWS = 20
+# The number of rows from which the content of a column is judged.
+SAMPLE_ROWS = 1000
+SEPARATORS = (",", ";", "\t", "|")
+# The separator of MovieLens and similar datasets, which have no quoting.
+DOUBLE_COLON = "::"
+NUMBERED = re.compile(r"column \d+")
+DOCUMENT_START = "-DOCSTART-"
+# A column's name has fewer words than this.
+_SENTENCE_WORDS = 5
+_ENTITY_TAG = re.compile(r"O|[BIESLU]-\S+")
+_OTHER_TAG = re.compile(r"[^a-z\s]{1,8}")
+_NUMBER = re.compile(r"[-+]?(\d+([.,]\d*)?|[.,]\d+)(e[-+]?\d+)?|\?|n/?an?|", re.IGNORECASE)
+
+# Returns the columns that the caller needs, or raises NoColumns.
+Select = Callable[[Sequence[str]], list[str]]
+
+
+class Header(NamedTuple):
+    """A table's column names and the zero-based index of the last row above its data, or -1."""
+
+    names: list[str]
+    row: int
+
+
+@dataclass(frozen=True, slots=True)
+class HeaderFinder:
+    """Finds the header of a table by the names that `select` knows, or else by its shape."""
+
+    select: Select
+    # Meshes with legacy data rules do not compare a possible header with the rows below it.
+    legacy: bool
+
+    def of_lines(self, lines: Sequence[str]) -> tuple[str, Header]:
+        """Return the separator and header with the most known names, else the most equal rows."""
+        separators = SEPARATORS if self.legacy else (*SEPARATORS, DOUBLE_COLON)
+        sample = lines[:HEAD_ROWS] if self.legacy else lines
+        parsed = {each: _parsed(sample, each) for each in separators}
+        known = {each: header for each in parsed if (header := self._known_header(parsed[each]))}
+
+        def score(separator: str) -> tuple[int, int]:
+            names, start = known[separator]
+            equal_rows = sum(len(row) == len(names) for row in parsed[separator][start:])
+            return len(self.select(names)), equal_rows
+
+        def regularity(separator: str) -> tuple[int, ...]:
+            count, width = _common_width(parsed[separator])
+            # Texts contain commas and semicolons, but hardly ever tabs.
+            return count, not self.legacy and count and separator in ("\t", DOUBLE_COLON), width
+
+        separator = max(known, key=score) if known else max(parsed, key=regularity)
+        return separator, self.header(parsed[separator])
+
+    def header(self, rows: Sequence[list[str]]) -> Header:
+        """Return the header among the first rows of a table."""
+        return self._known_header(rows) or self._inferred_header(rows)
+
+    def _known_header(self, rows: Sequence[list[str]]) -> Header | None:
+        """Return the row with the most names that the caller recognises, if any."""
+        scores = {}
+        for number, cells in enumerate(rows[:HEAD_ROWS]):
+            with suppress(NoColumns):
+                known = self.select(cells)
+                if self.legacy or len(known) > 1 or not _is_coincidence(rows, number, known):
+                    scores[number] = len(known)
+        best = max(scores, key=scores.__getitem__, default=None)
+        return None if best is None else Header(rows[best], best)
+
+    def _inferred_header(self, rows: Sequence[list[str]]) -> Header:
+        """Infer the header from row lengths. A first row of sentences or numbers is none."""
+        filled = [sum(map(bool, row)) for row in rows[:HEAD_ROWS]]
+        # A title fills one cell, and a header may lack the name of a column.
+        most = max(filled, default=0)
+        least = min(most, max(2, most - 1))
+        header = next((index for index, count in enumerate(filled) if count >= least), 0)
+        names = rows[header] if rows else []
+        is_data = not self.legacy and (_recurs(names, rows, names) or any(map(_is_sentence, names)))
+        if is_data or any(_is_value(each.strip()) for each in names):
+            # Some programs end each line with a separator.
+            while not self.legacy and names and not any(any(row[len(names) - 1 :]) for row in rows):
+                names = names[:-1]
+            return Header([*numbered(names)], header - 1)
+        return Header(names, header)
+
+
+def numbered(cells: Iterable[Any]) -> dict[str, Any]:
+    """Return the row of a table that has no header."""
+    return {f"column {number}": cell for number, cell in enumerate(cells, start=1)}
+
+
+def split_lines(
+    lines: Iterable[str], separator: str, *, quoted: bool = True, **options: Any
+) -> Iterator[tuple[int, list[str]]]:
+    """Yield the last line number and the cells of each row; raises csv.Error with that number."""
+    if separator == DOUBLE_COLON or not quoted:
+        yield from enumerate((line.rstrip("\r\n").split(separator) for line in lines), start=1)
+        return
+    reader = csv.reader(lines, delimiter=separator, **options)
+    try:
+        yield from ((reader.line_num, cells) for cells in reader)
+    except csv.Error as error:
+        raise csv.Error(f"{reader.line_num}: not valid CSV: {error}") from None
+
+
+def is_delimited(lines: Sequence[str]) -> bool:
+    """Return whether nearly all lines have equally many cells, and are not prose or code."""
+    for separator in (*SEPARATORS, DOUBLE_COLON):
+        rows = [row for row in _parsed(lines, separator) if any(map(str.strip, row))]
+        count, width = _common_width(rows)
+        if count < max(2, 0.8 * len(rows)):
+            continue
+        cells = [cell for row in rows if len(row) == width for cell in row]
+        # In prose a space follows a comma, and in code a tab begins a line.
+        is_prose = 2 * sum(cell.startswith(" ") and not is_number(cell) for cell in cells) > count
+        if not is_prose and 2 * sum(not cell for cell in cells[::width]) < count:
+            return True
+    return False
+
+
+def is_numeric(lines: Sequence[str]) -> bool:
+    """Return whether the lines below a possible header each have several numbers and no text."""
+    rows = [re.split(r"::|[,;|\s]+", line.strip()) for line in lines[1:] if line.strip()]
+    return len(rows) > 1 and all(len(row) > 1 and all(map(is_number, row)) for row in rows)
+
+
+def is_number(cell: object) -> bool:
+    """Return whether a cell holds a number, or marks a missing one."""
+    return cell is None or _NUMBER.fullmatch(str(cell).strip()) is not None
+
+
+def conll_fields(line: str) -> list[str] | None:
+    """Return the fields of a line of CoNLL, or None for a comment."""
+    fields = line.strip().split("\t") if "\t" in line.strip() else line.split()
+    is_comment = line.startswith("#") and not _ENTITY_TAG.fullmatch(fields[-1])
+    return None if is_comment and (len(fields) != 2 or "=" in line) else fields
+
+
+def is_conll(lines: Sequence[str]) -> bool:
+    """Return whether each line has one word and its tag, apart from a possible header."""
+    parsed = [each for each in map(conll_fields, lines[1:]) if each is not None]
+    rows = [each for each in parsed if each and each[0] != DOCUMENT_START]
+    if not rows or any(" " in row[-1] for row in rows):
+        return False
+    words = [row for row in rows if len(row) == len(rows[0]) > 1 and " " not in row[0]]
+    tags, breaks = [row[-1] for row in words], parsed.count([])
+    if len(words) < 0.95 * len(rows):
+        return False
+    if all(map(_ENTITY_TAG.fullmatch, tags)):
+        return "O" in tags or breaks > 0
+    # Part-of-speech tags. Unlike labelled words, they come in sentences.
+    is_tagged = all(map(_OTHER_TAG.fullmatch, tags)) and not all(map(is_number, tags))
+    return is_tagged and 1 < breaks < len(rows) / 2
+
+
+def _parsed(lines: Sequence[str], separator: str) -> list[list[str]]:
+    rows: list[list[str]] = []
+    # A quoted field may continue beyond these lines.
+    with suppress(csv.Error):
+        rows.extend(cells for _, cells in split_lines(lines, separator))
+    return rows
+
+
+def _common_width(rows: Sequence[list[str]]) -> tuple[int, int]:
+    """Return the row count and the width of the most common row width above 1."""
+    widths = Counter(len(row) for row in rows if len(row) > 1)
+    return max(((count, width) for width, count in widths.items()), default=(0, 1))
+
+
+def _is_coincidence(rows: Sequence[list[str]], number: int, known: Sequence[str]) -> bool:
+    """Return whether a row with one known name is data, as one with the label "review" is."""
+    cells = rows[number]
+    above = [row for row in rows[:number] if sum(map(bool, row)) == len(cells) > 1]
+    has_values = any(_is_sentence(each) or _is_value(each.strip()) for each in cells)
+    # Split at the wrong separator, each line is one cell or begins with one word of a sentence.
+    is_ragged = 2 * sum(len(row) == len(cells) for row in rows) < sum(map(any, rows))
+    is_label = _recurs([each if each in known else "" for each in cells], rows, cells)
+    return is_label or (has_values and bool(above)) or (is_ragged and number > 0)
+
+
+def _recurs(cells: list[str], rows: Sequence[list[str]], own_row: list[str]) -> bool:
+    """Return whether other rows repeat one of these cells in its column, as labels do."""
+    pairs = (pair for row in rows if row != own_row for pair in zip(cells, row, strict=False))
+    return sum(own == other for own, other in pairs if own.strip()) > 1
+
+
+def _is_sentence(cell: str) -> bool:
+    return len(cell.split()) >= _SENTENCE_WORDS
+
+
+def _is_value(cell: str) -> bool:
+    return cell.endswith((".", "?", "!", "。", "？")) or cell.replace(".", "").isdigit()  # noqa: RUF001
