@@ -111,7 +111,11 @@ def free_memory(device: torch.device) -> int:
     """Return the bytes of an accelerator's memory that are not in use."""
     if device.type == "mps":
         return total_memory(device) - torch.mps.driver_allocated_memory()
-    return int(torch.get_device_module(device).mem_get_info(device)[0])
+    try:
+        return int(torch.get_device_module(device).mem_get_info(device)[0])
+    except (AttributeError, RuntimeError):
+        # Not every driver can tell, such as those of some Intel GPUs.
+        return total_memory(device)
 
 
 def fastest_type(device: torch.device) -> torch.dtype:
