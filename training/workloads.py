@@ -1,6 +1,6 @@
 """Choose the workload of a mesh. No other file tests which one it is. Does not import torch."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal
@@ -126,10 +126,13 @@ def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelReque
     return resolve_name(name), replace(request, task=task)
 
 
-def with_known_loss(config: Mapping[str, Any], task: str | None = None) -> Mapping[str, Any]:
+def with_known_loss(
+    config: Mapping[str, Any], task: str | None = None, source: Callable[[], str] | None = None
+) -> Mapping[str, Any]:
     """Assign one of Shoal's own workloads to a plain transformers model or a program's model.
 
-    `task` names a built-in task; by default the model's class decides. Raises TrainingError.
+    `task` names a built-in task; by default the model's class decides, and for sentence pairs the
+    data whose path `source` returns. Raises TrainingError.
     """
     described = describe(config)
     if described.implementation == _CUSTOM_TASK:
@@ -141,6 +144,11 @@ def with_known_loss(config: Mapping[str, Any], task: str | None = None) -> Mappi
     if (usual := next(by_class, None)) == "text-classification":
         problem = "regression" if len(labels_of(config)) == 1 else config.get("problem_type")
         usual = _TASKS_BY_PROBLEM.get(str(problem), usual)
+        if source and not (described.task or task):
+            from shoal.training.tasks.text_detection import detect_table_task
+
+            detected = detect_table_task(config, source()) or ""
+            usual = detected if detected.replace("-pair", "") == usual else usual
     if task := described.task or task or usual:
         # A model from outside a mesh has no earlier rules to keep.
         return {**config, BUILTIN_TASK: task} | ({} if described.task else {DATA_RULES: True})

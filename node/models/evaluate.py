@@ -83,7 +83,7 @@ def evaluate(
         task: A built-in task for a plain transformers model, or module:Class for a user task.
         sequence: A language model's context. By default, the length that its node trains with.
     """
-    config = with_known_loss(read_configuration(checkpoint), task)
+    config = with_known_loss(read_configuration(checkpoint), task, lambda: local_data(data))
     train = settings.train if (settings := own_settings(checkpoint)) else None
     options = train.model_dump(include={"sequence", "batch", "task"}) if train else {}
     options |= {"sequence": sequence} if sequence else {}

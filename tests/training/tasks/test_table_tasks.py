@@ -18,6 +18,7 @@ from shoal.serving.answers import Origin
 from shoal.serving.predictions import make_app
 from shoal.training.scores import Score, combine, regression_score
 from shoal.training.tasks.multi_label import MultiLabelClassifier
+from shoal.training.workloads import describe, with_known_loss
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import Member
 
@@ -149,3 +150,21 @@ def test_a_private_mesh_publishes_no_label_frequencies(tmp_path):
     genesis = load_genesis(tmp_path / "mesh/node0/genesis")[0]
     assert genesis.workload.task == "multi-label-pair-classification"
     assert genesis.model_config["shoal_label_density"] == 0.5
+
+
+@pytest.mark.parametrize(
+    ("config", "table", "task"),
+    [
+        ({}, "premise,hypothesis,label\na,b,yes\nc,d,no", "text-pair-classification"),
+        ({"id2label": {"0": "LABEL_0"}}, "text,score\na,1.5\nb,2\nc,3", "text-regression"),
+        (
+            {"problem_type": "multi_label_classification"},
+            "title,text,x,y\na,b,1,0\nc,d,1,1",
+            "multi-label-pair-classification",
+        ),
+    ],
+)
+def test_a_plain_model_is_evaluated_on_its_own_task(tmp_path, config, table, task):
+    (source := tmp_path / "rows.csv").write_text(table)
+    config = {"architectures": ["BertForSequenceClassification"], **config}
+    assert describe(with_known_loss(config, None, source.__str__)).task == task
