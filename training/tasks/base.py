@@ -15,23 +15,7 @@ from shoal.training.scores import Score
 
 # Longer texts are truncated, because attention memory grows quadratically.
 TOKENS_MAX = 512
-# Marks a mesh whose data may spell a label in any letter case.
-ANY_CASE = "shoal_labels_in_any_case"
 Tensors = dict[str, torch.Tensor]
-
-
-class _AnyCase(dict[str, int]):
-    """Label numbers that are also found by a name in another letter case."""
-
-    @cached_property
-    def _folded(self) -> dict[str, int]:
-        return {label.casefold(): number for label, number in self.items()}
-
-    def __missing__(self, label: str) -> int:
-        return self._folded[label.casefold()]
-
-    def __contains__(self, label: object) -> bool:
-        return str(label).casefold() in self._folded
 
 
 class BuiltinTask(ABC):
@@ -62,8 +46,7 @@ class BuiltinTask(ABC):
         """`files` is the directory that contains the processor's files."""
         self.config, self.files = config, files
         self.labels = [*labels_of(config)]
-        numbers = {label: number for number, label in enumerate(self.labels)}
-        self.label_numbers = _AnyCase(numbers) if config.get(ANY_CASE) else numbers
+        self.label_numbers = {label: number for number, label in enumerate(self.labels)}
 
     @cached_property
     def processor(self) -> Any:

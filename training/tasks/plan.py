@@ -18,7 +18,7 @@ from shoal.training.models.config import (
 )
 from shoal.training.models.flat_model import tensors_to_keep
 from shoal.training.privacy.plan import ADAPTERS
-from shoal.training.tasks.base import ANY_CASE, BuiltinTask
+from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.modules import head_of, last_layers, linear_layers
 from shoal.training.tasks.pretrained_head import in_declared_order
 from shoal.training.tasks.registry import task_of
@@ -62,7 +62,7 @@ def with_labels(task: BuiltinTask, labels: Sequence[str], *, widen: bool = False
         "id2label": {str(number): label for number, label in enumerate(outputs)},
         "label2id": {label: number for number, label in enumerate(outputs)},
     }
-    return task_of({**task.config, **names, ANY_CASE: True}, task.files)
+    return task_of({**task.config, **names}, task.files)
 
 
 def processor_files(task: BuiltinTask) -> dict[str, bytes]:

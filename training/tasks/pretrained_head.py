@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import torch
 
+from shoal.training.data.spellings import Spellings
 from shoal.training.models.config import labels_of
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.modules import module_of
@@ -86,9 +87,8 @@ def _names_of(declared: list[str], outputs: Sequence[str]) -> list[str]:
 
 def _rows(names: Sequence[str], outputs: Sequence[str]) -> dict[int, int]:
     """Map outputs to the model's rows, unless both have labels that the other lacks."""
-    numbers = {name.casefold(): row for row, name in enumerate(names)}
-    numbers |= {name: row for row, name in enumerate(names)}
-    found = (numbers.get(each, numbers.get(each.casefold())) for each in outputs)
+    numbers, spellings = {name: row for row, name in enumerate(names)}, Spellings(names)
+    found = (numbers.get(spellings.of(each)) for each in outputs)
     rows = {at: row for at, row in enumerate(found) if row is not None}
     return rows if len(rows) == len(outputs) or len({*rows.values()}) == len(names) else {}
 

@@ -79,6 +79,9 @@ class BuiltinWorkload(Workload):
         if not task.labels and (labels := {n for each in datasets.values() for n in each.labels}):
             # Sorted, so that the order does not reveal which member has which label.
             task = plan.with_labels(task, sorted(labels), widen=True)
+            if not {*task.outputs_for([*labels])} <= {*task.labels}:
+                # The pretrained model spells some of them differently.
+                datasets = {source: read_examples(task, source) for source in datasets}
         module, members = module_of(task, task.files), [datasets[n].examples for n in sources]
         # The configuration is public, so it may not depend on private records.
         examples = [] if is_private else [each for member in members for each in member]

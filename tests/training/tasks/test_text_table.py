@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import BUILTIN_TASK
-from shoal.training.tasks.base import ANY_CASE
+from shoal.training.models.config import BUILTIN_TASK, DATA_RULES
 from shoal.training.tasks.dataset import read_examples
 from shoal.training.tasks.detection import detect_task
 from shoal.training.tasks.registry import task_of
@@ -58,7 +57,7 @@ def read(source, task=None, **config):
         ("text,label", '{a},"{colour}, {thing}"', MULTI, ONE, ("red", "rake")),
         ("text,genres", "{a},\"['{colour}', '{thing}']\"", MULTI, ONE, ("red", "rake")),
         ("text,labels", '{a},"{digit},1{red}"', MULTI, ONE, ("0", "11")),
-        ("text,labels", '{a},"[{tent}, {red}, 1]"', MULTI, ONE, ("1", "2")),
+        ("text,labels", '{a},"[{tent}, {red}, 1, 0]"', MULTI, ONE, ("1", "2")),
         ("id,comment_text,red,tent", "{n},{a},{red},{tent}", MULTI, ONE, ("red",)),
         ("TITLE,ABSTRACT,red,tent", "{a},{b},{red},{tent}", MULTI_PAIR, TWO, ("red",)),
         ("text,label", "{a},{digit}.25", SCORE, ONE, 0.25),
@@ -125,7 +124,7 @@ def test_a_tuned_model_decides_if_the_data_fits_two_tasks(tmp_path):
 
 def test_a_member_reads_the_label_columns_of_the_mesh(tmp_path):
     source = table(tmp_path, "text,checked,RED", "{a},{tent},{red}")
-    data = read(source, MULTI, id2label={"0": "blue", "1": "red"}, **{ANY_CASE: True})[-1]
+    data = read(source, MULTI, id2label={"0": "blue", "1": "red"}, **{DATA_RULES: True})[-1]
     assert (len(data.examples), data.labels.total()) == (len(PHRASES), len(PHRASES) // 3)
 
 
