@@ -16,6 +16,8 @@ CONTEXT = "context"
 REJECTED, LABEL = "rejected", "label"
 # A column that may hold either labels or text to generate.
 TARGET = "target"
+# The column that assigns rows to the training, validation and test splits.
+SPLIT = "split"
 
 
 def plain(name: str) -> str:
@@ -27,8 +29,10 @@ def plain(name: str) -> str:
 
 
 def is_identifier(name: str) -> bool:
-    """Return whether a column only identifies its rows, judging by its name."""
-    return re.fullmatch(r"|(.* )?(id|idx|index|uid)|nr|no|unnamed \d+", plain(name)) is not None
+    """Return whether a column only identifies its rows or their split, judging by its name."""
+    return (
+        re.fullmatch(r"|(.* )?(id|idx|index|uid)|nr|no|split|unnamed \d+", plain(name)) is not None
+    )
 
 
 def ignored_note(names: Iterable[str], used: Collection[str]) -> str:

@@ -234,8 +234,8 @@ class ExampleColumns(NamedTuple):
 def guess_label(rows: Sequence[Row], names: Sequence[str], text: str | None = None) -> str:
     """Return the column among `names` that evidently holds the labels of a text, or "".
 
-    It has a name such as "target", or it is the only column beside the text and has few values.
-    With `text` "", the text is among `names` too.
+    It has a name such as "target", or it alone has few values, and the table has no header or no
+    third column. With `text` "", the text is among `names` too.
     """
     if named := pick_column(None, NAMES[TARGET], names):
         values = {str(row.get(named)) for row in rows}
@@ -246,7 +246,8 @@ def guess_label(rows: Sequence[Row], names: Sequence[str], text: str | None = No
     if text == "" and len(found) == len(names) == 2:
         # In a small table the texts may repeat too, but they are longer.
         found = [min(found, key=lambda name: sum(len(str(row.get(name))) for row in rows))]
-    return found[0] if len(found) == 1 and len(names) == 1 + (text == "") else ""
+    is_alone = len(names) == 1 + (text == "") or all(map(NUMBERED.fullmatch, names))
+    return found[0] if len(found) == 1 and is_alone else ""
 
 
 def categorical(rows: Sequence[Row], names: Sequence[str]) -> list[str]:

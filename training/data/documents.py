@@ -19,6 +19,7 @@ from shoal.training.data import chats, office
 from shoal.training.data.columns import DocumentColumns
 from shoal.training.data.conversations import Document, InvalidRow, NoDocument, in_record
 from shoal.training.data.layout import HEAD_ROWS, SAMPLE_ROWS
+from shoal.training.data.parallel import parallel_files
 from shoal.training.data.report import NoColumns, Report, Unreadable
 from shoal.training.data.rows import (
     BLOCK_CHARACTERS,
@@ -97,6 +98,11 @@ class FileDocuments(DataSource):
             for name, why in self.report.left_out.items():
                 if why in ADVICE.values():
                     raise TrainingError(f"{name}: {why}")
+            if parallel := parallel_files(map(Path, self.report.left_out)):
+                raise TrainingError(
+                    f"{next(iter(parallel))} has a translation beside it; to train on parallel "
+                    "files, pass a translation model such as T5 as --model"
+                )
             which = f" in files that match {' or '.join(self.patterns)}" if self.patterns else ""
             raise TrainingError(
                 f"{self.path} contains no text{which}; the supported formats are text files (such "

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from shoal.training.data import annotations
 from shoal.training.data.column_names import LABEL, ignored_note
 from shoal.training.data.columns import ExampleColumns, cell, find_column
-from shoal.training.data.layout import HEAD_ROWS
+from shoal.training.data.layout import HEAD_ROWS, are_entity_tags
 from shoal.training.data.parallel import parallel_files
 from shoal.training.data.published_splits import named_split
 from shoal.training.data.report import NoColumns, Report, Unreadable
@@ -228,6 +228,11 @@ class ExampleReader:
             raise Unreadable(
                 f'it names no existing files (the first is "{inputs(first[0])!s:.60}"); select the '
                 "column of file names with ?text=NAME"
+            )
+        if not source.legacy and are_entity_tags([target(row) for row in first]):
+            raise TrainingError(
+                f"{path} has one word and its tag in each row; save it as CoNLL, with a tab before "
+                "the tag and a blank line after each sentence, or with one sentence in each row"
             )
         if note:
             self.report.note(name, note)

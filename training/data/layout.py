@@ -3,7 +3,7 @@
 import csv
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -59,8 +59,11 @@ class HeaderFinder:
 
         def regularity(separator: str) -> tuple[int, ...]:
             count, width = _common_width(parsed[separator])
+            if self.legacy or not count:
+                return count, width
             # Texts contain commas and semicolons, but hardly ever tabs.
-            return count, not self.legacy and count and separator in ("\t", DOUBLE_COLON), width
+            is_rare = separator in ("\t", DOUBLE_COLON)
+            return count, is_rare, not _is_prose(parsed[separator]), width
 
         separator = max(known, key=score) if known else max(parsed, key=regularity)
         return separator, self.header(parsed[separator])
@@ -120,13 +123,11 @@ def is_delimited(lines: Sequence[str]) -> bool:
     """Return whether nearly all lines have equally many cells, and are not prose or code."""
     for separator in (*SEPARATORS, DOUBLE_COLON):
         rows = [row for row in _parsed(lines, separator) if any(map(str.strip, row))]
-        count, width = _common_width(rows)
+        count, _ = _common_width(rows)
         if count < max(2, 0.8 * len(rows)):
             continue
-        cells = [cell for row in rows if len(row) == width for cell in row]
-        # In prose a space follows a comma, and in code a tab begins a line.
-        is_prose = 2 * sum(cell.startswith(" ") and not is_number(cell) for cell in cells) > count
-        if not is_prose and 2 * sum(not cell for cell in cells[::width]) < count:
+        # In code a tab begins a line.
+        if not _is_prose(rows) and 2 * sum(not row[0] for row in rows) < count:
             return True
     return False
 
@@ -149,6 +150,12 @@ def conll_fields(line: str) -> list[str] | None:
     return None if is_comment and (len(fields) != 2 or "=" in line) else fields
 
 
+def are_entity_tags(values: Collection[object]) -> bool:
+    """Return whether values are tags such as O and B-PER, of both kinds."""
+    are_tags = all(_ENTITY_TAG.fullmatch(str(each)) for each in values)
+    return are_tags and "O" in values and any(str(each).startswith("B-") for each in values)
+
+
 def is_conll(lines: Sequence[str]) -> bool:
     """Return whether each line has one word and its tag, apart from a possible header."""
     parsed = [each for each in map(conll_fields, lines[1:]) if each is not None]
@@ -161,8 +168,8 @@ def is_conll(lines: Sequence[str]) -> bool:
         return False
     if all(map(_ENTITY_TAG.fullmatch, tags)):
         return "O" in tags or breaks > 0
-    # Part-of-speech tags. Unlike labelled words, they come in sentences.
-    is_tagged = all(map(_OTHER_TAG.fullmatch, tags)) and not all(map(is_number, tags))
+    # Part-of-speech tags or tag numbers. Unlike labelled words, they come in sentences.
+    is_tagged = all(map(_OTHER_TAG.fullmatch, tags)) and not all(is_number(row[0]) for row in words)
     return is_tagged and 1 < breaks < len(rows) / 2
 
 
@@ -178,6 +185,12 @@ def _common_width(rows: Sequence[list[str]]) -> tuple[int, int]:
     """Return the row count and the width of the most common row width above 1."""
     widths = Counter(len(row) for row in rows if len(row) > 1)
     return max(((count, width) for width, count in widths.items()), default=(0, 1))
+
+
+def _is_prose(rows: Sequence[list[str]]) -> bool:
+    """Return whether a space usually follows the separator, as it follows punctuation."""
+    spaced = (cell.startswith(" ") and not is_number(cell) for row in rows for cell in row[1:])
+    return 2 * sum(spaced) > sum(len(row) > 1 for row in rows)
 
 
 def _is_coincidence(rows: Sequence[list[str]], number: int, known: Sequence[str]) -> bool:

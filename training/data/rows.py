@@ -17,7 +17,7 @@ from typing import Any, BinaryIO, TextIO
 from xml.etree.ElementTree import ParseError, XMLPullParser
 
 from shoal.training.data import office
-from shoal.training.data.column_names import ignored_note, plain
+from shoal.training.data.column_names import SPLIT, ignored_note, plain
 from shoal.training.data.layout import (
     DOCUMENT_START,
     SAMPLE_ROWS,
@@ -57,6 +57,8 @@ FASTTEXT_LABEL = re.compile(r"(?<!\S)__label__(\S+)\s*")
 # The keys under which a JSON object wraps the rows of a table.
 ROW_KEYS = ("data", "rows", "examples", "records", "items")
 XML = ".xml"
+# A table is read once for each split that its column of splits names.
+SPLITS_MAX = 8
 COMPRESSED = (".gz", ".zst", ".bz2", ".xz")
 CONLL = (".conll", ".iob", ".iob2", ".bio")
 # The first bytes of ZIP-based and of legacy binary workbooks.
@@ -139,7 +141,7 @@ class DataFile:
             read = FORMATS.get(self.suffix, other)
             if read is _csv_rows and self.suffix != ".csv":
                 read = _line_format(self.lines()) or read
-            yield str(self.path), read(self)
+            yield from _by_split_column(self, read)
 
     def looks_like_table(self) -> bool:
         """Return whether the content is a table, for extensions that do not tell."""
@@ -155,11 +157,42 @@ def suffix_of(path: Path) -> str:
     return Path(name.stem).suffix if name.suffix in COMPRESSED else name.suffix
 
 
+def language_of(path: Path) -> str:
+    """Return what may be the language of a parallel file, such as train.en or train.en.txt."""
+    name = path.name.lower()
+    for suffix in (*COMPRESSED, ".txt"):
+        name = name.removesuffix(suffix)
+    return Path(name).suffix[1:]
+
+
 def _line_format(lines: Sequence[str]) -> Callable[[DataFile], Rows] | None:
     """Return the reader for a format that is published with extensions such as .txt and .tsv."""
     if lines and FASTTEXT_LABEL.match(lines[0]):
         return _fasttext_rows
     return _conll_rows if is_conll(lines) else None
+
+
+def _by_split_column(
+    file: DataFile, read: Callable[[DataFile], Rows]
+) -> Iterator[tuple[str, Rows]]:
+    """Yield a file's table, or one for each split if a column assigns the rows to splits."""
+    column = next((n for _, row in islice(read(file), 1) for n in row if plain(n) == SPLIT), "")
+    splits = {}
+    for _, row in read(file) if column else ():
+        splits[value := str(row.get(column)).strip()] = None
+        if not named_split(value) or len(splits) > SPLITS_MAX:
+            splits = {}
+            break
+
+    def rows_of(split: str) -> Rows:
+        return (
+            (number, row) for number, row in read(file) if str(row.get(column)).strip() == split
+        )
+
+    if len(splits) < 2:
+        yield str(file.path), read(file)
+    else:
+        yield from ((f"{file.path}, {split}", rows_of(split)) for split in splits)
 
 
 def _json_lines_rows(file: DataFile) -> Rows:
@@ -185,16 +218,28 @@ def _json_tables(file: DataFile) -> Iterator[tuple[str, Rows]]:
     """Read a .json file whose only object may have a list of rows for each split, or in "data"."""
     rows = _json_rows(file)
     head = [*islice(rows, 2)]
+    only = head[0][1] if len(head) == 1 else {}
     lists = {
         key: value
-        for key, value in (head[0][1].items() if len(head) == 1 else ())
+        for key, value in only.items()
         if isinstance(value, list) and (named_split(key) or key in ROW_KEYS)
     }
     for key, values in lists.items():
         rows = ((number, _json_row(each) or {}) for number, each in enumerate(values, start=1))
         yield f"{file.path}, {key}", rows
     if not lists:
-        yield str(file.path), chain(head, rows)
+        yield str(file.path), _json_columns(only) or chain(head, rows)
+
+
+def _json_columns(table: Row) -> Rows | None:
+    """Return the rows of an object with one list for each column, or None for other objects."""
+    are_columns = all(
+        isinstance(each, list) and len(each) > 1 and not isinstance(each[0], dict)
+        for each in table.values()
+    )
+    if len(table) < 2 or not are_columns or len({*map(len, table.values())}) > 1:
+        return None
+    return _arrow_rows([table], {})
 
 
 def _json_row(value: Any) -> Row | None:
@@ -354,7 +399,7 @@ def _fasttext_rows(file: DataFile) -> Rows:
 def _parallel_rows(file: DataFile) -> Rows:
     """Read files with one sentence per line. Their extensions are the names of the columns."""
     paths = [file.path, *file.translations]
-    names = [suffix_of(path)[1:] for path in paths]
+    names = [*map(language_of, paths)]
     with ExitStack() as stack:
         texts = [stack.enter_context(replace(file, path=path).text()) for path in paths]
         for number, lines in enumerate(zip_longest(*texts), start=1):
@@ -450,6 +495,7 @@ def _needed(names: list[str], file: DataFile) -> list[str]:
     """Return the columns to read, or all of them if the names alone do not decide."""
     with suppress(NoColumns):
         needed = names if file.labelled else file.select(names)
+        needed = [*dict.fromkeys([*needed, *(name for name in names if plain(name) == SPLIT)])]
         if note := ignored_note(names, needed):
             file.report.note(file.path, note)
         return needed

@@ -48,7 +48,7 @@ ADVICE = {
     for suffix in suffixes.split()
 }
 # Extensions that say nothing about the format, but often belong to tables.
-DATA_SUFFIXES = (".data", ".dat", ".tab", ".train", ".dev", ".test")
+DATA_SUFFIXES = (".data", ".dat", ".tab", ".train", ".dev", ".test", ".testa", ".testb")
 # The files that describe a dataset.
 DOCUMENTATION = re.compile(
     r"(read_?me|licen[cs]e|copying|credits?|citation|notice|changelog)(\.(md|txt|rst|cff))?",

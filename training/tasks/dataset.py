@@ -119,6 +119,8 @@ def _cause(task: BuiltinTask, data: Dataset, source: str, refused: Sequence[str]
         return "at least two are needed"
     where = "" if source.startswith(file) else f"{file}: "
     labels = f"; its labels are {format_names(task.labels)}" if data.unknown_labels else ""
+    if data.unknown_labels and all(map(str.isdecimal, data.unknown_labels)):
+        labels += "; to name numbered labels, append ?names=FIRST,SECOND to the data path"
     return f"{where}{skipped[file]}{labels}"
 
 

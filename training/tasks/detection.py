@@ -47,6 +47,9 @@ def detect_task(config: Mapping[str, Any], source: str) -> str | None:
     with suppress(TrainingError):
         if task := _of_encoder(config, source):
             return task
+    if LABEL in options:
+        # The user wants labels, so the classifier's reader must say what is wrong with them.
+        return TextClassifier.name
     if not is_masked_lm(config):
         # The model cannot train on plain text, so the reason is that no labels were found.
         _explain_columns(source)
@@ -63,10 +66,10 @@ def require_unlabelled(config: Mapping[str, Any], source: str) -> None:
     if found:
         path, text, label = found
         raise TrainingError(
-            f'{path} has labels in the column "{label}", which a language model would ignore; pass '
-            f"an encoder such as BERT as --model to train a classifier, or append ?text={text} to "
-            f"the data path to train on the text alone, or ?prompt={text}&completion={label} to "
-            "generate the labels"
+            f'{path} has labels in the column "{label}", which a language model would ignore; '
+            f"append ?text={text}&label={label} to the data path to train a classifier (with an "
+            f"encoder such as BERT as --model), ?text={text} to train on the text alone, or "
+            f"?prompt={text}&completion={label} to generate the labels"
         )
 
 
@@ -84,7 +87,7 @@ def _explain_columns(source: str) -> None:
 def _of_encoder(config: Mapping[str, Any], source: str) -> str | None:
     tagged = ExampleReader(source, TokenClassifier.columns)
     head = [*islice(tagged, HEAD_ROWS)] if tagged.are_named() else []
-    if any(_has_tags(each.target) for each in head) or (head and all(map(_has_tag_numbers, head))):
+    if any(_has_tags(each.target) for each in head) or (head and all(map(_has_tag_per_word, head))):
         return TokenClassifier.name
     if task := detect_table_task(config, source):
         return task
@@ -113,10 +116,11 @@ def _has_unnamed_labels(source: str) -> bool:
     return any(found)
 
 
-def _has_tag_numbers(example: Example) -> bool:
-    """Return whether an example has a list with one number for each of its words."""
+def _has_tag_per_word(example: Example) -> bool:
+    """Return whether an example has one tag per word, even if the tags are unusual."""
     words, tags = (parse_list(each) or str(each).split() for each in example[:2])
-    return len(words) == len(tags) and all(map(is_number, tags)) and tags != [str(example.target)]
+    are_numbers = all(map(is_number, tags)) and tags != [str(example.target)]
+    return len(words) == len(tags) and (are_numbers or isinstance(example.inputs, list))
 
 
 def _has_tags(cell: object) -> bool:

@@ -71,6 +71,9 @@ def table(path, rows):
         ("a.csv", lines("{1};{0};")),
         ("a.csv", "text,review\n" + lines('"{}",{}')),
         ("a.csv", ",Group,Group\nid,tweet,target\n" + lines('1,"{}",{}')),
+        ("a.txt", lines("{0};{1}")),
+        ("a.tsv", "".join(f"{n}\t{a}\t{b}\n" for n, (a, b) in enumerate(ROWS))),
+        ("a.json", json.dumps(dict(zip(("text", "label"), zip(*ROWS, strict=True), strict=True)))),
         ("a.tsv", lines("{1}\t{0}")),
         ("a.txt", lines("{1}\t{0}")),
         ("Collection", lines("{1}\t{0}")),
@@ -83,7 +86,7 @@ def table(path, rows):
         ("a.jsonl", json_lines({"id": 1, "data": a, "label": [b]} for a, b in ROWS)),
         ("a.jsonl", json_lines({"text": a, "accept": [b], "answer": "accept"} for a, b in ROWS)),
     ],
-    ids=range(20),
+    ids=range(23),
 )
 def test_labelled_texts_train_a_classifier(tmp_path, model, name, content):
     write(tmp_path / name, content)
@@ -124,6 +127,12 @@ def test_labels_are_ignored_only_on_request(tmp_path, model, content, column):
     require_unlabelled(model, f"{path}?text=text")
 
 
+def test_a_misspelled_label_column_does_not_start_a_language_model(tmp_path):
+    source = f"{table(tmp_path / 'a.csv', ROWS)}?text=text&label=lable"
+    with pytest.raises(TrainingError, match='no column "lable"'):
+        read(detect_task(MASKED, source), source)
+
+
 def test_a_corpus_may_have_metadata(tmp_path):
     require_unlabelled({}, str(write(tmp_path / "a.csv", "text,site\n" + lines('"{}",{}'))))
 
@@ -134,8 +143,9 @@ def test_a_corpus_may_have_metadata(tmp_path):
         (30 * "63.0,2,?,1\n", "numbers and no text"),
         ("age,weight,label\n" + lines("63,70.5,{1}"), "numbers and no text"),
         ("x,z,w\n" + lines('"{0}","{0}","{0}"'), "cannot tell which of the columns"),
+        ("word,tag\n" + 9 * "Ann,B-WHO\ncame,O\n", "one word and its tag in each row"),
     ],
-    ids=range(3),
+    ids=range(4),
 )
 def test_an_encoder_names_what_its_data_lacks(tmp_path, content, cause):
     path = write(tmp_path / "a.csv", content)
@@ -159,11 +169,12 @@ TOKENS = [{"text": word} for word in TAGGED[0].split()]
         ("a.csv", "tokens,tags\n", "\"['Ann' \"\"Berg\"\"\n 'came']\",['B-WHO'  'I-WHO' 'O']\n"),
         ("a.csv?names=O,B-WHO,I-WHO", "tokens,tags\n", "['Ann' 'Berg' 'came'],[1 2 0]\n"),
         ("a.jsonl?names=O,B-WHO,I-WHO", "", {"tokens": TAGGED[0].split(), "ner_tags": [1, 2, 0]}),
+        ("a.txt?names=O,B-WHO,I-WHO", "", "Ann 1\nBerg 2\ncame 0\n\n"),
         ("a.jsonl", "", {"text": TAGGED[0], "entities": [OFFSETS], "relations": []}),
         ("a.jsonl", "", {"text": TAGGED[0], "tokens": TOKENS, "spans": [SPAN], "answer": "accept"}),
         ("a.jsonl", "", [TAGGED[0], {"entities": [[0, 8, "WHO"]]}]),
     ],
-    ids=range(11),
+    ids=range(12),
 )
 def test_tagged_sentences_train_a_token_classifier(tmp_path, name, header, row):
     content = row if isinstance(row, str) else json_lines([row])
@@ -193,6 +204,7 @@ def test_rejected_annotations_are_not_trained_on(tmp_path):
         ("train.en", "train.de", ""),
         ("news.fr-en.fr", "news.fr-en.en", ""),
         ("a.src", "a.tgt", ""),
+        ("a.en.txt", "a.de.txt", ""),
         ("train.de", "train.en", "train.de"),
         ("train.de", "train.en", "?text=de&label=en"),
     ],
@@ -223,6 +235,12 @@ def as_json(folder):
     return write(folder / "a.json", json.dumps(lists))
 
 
+def as_column(folder):
+    parts = zip(("train", "dev", "test"), PARTS, strict=True)
+    rows = "".join(lines('"{}",{},' + name, rows) for name, rows in parts)
+    return write(folder / "a.csv", f"text,label,Split\n{rows}")
+
+
 def as_sheets(folder):
     book = openpyxl.Workbook()
     for name, rows in zip(("Training", "Dev", "Test set"), PARTS, strict=True):
@@ -248,6 +266,7 @@ def as_saved(folder):
         as_files("v1/train/rows.csv", "v1/valid/rows.csv", "v1/test/rows.csv"),
         as_files("mails.csv", "validation.csv", "test.csv"),
         as_json,
+        as_column,
         as_sheets,
         as_saved,
     ],
