@@ -177,7 +177,7 @@ def _by_split_column(
 ) -> Iterator[tuple[str, Rows]]:
     """Yield a file's table, or one for each split if a column assigns the rows to splits."""
     column = next((n for _, row in islice(read(file), 1) for n in row if plain(n) == SPLIT), "")
-    splits = {}
+    splits: dict[str, None] = {}
     for _, row in read(file) if column else ():
         splits[value := str(row.get(column)).strip()] = None
         if not named_split(value) or len(splits) > SPLITS_MAX:
