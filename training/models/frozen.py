@@ -8,7 +8,7 @@ for its forward pass and again for its backward pass, instead of being stored in
 Source: 4-bit weights as in QLoRA (Dettmers et al., 2023), implemented by bitsandbytes.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, cast
 
@@ -24,8 +24,11 @@ BITS = (16, 8, 4)
 BLOCK = {8: 256, 4: 64}
 # The most values that `convert_to_float32` converts to float32.
 READY_VALUES = 1 << 26
-# Returns a layer's weights in the given type.
-Weights = Callable[[torch.dtype], torch.Tensor]
+# A CPU converts this many weights at a time. They stay in its cache, whereas a copy of a whole
+# large layer needs new pages from the system, which costs more than the product.
+CONVERTED_VALUES = 1 << 20
+# Yields blocks of the rows of a layer's weights, in the given type.
+Weights = Callable[[torch.dtype], Iterator[torch.Tensor]]
 
 
 def _autocast_type(inputs: torch.Tensor) -> torch.dtype | None:
@@ -43,19 +46,24 @@ class _Product(torch.autograd.Function):
 
     @staticmethod
     def forward(inputs: torch.Tensor, weights: Weights, bias: torch.Tensor | None) -> torch.Tensor:
-        kind = _autocast_type(inputs) or inputs.dtype
-        return functional.linear(
-            inputs.to(kind), weights(kind), None if bias is None else bias.to(kind)
-        )
+        dtype = _autocast_type(inputs) or inputs.dtype
+        inputs = inputs.to(dtype)
+        parts = [functional.linear(inputs, block) for block in weights(dtype)]
+        product = parts[0] if len(parts) == 1 else torch.cat(parts, -1)
+        return product if bias is None else product + bias.to(dtype)
 
     @staticmethod
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: torch.Tensor) -> None:
         ctx.weights = inputs[1]
 
     @staticmethod
-    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None, None]:
+    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, None, None]:
         (gradient,) = gradients
-        return gradient @ ctx.weights(gradient.dtype), None, None
+        total, start = None, 0
+        for block in ctx.weights(gradient.dtype):
+            part = gradient[..., start : start + len(block)] @ block
+            total, start = part if total is None else total + part, start + len(block)
+        return total, None, None
 
 
 class FrozenLinear(torch.nn.Linear):
@@ -74,9 +82,11 @@ class FrozenLinear(torch.nn.Linear):
         )
         return product
 
-    def weights(self, kind: torch.dtype) -> torch.Tensor:
-        """Return the weights in a type."""
-        return self.weight.to(kind)
+    def weights(self, dtype: torch.dtype) -> Iterator[torch.Tensor]:
+        """Yield the weights in a type, in blocks of rows."""
+        is_whole = not self.weight.is_cpu or self.weight.dtype == dtype
+        rows = self.out_features if is_whole else max(1, CONVERTED_VALUES // self.in_features)
+        return (block.to(dtype) for block in torch.split(self.weight, rows))
 
 
 class PackedLinear(FrozenLinear):
@@ -106,9 +116,9 @@ class PackedLinear(FrozenLinear):
         if packed.is_meta:  # bitsandbytes would reuse its meta lookup table for real weights.
             packing.name2qmap.clear()
 
-    def weights(self, kind: torch.dtype) -> torch.Tensor:
-        """Return the dequantised weights in the given type."""
-        return self._unpack(self.weight).to(kind)
+    def weights(self, dtype: torch.dtype) -> Iterator[torch.Tensor]:
+        """Yield the dequantised weights as one block."""
+        yield self._unpack(self.weight).to(dtype)
 
 
 class FrozenEmbedding(torch.nn.Embedding):
@@ -119,7 +129,7 @@ class FrozenEmbedding(torch.nn.Embedding):
         return super().forward(tokens).float()
 
 
-KINDS: dict[type[torch.nn.Module], type[torch.nn.Module]] = {
+FROZEN_CLASSES: dict[type[torch.nn.Module], type[torch.nn.Module]] = {
     torch.nn.Linear: FrozenLinear,
     torch.nn.Embedding: FrozenEmbedding,
 }
@@ -137,12 +147,12 @@ def freeze(module: torch.nn.Module, *, bits: int = 16, device: torch.device | No
     held = set()
     for each in module.modules():
         # Subclasses may compute in another way.
-        if type(each) in KINDS:
-            each.__class__ = KINDS[type(each)]
+        if type(each) in FROZEN_CLASSES:
+            each.__class__ = FROZEN_CLASSES[type(each)]
             held |= {id(tensor) for tensor in each.parameters(recurse=False)}
         elif isinstance(each, torch.nn.Embedding):
             # Its weights may be those of the output layer.
-            each.register_forward_hook(lambda layer, given, rows: rows.float())
+            each.register_forward_hook(lambda layer, inputs, rows: rows.float())
     for tensor in (*module.parameters(), *module.buffers()):
         if tensor.is_floating_point():
             tensor.data = tensor.data.to(STORAGE_DTYPE if id(tensor) in held else torch.float32)

@@ -29,6 +29,20 @@ def test_gradients_go_through_to_what_is_trained() -> None:
     assert torch.allclose(inputs.grad, rounded.sum(0).expand(5, -1), atol=1e-5)
 
 
+def test_a_layer_that_is_converted_in_blocks_gives_the_same_gradients(monkeypatch) -> None:
+    monkeypatch.setattr("shoal.training.models.frozen.CONVERTED_VALUES", 3 * 8)
+    layer = torch.nn.Linear(8, 10)
+    freeze(layer)
+    assert [len(block) for block in layer.weights(torch.float32)] == [3, 3, 3, 1]
+    inputs = torch.randn(2, 5, 8, requires_grad=True)
+    expected = torch.nn.functional.linear(inputs, layer.weight.float(), layer.bias.float())
+    torch.testing.assert_close(layer(inputs), expected)
+    actual, wanted = (
+        torch.autograd.grad(each.square().sum(), inputs) for each in (layer(inputs), expected)
+    )
+    torch.testing.assert_close(actual, wanted)
+
+
 def test_a_frozen_model_takes_half_the_memory_and_says_the_same() -> None:
     whole = build_model(default_config(), seed=3)
     held = copy.deepcopy(whole)
