@@ -112,7 +112,8 @@ def _has_unnamed_labels(source: str) -> bool:
         found.append(guess_label(rows, [name for name in names if name != text], text))
         return Layout(len, len)
 
-    next(iter(ExampleReader(source, TextClassifier.columns._replace(arrange=look))), None)
+    with suppress(TrainingError):
+        next(iter(ExampleReader(source, TextClassifier.columns._replace(arrange=look))), None)
     return any(found)
 
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT, plain
-from shoal.training.data.columns import cell, find_column, pick_column
+from shoal.training.data.columns import cell, find_column, guess_label, pick_column
 from shoal.training.data.conversations import as_seen, format_names, parse_list
 from shoal.training.data.examples import Columns, Layout
 from shoal.training.data.report import NoColumns
@@ -70,6 +70,7 @@ class TextTable:
         """
         targets = self._targets or self._named(TARGET_NAMES)[:1] or self._flags()
         targets = targets or [name for name in self._only_other() if self._has_fractions(name)]
+        targets = targets or self._by_content()
         if not targets or not (self._texts or self._text_columns(targets)):
             return "", False
         is_pair = len(self._texts or self._pair(targets)) == 2
@@ -162,7 +163,11 @@ class TextTable:
         """Return the column that remains beside the texts, if there is exactly one."""
         texts = self._texts or self._pair(()) or self._default_texts((), is_pair=False)
         others = [name for name in self._free if name not in texts]
-        return others if len(others) == 1 else []
+        return others if len(others) == 1 else self._by_content()
+
+    def _by_content(self) -> list[str]:
+        """Return the column whose recurring values make it the target, if there is one."""
+        return [*filter(None, [guess_label(self._rows, self._free, next(iter(self._texts), ""))])]
 
     def _has_scores(self, name: str) -> bool:
         """Integers are classes, unless the column's name or their variety says otherwise."""

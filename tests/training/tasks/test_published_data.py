@@ -133,6 +133,22 @@ def test_a_misspelled_label_column_does_not_start_a_language_model(tmp_path):
         read(detect_task(MASKED, source), source)
 
 
+@pytest.mark.parametrize(
+    ("header", "row"), [("", "{0}::film {0} of May::{1}"), ("text,kinds\n", "film {0},{1}")]
+)
+def test_lists_in_an_unnamed_column_are_no_classes(tmp_path, header, row):
+    kinds = enumerate(["Crime|Drama", "Drama", "Crime|War", "War"] * 9)
+    source = write(tmp_path / "a.dat", header + lines(row, kinds))
+    data = read(detect_task(MASKED, str(source)), source)
+    assert data.labels == {"Crime": 18, "Drama": 18, "War": 18}
+
+
+def test_questions_and_answers_in_xml_train_an_embedding_model(tmp_path):
+    pair = "<Pair><Question>Is it far away?</Question><Answer>Ten minutes.</Answer></Pair>"
+    write(tmp_path / "a.xml", f"<Pairs>{pair * 2}</Pairs>")
+    assert detect_task(ENCODER, str(tmp_path)) == "feature-extraction"
+
+
 def test_a_corpus_may_have_metadata(tmp_path):
     require_unlabelled({}, str(write(tmp_path / "a.csv", "text,site\n" + lines('"{}",{}'))))
 
