@@ -19,10 +19,10 @@ PAGE = (Path(__file__).parents[3] / "docs" / "contributing.md").read_text()
 
 def test_a_task_is_one_file_and_one_line(tmp_path, monkeypatch, capsys):
     recipe = PAGE.partition("## Add a built-in task")[2]
-    code, line = re.findall(r"```\w+\n(.*?)```", recipe, re.DOTALL)[:2]
+    code, line = re.search(r"```python\n(.*?)```.*?line `(.*?),`", recipe, re.DOTALL).groups()
     (tmp_path / "language_id.py").write_text(code)
     monkeypatch.setattr(tasks, "__path__", [*tasks.__path__, str(tmp_path)])
-    ((name, location),) = json.loads("{" + line.strip(",\n") + "}").items()
+    ((name, location),) = json.loads("{" + line + "}").items()
     monkeypatch.setitem(TASKS, name, location)
     rows = (f"{' '.join(words)},{words[1]}" for words in PHRASES)
     (tmp_path / "rows.csv").write_text("\n".join(["sentence,lang", *rows]))

@@ -62,7 +62,7 @@ def test_a_peers_word_alone_imports_nothing(place: Path) -> None:
     config = task_config(write_line(place), {})
     del sys.modules["line"]
     for named in (None, "another:Line"):
-        with pytest.raises(TrainingError, match=r"if you trust it, pass --task .* or set task = "):
+        with pytest.raises(TrainingError, match=r"if you trust it, set task = .* as --task"):
             installed_task(config, named)
         assert "line" not in sys.modules
     assert type(installed_task(config, "line:Line")).__name__ == "Line"
