@@ -53,6 +53,8 @@ class ModelRequest:
     # Each initial member's data source, and a function that downloads one if necessary.
     sources: Sequence[str] = ()
     locate: Callable[[str], str] = str
+    # The dataset of which the sources are partitions. One part alone may suggest another task.
+    whole_source: str = ""
     # The user's [lora] table, {} for the default adapters, or None for no LoRA.
     lora: Mapping[str, Any] | None = None
     # A file of trained adapters to start from.

@@ -114,7 +114,9 @@ def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelReque
 
     task = request.task
     if task is None and request.base is not None and request.config is not None:
-        task = detect_task(request.config, request.locate(request.sources[0]))
+        task = detect_task(
+            request.config, request.locate(request.whole_source or request.sources[0])
+        )
     if task not in TASKS and (request.labels or request.layers is not None or request.language):
         raise TrainingError(
             "--labels, --layers and --language do not apply to language models; remove them, or "

@@ -210,6 +210,7 @@ def init(
         from shoal.node.settings.presets import load_preset
 
         shares: list[Share] = []
+        whole_data = "" if partition is None else data
         if partition is not None:
             data, shares = undo_on_error.enter_context(
                 partitioned(
@@ -222,6 +223,7 @@ def init(
             host=host,
             port=port,
             data=data,
+            whole_data=whole_data,
             model=model,
             seed=seed,
             preset=load_preset(preset),

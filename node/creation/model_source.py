@@ -50,6 +50,7 @@ def model_request(request: MeshRequest) -> ModelRequest:
         task=request.task,
         sources=node_sources(absolute_source(request.data), request.nodes),
         locate=local_data,
+        whole_source=request.whole_data,
         lora=lora,
         adapters=adapters,
         labels=request.labels,

@@ -14,17 +14,18 @@ from typing import Any, NamedTuple
 from shoal.node.common.errors import UserError
 from shoal.node.common.terminal import printable
 from shoal.node.settings.hub import local_data
+from shoal.training.data.annotations import single_class_columns, unwrapped
 from shoal.training.data.chats import export_messages
 from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT
 from shoal.training.data.columns import cell, pick_column
 from shoal.training.data.conversations import as_seen
-from shoal.training.data.examples import Columns, ExampleReader
+from shoal.training.data.examples import LAYOUT_ROWS, Columns, ExampleReader
 from shoal.training.data.layout import HEAD_ROWS
 from shoal.training.data.media import AUDIO_SUFFIXES, IMAGE_SUFFIXES
 from shoal.training.data.partition import COLUMN, IID, Scheme, group_indices, partition
 from shoal.training.data.published_splits import TRAIN, VALIDATION
 from shoal.training.data.report import NoColumns, Unreadable
-from shoal.training.data.rows import FORMATS, Row
+from shoal.training.data.rows import Row
 from shoal.training.data.source import (
     ENCODING,
     FILES,
@@ -35,6 +36,7 @@ from shoal.training.data.source import (
     DataSource,
     options_of,
 )
+from shoal.training.tasks.text_table import FEW_VALUES, LABELS, SCORE, TextTable
 from shoal.training.tasks.token_classification import OUTSIDE, spans_of
 
 FOLDER = "data"
@@ -125,11 +127,7 @@ def _read(source: str) -> tuple[list[Item], tuple[str, ...]]:
     """Return the training and validation data, and the first files that are skipped."""
     reader, parsed = ExampleReader(source, COLUMNS), DataSource.parse(source)
     files, media = reader.files()
-    tables = [
-        (each, split)
-        for each, split in files
-        if each.path.is_dir() or each.suffix in FORMATS or each.looks_like_table()
-    ]
+    tables = [(each, split) for each, split in files if each.is_table()]
     if not tables and not media:
         raise UserError(
             f"--partition needs a table, a CoNLL file or a folder of images or audio, but {source} "
@@ -161,14 +159,30 @@ def _labels(
     if items and items[0].row is None:
         return [item.file.parent.name for item in items]
     try:
-        return _column(items, options.get(LABEL) or options.get(COMPLETION), source)
+        labels = _column(items, options.get(LABEL) or options.get(COMPLETION), source)
+        _require_classes(items, labels, source)
+        return labels
     except UserError as error:
         if scheme.name == IID:
             return []
         raise UserError(
-            f"--partition {scheme.name} needs a label for each row: {error}. Append ?label=NAME to "
-            "--data, or use --partition iid or column:NAME"
+            f"--partition {scheme.name} needs one label for each row: {error}. Append ?label=NAME "
+            "to --data, or use --partition iid or column:NAME"
         ) from None
+
+
+def _require_classes(items: Sequence[Item], labels: Sequence[str], source: str) -> None:
+    """Raise UserError if the targets are lists of labels or continuous scores."""
+    rows = [item.row or {} for item in items[:LAYOUT_ROWS]]
+    lists, target = single_class_columns(rows), ""
+    with suppress(NoColumns):
+        table = TextTable([unwrapped(row, lists) for row in rows], DataSource.parse(source))
+        target, _ = table.guess()
+    has_tags = any(isinstance(n, list) and OUTSIDE in n for row in rows for n in row.values())
+    if target == LABELS and not has_tags:
+        raise UserError(f"{source} has several labels in one row")
+    if target == SCORE and len({*labels}) > FEW_VALUES:
+        raise UserError(f"{source} has scores instead of labels")
 
 
 def _column(items: Sequence[Item], name: str | None, source: str) -> list[str]:

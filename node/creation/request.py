@@ -26,6 +26,8 @@ class MeshRequest:
     # Each node's port, if they are not consecutive.
     ports: Sequence[int] = ()
     data: str = "builtin"
+    # The dataset that --partition has split into `data`.
+    whole_data: str = ""
     # A file, a directory or hub:NAME, or a configuration itself.
     model: Path | Mapping[str, Any] | None = None
     task: str | None = None

@@ -130,7 +130,8 @@ def _data(
             f"The mesh has {members} with {sum(sizes):,} training {unit} in total{each}. This "
             f"checkpoint has been trained on {checkpoint.tokens:,} {unit}, counting every epoch."
         )
-    if labels := genesis.workload.labels:
+    # The single output of a regression model is not a label.
+    if len(labels := genesis.workload.labels) > 1:
         more = f", and {len(labels) - LABELS_SHOWN:,} more" * (len(labels) > LABELS_SHOWN)
         yield f"Labels: {', '.join(map(_code, labels[:LABELS_SHOWN]))}{more}."
 

@@ -18,6 +18,8 @@ REJECTED, LABEL = "rejected", "label"
 TARGET = "target"
 # The column that assigns rows to the training, validation and test splits.
 SPLIT = "split"
+# The columns that hold the targets of regression.
+SCORE_NAMES = ("score", "rating", "star", "similarity", "relatedness", "price")
 
 
 def plain(name: str) -> str:

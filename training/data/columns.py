@@ -18,6 +18,7 @@ from shoal.training.data.column_names import (
     NAMES,
     PROMPT,
     REJECTED,
+    SCORE_NAMES,
     SYSTEM,
     TARGET,
     TEXT,
@@ -53,6 +54,7 @@ QUESTION_MARKS = ("?", "？", "؟", "՞")  # noqa: RUF001
 PROSE_WORDS = 5
 PROSE_CHARACTERS = 12
 LABEL_CHARACTERS = 64
+AS_IT_IS = "?format=txt to train a language model on it as it is"
 SELECT_ADVICE = (
     "to select columns, append ?text=NAME, ?messages=NAME or ?prompt=NAME&completion=NAME to the "
     "data path"
@@ -105,13 +107,13 @@ class DocumentColumns:
             except NoColumns as error:
                 failure = error
         if not self.legacy:
-            require_text(rows, "?format=txt to train a language model on it as it is")
+            require_text(rows, AS_IT_IS)
         self._guessed = _guess_roles(values)
         if not self._guessed:
             if names == ("tokens", "tags"):
                 raise NoColumns(
                     "it has words with tags; pass an encoder such as BERT as --model to train "
-                    "token classification"
+                    f"token classification, or append {AS_IT_IS}"
                 )
             if any(categorical(rows, names)) or all(map(NUMBERED.fullmatch, names)):
                 raise NoColumns(f"{failure}, or for a classifier ?text=NAME&label=NAME")
@@ -129,6 +131,9 @@ class DocumentColumns:
         # A corpus may have metadata, such as the language of each text.
         possible = [name for name in others if by_content or NUMBERED.fullmatch(name)]
         named = pick_column(None, (*NAMES[LABEL], *NAMES[TARGET]), others)
+        # Among other metadata, a score usually rates the quality of a corpus's text.
+        if len(others) == 1 and pick_column(None, SCORE_NAMES, plain(others[0]).split()):
+            named = others[0]
         label = named or next(iter(categorical(rows, possible)), "")
         return (text, label) if label else None
 
@@ -239,7 +244,7 @@ def guess_label(rows: Sequence[Row], names: Sequence[str], text: str | None = No
     """
     if named := pick_column(None, NAMES[TARGET], names):
         values = {str(row.get(named)) for row in rows}
-        are_few = len(values) <= HEAD_ROWS and not any(map(_is_prose, values))
+        are_few = len(values) <= HEAD_ROWS and not any(map(is_prose, values))
         if are_few or categorical(rows, [named]):
             return named
     found = categorical(rows, names)
@@ -428,11 +433,12 @@ def _guess_roles(values: Mapping[str, list[Any]]) -> dict[str, str]:
     if len(questions) == 1 and others:
         answer = max(others, key=lambda name: sum(map(len, texts[name])) / len(texts[name]))
         return {PROMPT: questions[0], COMPLETION: answer}
-    prose = [name for name, found in texts.items() if 2 * sum(map(_is_prose, found)) >= len(found)]
+    prose = [name for name, found in texts.items() if 2 * sum(map(is_prose, found)) >= len(found)]
     return {TEXT: prose[0]} if len(prose) == 1 else {}
 
 
-def _is_prose(text: str) -> bool:
+def is_prose(text: str) -> bool:
+    """Return whether a cell is long enough to be a sentence."""
     is_spaced = len(text.split()) >= PROSE_WORDS
     return is_spaced or (not text.isascii() and " " not in text and len(text) >= PROSE_CHARACTERS)
 

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Self
 
 from shoal.training.data import chats, office
-from shoal.training.data.columns import DocumentColumns
+from shoal.training.data.columns import AS_IT_IS, DocumentColumns, require_text
 from shoal.training.data.conversations import Document, InvalidRow, NoDocument, in_record
-from shoal.training.data.layout import HEAD_ROWS, SAMPLE_ROWS
+from shoal.training.data.layout import HEAD_ROWS, SAMPLE_ROWS, numbered, split_anywhere
 from shoal.training.data.parallel import parallel_files
 from shoal.training.data.report import NoColumns, Report, Unreadable
 from shoal.training.data.rows import (
@@ -139,6 +139,7 @@ class FileDocuments(DataSource):
         """
         for path in islice(self.sizes_and_splits()[0], HEAD_ROWS):
             file = self.open(path, self._columns().select, Report())
+            file.labelled = True
             with suppress(Unreadable):
                 for _, rows in file.tables() if _is_table(file) else ():
                     first = [row for _, row in islice(rows, SAMPLE_ROWS)]
@@ -187,6 +188,11 @@ class FileDocuments(DataSource):
             yield from _pieces(path, OFFICE_TEXT[file.suffix](path))
         else:
             is_chat = chats.is_whatsapp(_first_line(file))
+            is_sniffed = self.report.files <= SNIFFED_FILES and not (is_chat or self.format)
+            if is_sniffed and _is_table_as_text(file):
+                if not self.legacy:
+                    require_text([*map(numbered, split_anywhere(file.lines()))], AS_IT_IS)
+                self.report.note(path, TABLE_AS_TEXT)
             with file.text() as text:
                 blocks = iter(partial(text.read, BLOCK_CHARACTERS), "")
                 if is_chat:
@@ -195,9 +201,6 @@ class FileDocuments(DataSource):
                     yield from _pieces(path, office.page_text(blocks))
                 else:
                     yield from _pieces(path, blocks)
-            is_sniffed = self.report.files <= SNIFFED_FILES and not (is_chat or self.format)
-            if is_sniffed and _is_table_as_text(file):
-                self.report.note(path, TABLE_AS_TEXT)
 
     def _table(self, path: Path, name: str, rows: Rows) -> Iterator[Document]:
         rows = ((number, chats.flatten_chatgpt(row, legacy=self.legacy)) for number, row in rows)

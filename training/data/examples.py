@@ -7,16 +7,17 @@ or from audio files with a transcript next to each.
 import glob
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal.training.data import annotations
+from shoal.training.data import annotations, label_folders
 from shoal.training.data.column_names import LABEL, ignored_note
-from shoal.training.data.columns import ExampleColumns, cell, find_column
+from shoal.training.data.columns import ExampleColumns, cell, find_column, is_prose
 from shoal.training.data.layout import HEAD_ROWS, are_entity_tags
 from shoal.training.data.parallel import parallel_files
 from shoal.training.data.published_splits import named_split
@@ -67,9 +68,14 @@ class Columns(NamedTuple):
 class ExampleReader:
     """The examples of a data source (source.py). All methods may raise TrainingError."""
 
-    def __init__(self, source: str, columns: Columns, **rules: bool) -> None:
-        """`rules` are the options of `DataSource.parse`."""
-        self.source = source
+    def __init__(
+        self, source: str, columns: Columns, has_task: bool = False, **rules: bool
+    ) -> None:
+        """`rules` are the options of `DataSource.parse`.
+
+        With `has_task`, the task is already chosen, so even a single folder of texts is a label.
+        """
+        self.source, self._has_task = source, has_task
         self.report = Report()
         self._source = parsed = DataSource.parse(source, **rules)
         # The media files of splits that are not read.
@@ -107,15 +113,15 @@ class ExampleReader:
 
     def are_named(self) -> bool:
         """Return whether a table has a column whose name identifies it as the target."""
-        for rows in self.heads():
+        for rows in self._heads(file for file, _ in self.files()[0]):
             with suppress(Unreadable):
                 if len(rows[0]) > 1 and self._columns.by_name([*rows[0]])[1]:
                     return True
         return False
 
-    def heads(self) -> Iterator[list[Row]]:
+    def _heads(self, files: Iterable[DataFile]) -> Iterator[list[Row]]:
         """Yield the first rows of the first tables."""
-        for file, _ in self.files()[0][:HEAD_ROWS]:
+        for file in islice(files, HEAD_ROWS):
             with suppress(Unreadable):
                 for name, rows in file.tables():
                     if head := [row for _, row in islice(self._plain(name, rows), HEAD_ROWS)]:
@@ -136,6 +142,8 @@ class ExampleReader:
         tables = [self._open(path) for path in files if suffix_of(path) in FORMATS]
         if not source.legacy and not media:
             tables = self._text_tables(files, tables)
+            if folders := self._label_folders(files, tables):
+                return folders, {}
         read = {*media, *(path for each in tables for path in (each.path, *each.translations))}
         read |= {path.with_suffix(".txt") for path in media if LABEL not in self._columns.targets}
         by_suffix = defaultdict[str, list[Path]](list)
@@ -193,6 +201,42 @@ class ExampleReader:
         sides = {path for first, others in parallel.items() for path in (first, *others)}
         tables = [each for each in tables if each.path not in sides]
         return [*tables, *(self._open(*each) for each in parallel.items())]
+
+    def _label_folders(
+        self, files: Sequence[Path], tables: Sequence[DataFile]
+    ) -> list[tuple[DataFile, str]]:
+        """Return one table for each split if the examples are text files in folders of labels."""
+        source, root = self._source, self._source.path
+        folders = label_folders.text_folders(root, files) if LABEL in self._columns.targets else {}
+        if not folders or not (
+            self._has_task or label_folders.look_like_classes(folders, len(files))
+        ):
+            return []
+        texts = {*chain(*folders.values())}
+        others = [each for each in tables if each.path not in texts]
+        if 2 * (len(tables) - len(others)) >= len(texts) or any(
+            map(self._has_texts, self._heads(others))
+        ):
+            return []
+        by_split = defaultdict[str, list[Path]](list)
+        # The folders decide the splits, whatever the names of their files are.
+        for pattern, split in source.splits([each / "*" for each in folders], self.report).items():
+            folder = pattern.parent
+            label = label_folders.folder_label(folder.relative_to(root), split)
+            if label and not label_folders.is_unlabelled(folder):
+                by_split[split] += folders[folder]
+            else:
+                self.report.left_out[str(folder)] = "its texts have no label"
+        if rest := [n for n in files if not (n in texts or DOCUMENTATION.fullmatch(n.name))]:
+            self._skip(rest, "not a text file in the folder of a label")
+        self.report.note(root, label_folders.NOTE)
+        return [(replace(self._open(root), texts=by_split[split]), split) for split in by_split]
+
+    def _has_texts(self, rows: Sequence[Row]) -> bool:
+        """Return whether a table holds examples, unlike a list of the classes or of the files."""
+        if self._source.columns or self._source.label or self._columns.by_name([*rows[0]])[0]:
+            return True
+        return sum(is_prose(str(value)) for row in rows for value in row.values()) > 1
 
     def _skip(self, paths: Sequence[Path], why: str) -> None:
         more = f" and {len(paths) - 1:,} more files" if len(paths) > 1 else ""
@@ -257,10 +301,7 @@ class ExampleReader:
         """Pair a media file with its folder's name if the task has labels, else its transcript."""
         target = None
         if LABEL in self._columns.targets:
-            folders = path.relative_to(self._source.path).parts[:-1]
-            # A file directly in the folder of its split has no label.
-            is_in_split = split and folders and [*filter(named_split, folders)] == [folders[-1]]
-            target = folders[-1] if folders and not is_in_split else None
+            target = label_folders.folder_label(path.parent.relative_to(self._source.path), split)
         elif (transcript := path.with_suffix(".txt")).is_file():
             with DataFile(transcript, list).text() as text:
                 target = text.read()

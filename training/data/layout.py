@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from shoal.training.data.column_names import plain
 from shoal.training.data.report import NoColumns
 
 # The number of rows searched for a table's separator and header, because spreadsheets may begin
@@ -24,6 +25,13 @@ DOCUMENT_START = "-DOCSTART-"
 _SENTENCE_WORDS = 5
 _ENTITY_TAG = re.compile(r"O|[BIESLU]-\S+")
 _OTHER_TAG = re.compile(r"[^a-z\s]{1,8}")
+# The fields are the ID, form, lemma, part of speech, two more tags, the head, and three others.
+_CONLLU_WORD = re.compile(r"[\d.-]+(\t[^\t]+){2}\t[A-Z_]+(\t[^\t]+){2}\t[\d_]+(\t[^\t]+){3}")
+_SUMMARY_CHARACTERS = 24
+_SUMMARY = re.compile(
+    r"(grand |sub ?)?totals?|sum|average|avg|mean|median|gesamt(summe|ergebnis)?|summe|mittelwert"
+    r"|durchschnitt|total general|moyenne|promedio|totale|totaal|suma|итого|合计|总计|合計"
+)
 _NUMBER = re.compile(r"[-+]?(\d+([.,]\d*)?|[.,]\d+)(e[-+]?\d+)?|\?|n/?an?|", re.IGNORECASE)
 
 # Returns the columns that the caller needs, or raises NoColumns.
@@ -132,9 +140,14 @@ def is_delimited(lines: Sequence[str]) -> bool:
     return False
 
 
+def split_anywhere(lines: Sequence[str]) -> list[list[str]]:
+    """Split the lines below a possible header at all separators and spaces."""
+    return [re.split(r"::|[,;|\s]+", line.strip()) for line in lines[1:] if line.strip()]
+
+
 def is_numeric(lines: Sequence[str]) -> bool:
     """Return whether the lines below a possible header each have several numbers and no text."""
-    rows = [re.split(r"::|[,;|\s]+", line.strip()) for line in lines[1:] if line.strip()]
+    rows = split_anywhere(lines)
     return len(rows) > 1 and all(len(row) > 1 and all(map(is_number, row)) for row in rows)
 
 
@@ -154,6 +167,22 @@ def are_entity_tags(values: Collection[object]) -> bool:
     """Return whether values are tags such as O and B-PER, of both kinds."""
     are_tags = all(_ENTITY_TAG.fullmatch(str(each)) for each in values)
     return are_tags and "O" in values and any(str(each).startswith("B-") for each in values)
+
+
+def is_conllu(lines: Sequence[str]) -> bool:
+    """Return whether the lines are CoNLL-U, and have no entity tags in their last field."""
+    words = [line.strip() for line in lines if line.strip() and not line.startswith("#")]
+    are_words = bool(words) and all(map(_CONLLU_WORD.fullmatch, words))
+    return are_words and not all(_ENTITY_TAG.fullmatch(each.split()[-1]) for each in words)
+
+
+def is_summary(cells: Sequence[str]) -> bool:
+    """Return whether a row has only numbers and a word such as "Total"."""
+    words = [each for each in cells if any(map(str.isalpha, each))]
+    if len(words) != 1 or len(words[0]) > _SUMMARY_CHARACTERS:
+        return False
+    has_number = any(map(str.isdigit, "".join(cells)))
+    return has_number and _SUMMARY.fullmatch(plain(words[0])) is not None
 
 
 def is_conll(lines: Sequence[str]) -> bool:

@@ -26,8 +26,10 @@ from shoal.training.data.layout import (
     Select,
     conll_fields,
     is_conll,
+    is_conllu,
     is_delimited,
     is_numeric,
+    is_summary,
     numbered,
     split_lines,
 )
@@ -63,6 +65,7 @@ COMPRESSED = (".gz", ".zst", ".bz2", ".xz")
 CONLL = (".conll", ".iob", ".iob2", ".bio")
 # The first bytes of ZIP-based and of legacy binary workbooks.
 _WORKBOOK_MAGIC = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+_CODE_FENCE = re.compile(r"\s*(```|~~~)[`~\w\s]*")
 _VALUE_START = re.compile(r"[^\s,]")
 # The decoder reports an incomplete word, like "fals", at its first character.
 _WORD_CHARACTERS = 12
@@ -83,6 +86,8 @@ class DataFile:
     format: str = ""
     # The files whose lines translate those of this one.
     translations: Sequence[Path] = ()
+    # For a directory: the files that are its rows, each labelled with the name of its folder.
+    texts: Sequence[Path] = ()
     # Receives notes on guesses.
     report: Report = field(default_factory=Report)
     _stream: BinaryIO | None = None
@@ -122,7 +127,9 @@ class DataFile:
 
     def tables(self) -> Iterator[tuple[str, Rows]]:
         """Yield the name and rows of each table. If the extension is unknown, try CSV."""
-        if self.path.is_dir():
+        if self.texts:
+            yield str(self.path), _folder_rows(self)
+        elif self.path.is_dir():
             yield from _dataset_tables(self)
         elif self.is_workbook():
             for sheet, cells in office.sheets(self.path):
@@ -139,9 +146,13 @@ class DataFile:
         else:
             other = _xml_rows if self.suffix == XML else _csv_rows
             read = FORMATS.get(self.suffix, other)
-            if read is _csv_rows and self.suffix != ".csv":
+            if read in (_csv_rows, _conll_rows) and self.suffix != ".csv":
                 read = _line_format(self.lines()) or read
             yield from _by_split_column(self, read)
+
+    def is_table(self) -> bool:
+        """Return whether the extension or the content is that of a table."""
+        return self.path.is_dir() or self.suffix in FORMATS or self.looks_like_table()
 
     def looks_like_table(self) -> bool:
         """Return whether the content is a table, for extensions that do not tell."""
@@ -169,6 +180,8 @@ def _line_format(lines: Sequence[str]) -> Callable[[DataFile], Rows] | None:
     """Return the reader for a format that is published with extensions such as .txt and .tsv."""
     if lines and FASTTEXT_LABEL.match(lines[0]):
         return _fasttext_rows
+    if is_conllu(lines):
+        return _conllu_rows
     return _conll_rows if is_conll(lines) else None
 
 
@@ -348,14 +361,23 @@ def _misnamed_workbook_rows(file: DataFile) -> Rows:
 def _body(
     file: DataFile, name: str, rows: Iterable[tuple[int, list[str]]], header: Header, separator: str
 ) -> Rows:
-    """Yield the non-empty rows below a table's header."""
+    """Yield the non-empty rows below a table's header, without the totals at its end."""
     width = len(header.names)
+    # The rows that are totals unless more data follows.
+    totals: list[tuple[int, Row]] = []
+    is_fenced = is_outside = False
     for index, (number, cells) in enumerate(rows):
         if not any(map(str.strip, cells)):
             continue
+        is_fence = not (file.legacy or any(cells[1:])) and bool(_CODE_FENCE.fullmatch(cells[0]))
         if index <= header.row:
+            is_fenced |= is_fence
             if cells != header.names:
                 file.report.note(name, f"row {number} is above the table and is skipped")
+            continue
+        if is_outside or (is_fence and (is_fenced or width > 1)):
+            is_outside ^= is_fence and is_fenced
+            file.report.note(name, "Markdown code fences and the text outside them are skipped")
             continue
         if any(cells[width:]):
             raise TrainingError(
@@ -363,7 +385,12 @@ def _body(
                 f'columns; put quotes around text that contains "{separator}"'
             )
         missing = [None] * (width - len(cells))
-        yield number, dict(zip(header.names, [*cells, *missing], strict=False))
+        totals.append((number, dict(zip(header.names, [*cells, *missing], strict=False))))
+        if file.legacy or not is_summary(cells):
+            yield from totals
+            totals.clear()
+    for number, _ in totals:
+        file.report.note(name, f"row {number} summarises the table and is skipped")
 
 
 def _conll_rows(file: DataFile) -> Rows:
@@ -385,6 +412,25 @@ def _conll_rows(file: DataFile) -> Rows:
             tokens, tags = ([each[column] for each in fields] for column in (is_counted, -1))
             if tokens:
                 yield numbers[0], {"tokens": tokens, "tags": tags}
+
+
+def _conllu_rows(file: DataFile) -> Rows:
+    """Read CoNLL-U, the format of Universal Dependencies, with each word as its own span."""
+    file.report.note(file.path, "using the parts of speech (UPOS) of CoNLL-U as the tags")
+    with file.text() as text:
+        for _, group in groupby(enumerate(text, start=1), key=lambda line: line[1].isspace()):
+            numbers, lines = zip(*group, strict=True)
+            # Comments, contractions (1-2) and empty nodes (1.1) are not words.
+            fields = (line.split("\t") for line in lines)
+            if words := [each for each in fields if each[0].isdecimal() and len(each) > 3]:
+                tags = ["O" if each[3] == "_" else f"B-{each[3]}" for each in words]
+                yield numbers[0], {"tokens": [each[1] for each in words], "tags": tags}
+
+
+def _folder_rows(file: DataFile) -> Rows:
+    for number, path in enumerate(file.texts, start=1):
+        with replace(file, path=path).text() as text:
+            yield number, {"text": text.read(ROW_CHARACTERS_MAX), "label": path.parent.name}
 
 
 def _fasttext_rows(file: DataFile) -> Rows:

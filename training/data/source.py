@@ -47,8 +47,8 @@ ADVICE = {
     )
     for suffix in suffixes.split()
 }
-# Extensions that say nothing about the format, but often belong to tables.
-DATA_SUFFIXES = (".data", ".dat", ".tab", ".train", ".dev", ".test", ".testa", ".testb")
+# Extensions that often belong to tables, whose format is recognised by the content.
+DATA_SUFFIXES = (".data", ".dat", ".tab", ".train", ".dev", ".test", ".testa", ".testb", ".conllu")
 # The files that describe a dataset.
 DOCUMENTATION = re.compile(
     r"(read_?me|licen[cs]e|copying|credits?|citation|notice|changelog)(\.(md|txt|rst|cff))?",

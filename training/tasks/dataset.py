@@ -57,7 +57,7 @@ def read_examples(task: BuiltinTask, source: str, *, for_test: bool = False) -> 
     Raises TrainingError if the source is unreadable or has fewer than two usable examples.
     """
     legacy = has_legacy_data_rules(task.config)
-    reader = ExampleReader(source, task.columns, legacy=legacy, for_test=for_test)
+    reader = ExampleReader(source, task.columns, has_task=True, legacy=legacy, for_test=for_test)
     # A token classifier's outputs have a prefix that the labels in its data lack.
     prefix = task.outputs_for([""])[-1] if len(task.labels) > 1 else ""
     spellings = Spellings(each.removeprefix(prefix) for each in ([] if legacy else task.labels))

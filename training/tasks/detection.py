@@ -12,8 +12,8 @@ from shoal.training.data.conversations import parse_list
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.examples import Columns, Example, ExampleReader, Layout
 from shoal.training.data.layout import HEAD_ROWS, is_number
-from shoal.training.data.rows import FORMATS, Row
-from shoal.training.data.source import DataSource, options_of
+from shoal.training.data.rows import Row
+from shoal.training.data.source import FORMAT, DataSource, options_of
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import is_masked_lm
 from shoal.training.tasks.classification import ImageClassifier, TextClassifier
@@ -41,7 +41,7 @@ def detect_task(config: Mapping[str, Any], source: str) -> str | None:
     names_text = is_masked_lm(config) and LABEL not in options and options.keys() & PURPOSES
     if names_text or model_type not in modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES:
         return None
-    if source.startswith("builtin"):
+    if source.startswith("builtin") or (options.get(FORMAT) == "txt" and LABEL not in options):
         return None
     # If the source is not a table, the text reader will report any problem with it.
     with suppress(TrainingError):
@@ -67,7 +67,7 @@ def require_unlabelled(config: Mapping[str, Any], source: str) -> None:
         path, text, label = found
         raise TrainingError(
             f'{path} has labels in the column "{label}", which a language model would ignore; '
-            f"append ?text={text}&label={label} to the data path to train a classifier (with an "
+            f"append ?text={text}&label={label} to the data path to predict them (with an "
             f"encoder such as BERT as --model), ?text={text} to train on the text alone, or "
             f"?prompt={text}&completion={label} to generate the labels"
         )
@@ -76,7 +76,7 @@ def require_unlabelled(config: Mapping[str, Any], source: str) -> None:
 def _explain_columns(source: str) -> None:
     """Raise TrainingError with the reason why no task can read a table. Plain text passes."""
     reader = ExampleReader(source, TextClassifier.columns)
-    if not any(it.suffix in FORMATS or it.looks_like_table() for it, _ in reader.files()[0]):
+    if not any(file.is_table() for file, _ in reader.files()[0]):
         return
     why = "select the columns with ?text=NAME&label=NAME, or set --task"
     if next(iter(reader), None) is None:

@@ -11,7 +11,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT, plain
+from shoal.training.data.column_names import (
+    COMPLETION,
+    LABEL,
+    NAMES,
+    PROMPT,
+    SCORE_NAMES,
+    TEXT,
+    plain,
+)
 from shoal.training.data.columns import cell, find_column, guess_label, pick_column
 from shoal.training.data.conversations import as_seen, format_names, parse_list
 from shoal.training.data.examples import Columns, Layout
@@ -26,7 +34,6 @@ SECOND_NAMES = (
     *("hypothesis", "evidence", "passage", "abstract", *NAMES[TEXT], "description"),
     *NAMES[COMPLETION],
 )
-SCORE_NAMES = ("score", "rating", "star", "similarity", "relatedness", "price")
 TARGET_NAMES = (*NAMES[LABEL], "categories", "classes", "tag", "genre", *SCORE_NAMES, "target")
 # The names by which the header of such a table is recognised.
 TABLE_COLUMNS = Columns((*NAMES[TEXT], "sentence1", "premise", "question1"), TARGET_NAMES)
@@ -199,11 +206,13 @@ class TextTable:
         """Return what separates labels. Unlike the parts of "Arts, crafts", they recur apart."""
         cells = {*self._cells(name)}
         for separator in SEPARATORS:
+            if separator == "\n" and len(_with_line_breaks(cells)) < 2:
+                continue
             parts = [{*filter(None, map(str.strip, each.split(separator)))} for each in cells]
             counts = Counter(part for each in parts for part in each)
             recur = [counts[part] > 1 for each in parts if len(each) > 1 for part in each]
-            # Commas are common in the names of classes, so they need more evidence.
-            if recur and sum(recur) / len(recur) > (0.5 if separator == "," else 0.25):
+            # Commas and line breaks occur in the names of classes, so they need more evidence.
+            if recur and sum(recur) / len(recur) > (0.5 if separator in ",\n" else 0.25):
                 return separator
         return ""
 
@@ -282,6 +291,11 @@ def is_yes(value: Any) -> bool:
 def as_text(value: Any) -> str:
     """Return a cell as text, which is empty for a missing value."""
     return "" if value is None else as_seen(value).strip()
+
+
+def _with_line_breaks(cells: Collection[str]) -> list[str]:
+    """Return the cells with several lines, except those that only wrap the text of another."""
+    return [each for each in cells if "\n" in each and " ".join(each.split()) not in cells]
 
 
 def _is_sentence(text: str) -> bool:

@@ -1,6 +1,7 @@
 """`shoal init --partition`."""
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -11,7 +12,10 @@ from shoal.node.creation.partition_data import partitioned
 from shoal.node.settings.node_settings import load_settings
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.examples import ExampleReader
+from shoal.training.models.config import BUILTIN_TASK, DATA_RULES
 from shoal.training.tasks.classification import ImageClassifier, TextClassifier
+from shoal.training.tasks.dataset import read_examples
+from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.token_classification import TokenClassifier
 from tests.training.tasks.tiny import COLOURS, PHRASES, examples, init
 
@@ -46,6 +50,58 @@ def test_a_table_keeps_its_rows_and_its_options(tmp_path, scheme):
     source = f"{table}?text=note&label=kind&encoding=cp1252"
     parts = [pairs(each, TextClassifier) for each in split(tmp_path, source, scheme)]
     assert sorted(pair for part in parts for pair in part) == sorted(pairs(source, TextClassifier))
+
+
+def with_sites(place, header, row):
+    rows = [
+        f"{site};" + row.format(n=n, a=f"{site} {colour} {thing}", colour=colour, thing=thing)
+        for n, (site, colour, thing) in enumerate(PHRASES)
+    ]
+    (place / "rows.csv").write_text("\n".join([f"site;{header}", *rows]))
+    return place / "rows.csv"
+
+
+def read(source, name):
+    task = task_of({BUILTIN_TASK: name, DATA_RULES: True}, Path())
+    return [each[:2] for each in read_examples(task, str(source)).examples]
+
+
+@pytest.mark.parametrize("scheme", ["iid", "column:site", "label", "dirichlet:1"])
+@pytest.mark.parametrize(
+    ("task", "header", "row", "options"),
+    [
+        ("text-pair-classification", "premise;hypothesis;label", "{a};no {a};{colour}", ""),
+        ("text-pair-regression", "x;y;label", "{a};no {a};{n}.5", "?text=y,x"),
+        ("text-regression", "text;score", "{a};{n}.5", "?label=score"),
+        ("multi-label-classification", "text;labels", "{a};{colour}|{thing}", ""),
+        ("multi-label-classification", "text;p;q", "{a};1;0", "?label=p,q"),
+    ],
+)
+def test_pairs_scores_and_label_lists_are_kept(tmp_path, scheme, task, header, row, options):
+    source = f"{with_sites(tmp_path, header, row)}{options}"
+    if scheme in ("iid", "column:site") or task == "text-pair-classification":
+        parts = [each for part in split(tmp_path, source, scheme) for each in read(part, task)]
+        assert sorted(parts) == sorted(read(source, task)) and len(parts) == len(PHRASES)
+    else:
+        with pytest.raises(UserError, match=r"needs one label for each row.*iid or column:NAME"):
+            split(tmp_path, source, scheme)
+
+
+@pytest.mark.parametrize("seed", [0, 1, 3])
+def test_the_whole_dataset_decides_the_task(tmp_path, capsys, seed):
+    rows = [f"{n % 2},a rake {n},{('red', 'blue', 'blue', 'red|blue')[n % 4]}" for n in range(40)]
+    (tmp_path / "a.csv").write_text("\n".join(["site,text,label", *rows]))
+    options = ("--nodes", 2, "--partition", "column:site", "--seed", seed, "--dry-run")
+    assert init(tmp_path, "bert", *options, data="a.csv") == 0
+    assert "multi-label-classification" in capsys.readouterr().out
+
+
+def test_folders_of_texts_keep_their_labels(tmp_path):
+    for number, (_, colour, thing) in enumerate(PHRASES):
+        (tmp_path / "texts" / colour).mkdir(parents=True, exist_ok=True)
+        (tmp_path / "texts" / colour / f"{number}.txt").write_text(thing)
+    parts = [pairs(each, TextClassifier) for each in split(tmp_path, tmp_path / "texts", "label")]
+    assert sorted(label for part in parts for label in {n for _, n in part}) == sorted(COLOURS)
 
 
 def test_the_rows_of_a_record_stay_together(tmp_path):
@@ -95,7 +151,7 @@ def test_conversations_stay_whole(tmp_path):
     ("name", "scheme", "message"),
     [
         ("book.txt", "iid", r"append \?split=members"),
-        ("chat.csv", "label", r"needs a label for each row.*\?label=NAME"),
+        ("chat.csv", "label", r"needs one label for each row.*\?label=NAME"),
         ("chat.csv", "column:site", 'no column "site" .its columns: "question", "answer"'),
         ("{index}.csv", "iid", "splits one dataset"),
     ],

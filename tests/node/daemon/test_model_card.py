@@ -50,6 +50,13 @@ def test_metrics_of_another_checkpoint_are_not_its_results(genesis, reply):
     assert not card.data.eval_results and "metrics for checkpoint 2" in card.text
 
 
+def test_a_regression_model_has_no_labels(genesis, reply):
+    assert "Labels:" in model_card(genesis, reply, [1])
+    config = {BUILTIN_TASK: "text-regression", "id2label": {"0": "score"}}
+    genesis = dataclasses.replace(genesis, model_config=config, workload=describe(config))
+    assert "Labels:" not in model_card(genesis, reply, [1])
+
+
 def test_labels_and_member_names_stay_text(genesis, reply):
     reply.validation.by_member[1].name = MARKUP
     html = (

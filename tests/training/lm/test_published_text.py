@@ -63,7 +63,13 @@ def test_other_names_are_no_splits(tmp_path, names):
 
 @pytest.mark.parametrize(
     ("name", "line"),
-    [("a.data", "63.0,1,?,.5\n"), ("a.dat", "1::20::7\n"), ("a.csv", "1,5;2;-3\n")],
+    [
+        ("a.data", "63.0,1,?,.5\n"),
+        ("a.dat", "1::20::7\n"),
+        ("a.csv", "1,5;2;-3\n"),
+        ("a.txt", "1 2.5 3\n"),
+        ("a.txt", "5.1,3.5,0\n"),
+    ],
 )
 def test_a_table_of_numbers_is_text_only_on_request(tmp_path, name, line):
     source = write(tmp_path, {name: 9 * line}) + f"/{name}"
@@ -72,9 +78,18 @@ def test_a_table_of_numbers_is_text_only_on_request(tmp_path, name, line):
     assert list(FileDocuments.of(f"{source}?format=txt")) == [9 * line]
 
 
+def test_an_older_mesh_still_reads_numbers_as_text(tmp_path):
+    source = write(tmp_path, {"a.txt": 9 * "1,2,red\n3,4,blue\n"})
+    assert len([*FileDocuments.of(source, legacy=True)]) == 1
+    with pytest.raises(TrainingError, match="numbers and no text"):
+        list(FileDocuments.of(f"{source}/a.txt"))
+
+
 def test_a_table_in_a_text_file_is_reported(tmp_path):
     prose = "Well, it rained.\nLater, it stopped.\n"
-    documents = FileDocuments.of(write(tmp_path, {"a.txt": 9 * "1 2 3\n", "b.txt": prose}))
+    documents = FileDocuments.of(
+        write(tmp_path, {"a.txt": 9 * "ham\tsee you soon\n", "b.txt": prose})
+    )
     assert len([*documents]) == 2 and [*documents.report.notes] == [f"{tmp_path}/a.txt"]
 
 

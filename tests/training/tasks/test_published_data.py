@@ -9,6 +9,7 @@ import openpyxl
 import pytest
 from PIL import Image
 
+from shoal.training.data.documents import FileDocuments
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import BUILTIN_TASK, DATA_RULES
 from shoal.training.tasks.dataset import describe, merge_spellings, read_examples
@@ -116,9 +117,11 @@ def test_dropped_columns_rows_and_files_are_reported(tmp_path):
         ({}, "text,label\n" + lines('"{}",{}'), "label"),
         ({}, "text,target\n" + lines('"{}",{}'), "target"),
         ({}, lines('{1},"{0}"'), "column 1"),
+        ({}, "text,score\n" + lines('"{}",0.5'), "score"),
+        ({}, "id,text,Star rating\n" + lines('1,"{}",4'), "Star rating"),
         (MASKED, "text,desk,team\n" + lines('"{0}",{1},{1}'), "desk"),
     ],
-    ids=range(4),
+    ids=range(6),
 )
 def test_labels_are_ignored_only_on_request(tmp_path, model, content, column):
     path = write(tmp_path / "a.csv", content)
@@ -151,6 +154,67 @@ def test_questions_and_answers_in_xml_train_an_embedding_model(tmp_path):
 
 def test_a_corpus_may_have_metadata(tmp_path):
     require_unlabelled({}, str(write(tmp_path / "a.csv", "text,site\n" + lines('"{}",{}'))))
+    require_unlabelled({}, str(write(tmp_path / "b.csv", "text,url,score\n" + lines('"{}",{},3'))))
+
+
+def texts(folder, *names):
+    for name in names:
+        for number in range(3):
+            write(folder / name / f"{number}.txt", f"{name} {number}")
+    return folder
+
+
+@pytest.mark.parametrize("model", [MASKED, ENCODER])
+def test_folders_of_texts_are_labels(tmp_path, model):
+    texts(tmp_path, "train/pos", "train/neg", "train/unsup", "test/pos", "test/neg")
+    for name in ("README", "train/urls.txt", "words.vocab"):
+        write(tmp_path / name, "about the data")
+    write(tmp_path / "classes.csv", "class,count\npos,3\nneg,3\n")
+    assert detect_task(model, str(tmp_path)) == CLASSES
+    data = read(CLASSES, tmp_path)
+    assert data.labels == {"pos": 3, "neg": 3} and data.examples[0][:2] == ("train/neg 0", "neg")
+    for remark in ("?format=txt", "unsup': 'its texts have no label", "it is the test split"):
+        assert remark in remarks(data)
+    tested = read_examples(task(CLASSES), str(tmp_path), for_test=True)
+    assert [each.inputs[:5] for each in tested.examples] == 6 * ["test/"]
+    assert detect_task(model, f"{tmp_path}?format=txt") is None
+    with pytest.raises(TrainingError, match="too few usable examples"):
+        read(CLASSES, tmp_path, legacy=True, labels=["a", "b"])
+
+
+def test_folders_of_texts_may_have_a_validation_split(tmp_path):
+    data = read(CLASSES, texts(tmp_path, "train/a", "train/b", "dev/a", "test"))
+    assert [each.inputs for each in data.held_out] == ["dev/a 0", "dev/a 1", "dev/a 2"]
+
+
+@pytest.mark.parametrize("names", [["notes"], ["train", "valid"], ["mail", "books/old"]])
+def test_other_folders_of_texts_are_plain_text(tmp_path, names):
+    assert detect_task(MASKED, str(texts(tmp_path, *names))) is None
+
+
+def test_a_member_may_have_one_folder_and_a_table_comes_first(tmp_path):
+    assert read(CLASSES, texts(tmp_path, "pos")).labels == {"pos": 3}
+    write(tmp_path / "a.csv", "mood,tweet\n" + lines('{1},"{0}"'))
+    assert pairs(read(CLASSES, texts(tmp_path, "neg")).examples) == ROWS
+
+
+def test_conllu_has_parts_of_speech(tmp_path):
+    words = [
+        ("1-2", "Annberg", "_"),
+        (1, "Ann", "PROPN"),
+        (2, "Berg", "PROPN"),
+        (3, "came", "VERB"),
+    ]
+    sentence = "# text = Annberg came\n" + lines("{}\t{}\t_\t{}\t_\t_\t0\tdep\t_\t_", words)
+    for name in ("train", "test"):
+        path = write(tmp_path / f"xx-ud-{name}.conllu", 3 * f"{sentence}\n")
+    spans = [("PROPN", 0, 3), ("PROPN", 4, 8), ("VERB", 9, 13)]
+    for source in (path, tmp_path):
+        assert detect_task(MASKED, str(source)) == TAGS
+        assert pairs(read(TAGS, source).examples) == 3 * [(TAGGED[0], spans)]
+    with pytest.raises(TrainingError, match=r"words with tags.*[?]format=txt"):
+        list(FileDocuments.of(str(path)))
+    assert [*FileDocuments.of(str(path), legacy=True)] == [path.read_text()]
 
 
 @pytest.mark.parametrize(

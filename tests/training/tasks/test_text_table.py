@@ -93,6 +93,46 @@ def test_plain_classes_stay_classes(tmp_path, header, row):
     assert detect_task(BERT, table(tmp_path, header, row)) == SINGLE
 
 
+@pytest.mark.parametrize(
+    ("header", "row", "footer"),
+    [
+        ("text,score", "{a},{digit}.5", "Total,131"),
+        ("id;text;score", "{n};{a};{digit},5", ";Summe:;131\n;Average;2,5\n;;"),
+        (
+            "```csv\ntext,labels",
+            "{a},{colour}|{thing}",
+            "```\n\nAsk me for more rows, if you like.",
+        ),
+        ("text,red,tent", "{a},{red},{tent}", "```"),
+    ],
+)
+def test_what_follows_a_table_is_no_example(tmp_path, header, row, footer):
+    source = Path(table(tmp_path, header, row))
+    source.write_text(f"{source.read_text()}\n{footer}\n")
+    data = read(str(source), **{DATA_RULES: True})[-1]
+    assert len(data.examples) == len(PHRASES) and "skipped" in str(data.report.notes)
+
+
+def test_a_total_is_an_example_within_a_table_and_in_an_older_mesh(tmp_path):
+    (source := tmp_path / "a.csv").write_text("text,score\naverage,3\ngood,4\nTotal,7\n")
+    counts = [len(read(str(source), SCORE, **{DATA_RULES: n})[-1].examples) for n in (True, False)]
+    assert counts == [2, 3]
+
+
+@pytest.mark.parametrize(
+    ("labels", "task"),
+    [
+        (["late", "lost", "late\nagain"], SINGLE),
+        (["late", "lost", "very late", "very lost", "very\nlate", "very\nlost"], SINGLE),
+        (["late", "lost\nwet", "late\nwet", "lost"], MULTI),
+    ],
+)
+def test_line_breaks_separate_labels_only_if_they_do_so_repeatedly(tmp_path, labels, task):
+    rows = [f'parcel {n},"{label}"' for n, label in enumerate(labels * 2)]
+    (tmp_path / "a.csv").write_text("\n".join(["text,label", *rows]))
+    assert detect_task(BERT, str(tmp_path / "a.csv")) == task
+
+
 def test_json_lists_may_be_empty(tmp_path):
     rows = [{"text": thing, "labels": [*COLOURS[: at % 3]]} for at, thing in enumerate(THINGS)]
     (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
