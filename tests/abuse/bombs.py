@@ -43,8 +43,7 @@ from shoal.node.storage.genesis import parse_document
 from shoal.node.telemetry.status_client import STATUSES
 from shoal.node.verify.formats import parse_genesis
 from shoal.training.errors import TrainingError
-from shoal.training.lm.model import LanguageModel
-from shoal.training.models.weights_file import read_weights
+from shoal.training.models.weights_file import load_weights
 from tests.gossip.builders import MESH, SCHEMA, epoch, hashed_delta, member
 
 MIB = 1 << 20
@@ -103,16 +102,7 @@ def _weights(data: bytes) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "model.safetensors"
         path.write_bytes(data)
-        read_weights(path, _model())
-
-
-_models: list[LanguageModel] = []
-
-
-def _model() -> LanguageModel:
-    if not _models:
-        _models.append(LanguageModel(torch.nn.Linear(3, 2)))
-    return _models[0]
+        load_weights(path, {"weight": torch.zeros(2, 3)})
 
 
 def _listed(data: bytes) -> None:
@@ -232,7 +222,6 @@ def measure(name: str) -> dict[str, object]:
     """Light one bomb in this process."""
     bomb = BOMBS[name]
     data = bomb.make()
-    _model()
     gc.collect()
     # The high-water mark starts from what is in use now.
     Path("/proc/self/clear_refs").write_text("5")
@@ -257,7 +246,6 @@ def measure(name: str) -> dict[str, object]:
 
 def main() -> None:
     """Light them all, each in a child that starts from the same memory."""
-    _model()
     # Whatever fails to stop a bomb ends the child, not the machine.
     resource.setrlimit(resource.RLIMIT_AS, (16 * GIB, 16 * GIB))
     resource.setrlimit(resource.RLIMIT_CPU, (60, 60))

@@ -35,8 +35,8 @@ def test_members_report_the_same_metrics_over_all_validation_data(tmp_path, caps
     options = ("--nodes", 2, "--port", free_ports(2)[0], "--partition", "label", "--epochs", 4)
     assert init(tmp_path, "bert", *options) == 0
     nodes = [tmp_path / "mesh" / f"node{number}" for number in range(2)]
-    kind, sources = TextClassifier({}, tmp_path), [load_settings(n).train.data for n in nodes]
-    count = sum(len(read_examples(kind, source).divided()[1]) for source in sources)
+    task, sources = TextClassifier({}, tmp_path), [load_settings(n).train.data for n in nodes]
+    count = sum(len(read_examples(task, source).held_out) for source in sources)
 
     first, second = train(nodes)
     assert first == second and f"on {count} validation examples from 2 of 2 members" in first
