@@ -13,14 +13,13 @@ Runs = list[Result]
 
 def table(rows: Sequence[Row], results: Results) -> str:
     """Return the tables. A cell is the mean of the latest result of each seed."""
-    quality, cost, milestones, shoal = [], [], [], Runs()
+    quality, cost, milestones = [], [], []
     for row in rows:
         title, metric = f"{row.workload.title}: {row.title}", row.workload.learner.metric
         runs = {
             method: [*{each["seed"]: each for each in results.find(**key_of(row, method))}.values()]
             for method in NAMES
         }
-        shoal += runs["shoal"]
         percent = metric in ("accuracy", "F1")
         number = (lambda value: f"{100 * value:.1f}") if percent else "{:.3f}".format
         quality.append(
@@ -37,6 +36,7 @@ def table(rows: Sequence[Row], results: Results) -> str:
                 title,
                 *(_seconds(runs[method]) for method in NAMES),
                 *(_mean(runs[method], "bytes", _megabytes) for method in ("fedavg", "shoal")),
+                ", ".join(dict.fromkeys(each["commit"] for each in runs["shoal"])),
             ]
         )
         if timed := [each for each in runs["shoal"] if "milestone_cpu_s" in each]:
@@ -49,17 +49,15 @@ def table(rows: Sequence[Row], results: Results) -> str:
     parts = [
         "Test metric, with the worst member's in parentheses:",
         _markdown(["Data, model and split", "Metric", *names, "Shoal reports", "Seeds"], quality),
-        "CPU seconds (* with cached activations), and megabytes sent by all participants:",
-        _markdown(["Data, model and split", *names, "FedAvg, MB", "Shoal, MB"], cost),
+        "CPU seconds (* with cached activations), megabytes sent by all participants, and the "
+        "commit of Shoal's runs:",
+        _markdown(["Data, model and split", *names, "FedAvg, MB", "Shoal, MB", "Commit"], cost),
     ]
     if milestones:
         parts += [
             "CPU seconds until a test accuracy is first reached:",
             _markdown(["Data, model and split", "Accuracy, %", "Pooled", "Shoal"], milestones),
         ]
-    if shoal:
-        commits, dates = (sorted({each[name] for each in shoal}) for name in ("commit", "date"))
-        parts.append(f"Shoal was measured at commit {', '.join(commits)} ({dates[-1]}).")
     return "\n\n".join(parts)
 
 
