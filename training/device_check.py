@@ -17,7 +17,8 @@ from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import base_files
-from shoal.training.models.weights_file import MODEL_WEIGHTS, write_weights
+from shoal.training.models.config import MODEL_WEIGHTS
+from shoal.training.models.weights_file import write_weights
 from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
 
 Settings = dict[str, Any]

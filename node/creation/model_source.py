@@ -13,7 +13,7 @@ from shoal.node.settings.hub import local_data, local_model, model_name
 from shoal.node.settings.presets import check_names
 from shoal.training.lm.tokenizer_files import has_tokenizer
 from shoal.training.lora import require_base
-from shoal.training.models.weights_file import ADAPTER_WEIGHTS
+from shoal.training.models.config import ADAPTER_WEIGHTS
 from shoal.training.privacy.plan import is_planned
 from shoal.training.workload import ModelRequest
 from shoal.training.workloads import require_compatible

@@ -41,10 +41,10 @@ from shoal.gossip.schema import PARAMETERS_MAX
 from shoal.node.common.atomic_files import sync, sync_directory
 from shoal.node.common.errors import DamagedError
 from shoal.node.network.transfer_messages import CERTIFICATE_BYTES_MAX
+from shoal.training.models.config import ADAPTER_CONFIG as ADAPTER_CONFIG
+from shoal.training.models.config import ADAPTER_WEIGHTS as ADAPTER_WEIGHTS
+from shoal.training.models.config import MODEL_WEIGHTS as MODEL_WEIGHTS
 
-MODEL_WEIGHTS = "model.safetensors"
-ADAPTER_WEIGHTS = "adapter_model.safetensors"
-ADAPTER_CONFIG = "adapter_config.json"
 # The files of a checkpoint directory besides those of the tokenizer, which may not use these names.
 OWN_NAMES = frozenset(
     {

@@ -11,10 +11,8 @@ from shoal.training.errors import TrainingError
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
 from shoal.training.models.build import ModelFactory, count, seeded
-from shoal.training.models.config import MASKED_SUFFIX, is_masked_lm
+from shoal.training.models.config import ADAPTER_CONFIG, MASKED_SUFFIX, is_masked_lm
 from shoal.training.models.frozen import STORAGE_DTYPE, freeze
-
-ADAPTER_CONFIG = "adapter_config.json"
 
 
 def outline(config: Mapping[str, Any]) -> torch.nn.Module:

@@ -33,9 +33,11 @@ from shoal.training.lm.trial import require_learning
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.build import count
 from shoal.training.models.config import (
+    ADAPTER_WEIGHTS,
     BY_EPOCHS,
     DATA_RULES,
     KEPT_TENSORS,
+    MODEL_WEIGHTS,
     has_legacy_data_rules,
     is_by_epochs,
     is_masked_lm,
@@ -44,7 +46,7 @@ from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
 from shoal.training.models.frozen import convert_to_float32
 from shoal.training.models.inspection import context_length, layers_of, output_layer
 from shoal.training.models.sharded_base import shard_base
-from shoal.training.models.weights_file import ADAPTER_WEIGHTS, MODEL_WEIGHTS, load_weights
+from shoal.training.models.weights_file import load_weights
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.settings import WorkloadSettings
 from shoal.training.workload import (

@@ -8,6 +8,9 @@ from typing import Any
 PARAMETERS_MAX = 1 << 33
 # The label of a token that is excluded from the loss.
 IGNORE_INDEX = -100
+MODEL_WEIGHTS = "model.safetensors"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+ADAPTER_CONFIG = "adapter_config.json"
 GENERATION_CONFIG = "generation_config.json"
 MASKED_SUFFIX = "ForMaskedLM"
 # Names the tensors that members share without training them (flat_model.py).

@@ -13,7 +13,6 @@ from shoal.training.models.config import name_in_files
 from shoal.training.models.flat_model import PIECE_VALUES, FlatModel
 
 SAFETENSORS = ".safetensors"
-MODEL_WEIGHTS, ADAPTER_WEIGHTS = "model.safetensors", "adapter_model.safetensors"
 # Twice the size of 2048 tensors with the longest names. Two hundred thousand empty tensors would
 # take the library 100 MB and several seconds.
 HEADER_BYTES_MAX = 1 << 20

@@ -12,10 +12,16 @@ from shoal.training.data.documents import ReadProgress
 from shoal.training.data.examples import Example
 from shoal.training.errors import TrainingError, fall_back, task_errors
 from shoal.training.models.build import seeded
-from shoal.training.models.config import ADAPTER_PREFIX, BY_EPOCHS, KEPT_TENSORS, is_by_epochs
+from shoal.training.models.config import (
+    ADAPTER_PREFIX,
+    ADAPTER_WEIGHTS,
+    BY_EPOCHS,
+    KEPT_TENSORS,
+    is_by_epochs,
+)
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.inspection import evaluating, layers_of
-from shoal.training.models.weights_file import ADAPTER_WEIGHTS, load_weights
+from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, in_sequence
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched

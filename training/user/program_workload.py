@@ -11,8 +11,13 @@ from shoal.training.errors import TrainingError
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
 from shoal.training.models.build import parsed_config
-from shoal.training.models.config import ADAPTER_PREFIX, name_in_files
-from shoal.training.models.weights_file import ADAPTER_WEIGHTS, MODEL_WEIGHTS, load_weights
+from shoal.training.models.config import (
+    ADAPTER_PREFIX,
+    ADAPTER_WEIGHTS,
+    MODEL_WEIGHTS,
+    name_in_files,
+)
+from shoal.training.models.weights_file import load_weights
 from shoal.training.workload import Defaults, Machine, Workload
 
 

@@ -11,9 +11,9 @@ from shoal.training.data.documents import ReadProgress
 from shoal.training.device import to_device
 from shoal.training.errors import TrainingError, task_errors
 from shoal.training.models.build import seeded
-from shoal.training.models.config import PARAMETERS_MAX
+from shoal.training.models.config import MODEL_WEIGHTS, PARAMETERS_MAX
 from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.weights_file import MODEL_WEIGHTS, load_weights
+from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched, finite
 from shoal.training.settings import WorkloadSettings
