@@ -83,6 +83,8 @@ class WorkloadSettings(TrainingOptions):
     privacy: Annotated[Privacy, BeforeValidator(_privacy)] | None = None
     # Use smaller steps for a small dataset; `batch` is then only the upper limit.
     fit_batch: bool = False
+    # The tokens that a member is expected to train on, or 0 if the run has no end.
+    run_tokens: Annotated[int, Field(ge=0)] = 0
 
     @classmethod
     def of(cls, options: TrainingOptions, **values: Any) -> Self:

@@ -49,6 +49,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     anchor = first_anchor(model)
     if request.dp is None:
         model.use_bfloat16_if_faster()
+    report_progress("testing a training step")
     workload.check(model, data)
     if chosen.base is not None and describe(config).generates_text:
         # A checkpoint with invalid generation settings could not be served.

@@ -52,6 +52,7 @@ from shoal.node.replication.damage import find_newest
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import Settings, TrainSettings, keep_settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
+from shoal.node.settings.run_length import run_tokens
 from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
@@ -276,11 +277,13 @@ def worker_configuration(
     train, mesh = settings.train, genesis.parameters
     if train.program:
         return {"threads": train.threads, "program": _program(settings, genesis)}
+    sizes = [member.shard_tokens for member in genesis.initial_members]
     return {
         **train.model_dump(include=set(TrainingOptions.model_fields)),
         **workload_values(genesis, train, settings.node.directory),
         "data": local_data(train.data) if genesis.workload.reads_data else train.data,
         "fit_batch": mesh.ends and "batch" not in train.model_fields_set,
+        "run_tokens": run_tokens(mesh, sizes, _initial_tokens(genesis)) // len(sizes),
         "rehearsal": _replay_share(train, genesis),
         "learning_rate": mesh.learning_rate,
         "muon_scale": mesh.muon_scale,

@@ -25,8 +25,8 @@ log = structlog.get_logger()
 
 # Training runs this many times as long as evaluation, which limits evaluation to 2 % of the time.
 EVALUATION_REST = 50
-# The same for the sample questions, which take at most 5 %.
-ASK_REST = 20
+# The same for sample answers, apart from those before and after training.
+ASK_REST = 40
 # Whatever it costs, a run with an end scores the first checkpoint after each of these parts.
 RUN_PARTS = 4
 # It may also spend this many seconds beyond its share, so a short run scores every checkpoint.
@@ -58,7 +58,10 @@ class Evaluation:
         self._found = found
         self._progress = progress
         self._questions = questions
-        self._ask_from = 0.0
+        # The seconds that sample answers took during training, and the last ones alone.
+        self._asking_s = self._answer_s = 0.0
+        self._asked_height: int | None = None
+        self._asking = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._next: Callable[[], None] | None = None
         self._rest_until = self._spent_s = 0.0
@@ -147,10 +150,23 @@ class Evaluation:
         )
         if held_out is not None:
             await self._found(height, score)
-        if now >= self._ask_from or self._facts.state == "finished":
-            took_s = await self._questions.ask(trainer, height, weights)
-            # Users wait for the first answers of a trained model, so height 0 causes no pause.
-            self._ask_from = now + ASK_REST * took_s if height else 0.0
+        if not height or self._may_ask():
+            await self.ask(trainer, height, weights)
+
+    def _may_ask(self) -> bool:
+        # The last checkpoint of a run with an end is asked when it is scored in full.
+        if self._facts.state == "finished" and self._progress() is None:
+            return True
+        budget_s = ALLOWANCE_S + self._facts.computing_seconds / ASK_REST
+        return self._asking_s + self._answer_s <= budget_s
+
+    async def ask(self, trainer: TrainerProcess, height: int, weights: Path | None) -> None:
+        """Record a checkpoint's sample answers, unless they are the newest ones already."""
+        async with self._asking:
+            if height != self._asked_height:
+                self._answer_s = await self._questions.ask(trainer, height, weights)
+                self._asking_s += self._answer_s if height else 0.0
+                self._asked_height = height
 
     async def close(self) -> None:
         """Cancel the current evaluation."""

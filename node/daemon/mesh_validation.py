@@ -230,6 +230,8 @@ class MeshValidation:
                 self.evaluation.soon(state.trainer, last, self._directory(last))
             return
         weights = model_file(self._directory(height))
+        if height == last:
+            await self.evaluation.ask(state.trainer, height, weights)
         found = await state.trainer.evaluate(f"{height} in full", weights, full=True)
         if found.measured:
             self.scores.add_own(ScoreKey(height, True), found.measured)

@@ -13,8 +13,10 @@ import asyncio
 import json
 import math
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +44,8 @@ log = structlog.get_logger()
 LINE_BYTES_MAX = 1 << 20
 # The status shows this many, the newest ones.
 FALLBACKS_SHOWN = 8
+# Seconds between the log lines that say what the training process is busy with.
+BUSY_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +92,22 @@ class TrainingFailed(Exception):
     """The training process ended or reported an error; the message is one line."""
 
 
+@contextmanager
+def _busy(what: str) -> Iterator[None]:
+    """Log `what` every BUSY_S seconds while the block runs."""
+
+    async def report() -> None:
+        for times in count(1):
+            await asyncio.sleep(BUSY_S)
+            log.info("training.busy", what=what, seconds=round(times * BUSY_S))
+
+    reporting = asyncio.create_task(report(), name="trainer-busy")
+    try:
+        yield
+    finally:
+        reporting.cancel()
+
+
 class TrainerProcess:
     """Sends commands to the training process that trainer_process.py started, and stops it."""
 
@@ -117,9 +137,13 @@ class TrainerProcess:
         # Where the next starting point is written.
         self._start_in = WEIGHTS_IN
         self._reader: asyncio.Task[None] | None = None
+        self._loading = "loading the model"
+        self._reported_at = 0.0
 
     async def start(self, configuration: Mapping[str, Any]) -> None:
         """Send the child its configuration; it is not ready yet when this returns."""
+        if configuration.get("rehearsal") and configuration.get("lora"):
+            self._loading += " and generating replay data"
         loop = asyncio.get_running_loop()
         await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(self._events), self._child.events
@@ -134,7 +158,8 @@ class TrainerProcess:
 
         Raises UserError with the child's message if the configuration or the data is invalid.
         """
-        text = await self._expect("text")
+        with _busy("checking the model's files and reading the data"):
+            text = await self._expect("text")
         for line in text.get("about", ()):
             log.info("training.data", what=line)
         self.shares_text = bool(text.get("is_shared"))
@@ -142,7 +167,8 @@ class TrainerProcess:
 
     async def started(self) -> None:
         """Wait, after `shard_tokens`, until the child has built its model; raises UserError."""
-        self.ready = await self._expect("ready")
+        with _busy(self._loading):
+            self.ready = await self._expect("ready")
         if not self.ready.get("separates", True):
             mixed = "packed documents attend to each other, because this model cannot mask them"
             log.warning("training.documents-mixed", what=mixed)
@@ -187,6 +213,7 @@ class TrainerProcess:
 
         `schedule` has learning_rate, warmup_tokens and schedule_tokens from this round on.
         """
+        self._reported_at = self._reported_at or asyncio.get_running_loop().time()
         self._send(
             {
                 "cmd": "round",
@@ -281,12 +308,14 @@ class TrainerProcess:
             weights: The checkpoint's file, or None for the child's current weights.
             full: Use all validation data instead of the usual sample.
         """
-        event = await self._answer("evaluate", tag, weights=weights and str(weights), full=full)
+        with _busy("evaluating on the validation data"):
+            event = await self._answer("evaluate", tag, weights=weights and str(weights), full=full)
         return Evaluated(Score.from_json(event["score"]), event["seconds"])
 
     async def ask(self, weights: Path | None) -> Answered:
         """Generate a checkpoint's answers to the questions in `ready`; see `evaluate`."""
-        event = await self._answer("ask", "questions", weights=weights and str(weights))
+        with _busy("generating sample answers"):
+            event = await self._answer("ask", "questions", weights=weights and str(weights))
         return Answered(event["answers"], event["seconds"])
 
     async def batch_losses(self, tag: str) -> BatchLosses:
@@ -333,12 +362,15 @@ class TrainerProcess:
     async def _read_events(self) -> None:
         failure = "the training process ended unexpectedly"
         while (event := await self._read_event()) is not None:
-            kind = event.pop("event")
+            kind, now = event.pop("event"), asyncio.get_running_loop().time()
             if kind == "step":
                 self.steps_done = event["done"]
                 self.in_last_step = 0 < event["done"] == event["of"] - 1
+                if now - self._reported_at >= BUSY_S:
+                    self._reported_at = now
+                    log.info("training.busy", what=f"step {event['done'] + 1} of {event['of']}")
             elif kind == "round":
-                self.steps_done, self.in_last_step = 0, False
+                self.steps_done, self.in_last_step, self._reported_at = 0, False, now
                 loss = math.nan if event["loss"] is None else event["loss"]
                 self._rounds.put_nowait(RoundResult(**{**event, "loss": loss}))
             elif kind == "program":

@@ -99,5 +99,5 @@ def tuning_defaults(parameters: int, lora: Lora | None, *, masked: bool) -> dict
     share = min(1.0, (TUNED_PARAMETERS / parameters) ** 0.5)
     rate = float(f"{defaults['learning_rate'] * share:.2g}")
     if lora is not None and (lora.layers or not masked):
-        rate *= ADAPTERS_TIMES
+        rate = float(f"{rate * ADAPTERS_TIMES:.3g}")
     return {**defaults, "learning_rate": rate}

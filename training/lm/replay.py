@@ -14,6 +14,7 @@ Sources: the questions are generated as in Magpie (Xu et al., 2024), and replaye
 self-synthesized rehearsal (Huang et al., 2024).
 """
 
+import time
 from collections import Counter
 from dataclasses import replace
 from typing import NamedTuple, Self
@@ -30,6 +31,11 @@ from shoal.training.lm.packing import ReplaySpan, SoftLabels
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
 
 QUESTIONS = 256
+# The time that the first questions take decides how many follow. Generation may take this share of
+# the expected training time, and in any case this many seconds.
+FIRST_QUESTIONS, TIME_SHARE, ALLOWANCE_S = 64, 0.1, 30.0
+# The length of the forward pass from which the training time is estimated.
+TIMED_TOKENS = 128
 # The most tokens that a generated question copies from the start of a training question.
 PREFIX_MAX = 2
 QUESTION_TOKENS = 24
@@ -57,31 +63,35 @@ class Replay(NamedTuple):
 
     @classmethod
     def of(
-        cls, model: LanguageModel, tokenizer: Tokenizer, corpus: Corpus, *, seed: int
+        cls,
+        model: LanguageModel,
+        tokenizer: Tokenizer,
+        corpus: Corpus,
+        *,
+        seed: int,
+        run_tokens: int = 0,
     ) -> Self | None:
         """Generate replay data for a corpus with the model's current weights.
 
+        `run_tokens` is the length of this member's training, or 0 if that has no end.
         Returns None if too little of it is usable, or if the corpus teaches a style.
         """
         before = before_question(tokenizer)
         if not before or corpus.marks is None or _has_style(corpus.train, corpus.marks[0]):
             return None
         torch.manual_seed(seed)
-        ends = {*tokenizer.special, *tokenizer.document_end}
         prefixes = _prefixes(corpus.train, corpus.marks[0], before, seed)
-        continuations = continued(
-            model, tokenizer, [before + each for each in prefixes], QUESTION_TOKENS, temperature=1.0
-        )
-        # Skip questions that were truncated.
-        texts = {
-            tokenizer.decode(prefix + rest).strip()
-            for prefix, rest in zip(prefixes, continuations, strict=True)
-            if ends.intersection(rest)
-        }
-        prompts = [prompt(tokenizer, [{"role": "user", "content": each}]) for each in sorted(texts)]
-        prompts = [each for each in prompts if each]
-        answers = continued(model, tokenizer, prompts, ANSWER_TOKENS)
-        pairs = _relevant([*zip(prompts, answers, strict=True)])
+        began, count = time.perf_counter(), QUESTIONS
+        generated = _generated(model, tokenizer, before, prefixes[:FIRST_QUESTIONS])
+        question_s = (time.perf_counter() - began) / FIRST_QUESTIONS
+        is_slow = question_s * QUESTIONS > ALLOWANCE_S
+        if run_tokens and is_slow and len(_relevant([*generated.values()])) >= LEAST:
+            budget_s = max(ALLOWANCE_S, TIME_SHARE * run_tokens * _token_seconds(model, corpus))
+            count = max(FIRST_QUESTIONS, int(budget_s / question_s))
+        if count < QUESTIONS:
+            fall_back(f"replay uses {count} of {QUESTIONS} questions, because generation is slow")
+        generated |= _generated(model, tokenizer, before, prefixes[FIRST_QUESTIONS:count])
+        pairs = _relevant([*generated.values()])
         if len(pairs) < LEAST:
             fall_back("replay is off, because the base model generated too few usable examples")
             return None
@@ -108,9 +118,42 @@ class Replay(NamedTuple):
         )
 
 
+def _generated(
+    model: LanguageModel, tokenizer: Tokenizer, before: list[int], prefixes: list[list[int]]
+) -> dict[str, tuple[list[int], list[int]]]:
+    """Complete each prefix to a question, and return the prompt and the answer of each question."""
+    ends = {*tokenizer.special, *tokenizer.document_end}
+    continuations = continued(
+        model, tokenizer, [before + each for each in prefixes], QUESTION_TOKENS, temperature=1.0
+    )
+    # Skip questions that were truncated.
+    texts = {
+        tokenizer.decode(prefix + rest).strip()
+        for prefix, rest in zip(prefixes, continuations, strict=True)
+        if ends.intersection(rest)
+    }
+    prompts = {
+        text: tokens
+        for text in sorted(texts)
+        if (tokens := prompt(tokenizer, [{"role": "user", "content": text}]))
+    }
+    answers = continued(model, tokenizer, [*prompts.values()], ANSWER_TOKENS)
+    return dict(zip(prompts, zip(prompts.values(), answers, strict=True), strict=True))
+
+
+def _token_seconds(model: LanguageModel, corpus: Corpus) -> float:
+    """Estimate the training time of a token. With adapters, it is that of two forward passes."""
+    tokens = corpus.train[: min(TIMED_TOKENS, model.context_length or TIMED_TOKENS)].tolist()
+    began = time.perf_counter()
+    _soft_labels(model, tokens)
+    return 2 * (time.perf_counter() - began) / len(tokens)
+
+
 def _soft_labels(model: LanguageModel, tokens: list[int]) -> SoftLabels:
     """Return the soft label of each token of a document. That of the first is meaningless."""
-    probabilities = model.logits(torch.tensor([tokens]))[0].softmax(-1).cpu()
+    with model.autocast():
+        logits = model.logits(torch.tensor([tokens]))
+    probabilities = logits[0].softmax(-1).cpu()
     top, indices = probabilities.topk(min(TOP_TOKENS, probabilities.shape[-1]))
     return SoftLabels(indices.roll(1, 0), (top / top.sum(1, keepdim=True)).roll(1, 0))
 

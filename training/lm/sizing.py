@@ -2,6 +2,7 @@
 
 import importlib.util
 import math
+from typing import cast
 
 from shoal.training.device import free_memory, pick_device
 from shoal.training.errors import TrainingError
@@ -29,6 +30,8 @@ SAVINGS: tuple[dict[str, object], ...] = (
 )
 # The fraction left free for what torch caches between steps.
 SPARE = 0.1
+# The largest default batch on a GPU.
+BATCH_MAX = 128
 
 
 def fitting_sequence(
@@ -69,12 +72,11 @@ def fit_memory(
     if is_shortest and settings.lora is None:
         return Defaults({"sequence": sequence})
     step: dict[str, object] = {"sequence": sequence}
-    is_fitted = corpus_tokens and is_by_epochs(settings.model)
-    if is_fitted and not chosen & {"batch", "processes", "rehearsal"}:
+    if _has_default_batch(settings, corpus_tokens):
         tokens = default_step_tokens(corpus_tokens, batch=settings.batch, sequence=sequence)
         step["batch"] = math.ceil(tokens / sequence)
     gpu_bytes = _gpu_bytes(settings.device)
-    available = int((gpu_bytes or machine.memory_bytes) * (1 - SPARE)) // machine.nodes
+    available = _available(gpu_bytes or machine.memory_bytes, machine)
     # Quantising a large model takes minutes on a CPU.
     quantises = settings.lora and gpu_bytes and importlib.util.find_spec("bitsandbytes")
     savings: dict[str, object] = {}
@@ -95,6 +97,41 @@ def fit_memory(
         f"{available / 2**30:.1f} GiB is available; use a machine with more memory, a smaller "
         "model or a shorter train.sequence"
     )
+
+
+def grow_batch(
+    settings: WorkloadSettings, machine: Machine, fit: Defaults, *, corpus_tokens: int
+) -> Defaults:
+    """Double the batch of `fit_memory`'s result while a GPU has memory and the data calls for it.
+
+    A CPU is as fast per token with the default batch, so it keeps the more frequent steps.
+    """
+    if fit.savings or not _has_default_batch(settings, corpus_tokens):
+        return fit
+    available = _available(_gpu_bytes(settings.device), machine)
+    sequence = cast(int, fit.settings["sequence"])
+    tokens = default_step_tokens(corpus_tokens // machine.nodes, batch=BATCH_MAX, sequence=sequence)
+    batch = settings.batch
+    while available and (batch := 2 * batch) * sequence <= tokens:
+        larger = {**fit.settings, "batch": batch}
+        try:
+            needed = step_bytes(settings.model_copy(update=larger))
+        except (RuntimeError, TrainingError):
+            break
+        if needed > available:
+            break
+        fit = Defaults(larger, fit.savings, needed)
+    return fit
+
+
+def _has_default_batch(settings: WorkloadSettings, corpus_tokens: int) -> bool:
+    """Whether the size of a step follows from the size of the corpus."""
+    is_fitted = corpus_tokens > 0 and is_by_epochs(settings.model)
+    return is_fitted and not settings.model_fields_set & {"batch", "processes", "rehearsal"}
+
+
+def _available(memory_bytes: int, machine: Machine) -> int:
+    return int(memory_bytes * (1 - SPARE)) // machine.nodes
 
 
 def _gpu_bytes(name: str) -> int:

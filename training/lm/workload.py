@@ -123,6 +123,7 @@ class LanguageWorkload(Workload):
         if settings.privacy is None:
             tokens = summary.tokens if ends else 0
             fit = sizing.fit_memory(settings, machine, sequence=sequence, corpus_tokens=tokens)
+            fit = sizing.grow_batch(settings, machine, fit, corpus_tokens=tokens)
         threads = machine.threads if count(module) >= LARGE_PARAMETERS else 1
         return fit._replace(settings={**fit.settings, "threads": threads})
 
@@ -199,7 +200,9 @@ class LanguageWorkload(Workload):
         # A dataset that does not fit in memory is repeated too rarely to be overfitted.
         is_useful = data.summary.conversations and data.train.nbytes <= MEMORY_BYTES
         if settings.rehearsal and is_possible and is_useful and model not in self._replays:
-            self._replays[model] = Replay.of(model, self.tokenizer, data, seed=settings.seed)
+            self._replays[model] = Replay.of(
+                model, self.tokenizer, data, seed=settings.seed, run_tokens=settings.run_tokens
+            )
         return self._replays.get(model)
 
     def _with_activation_cache(self, model: LanguageModel, data: Corpus) -> tuple[Corpus, str]:

@@ -3,6 +3,7 @@
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -88,6 +89,30 @@ ALL = [*range(1, 9)]
 def test_slow_evaluations_skip_checkpoints(tmp_path, seconds, state, has_end, expected) -> None:
     found = measured_heights(seconds, state=state, has_end=has_end, place=tmp_path)
     assert asyncio.run(found) == expected
+
+
+@pytest.mark.parametrize(
+    ("seconds", "expected"), [(0.1, [0, *ALL]), (8.0, [0, 3, 6, 8]), (30.0, [0, 8])]
+)
+def test_sample_answers_take_a_small_share_of_the_training_time(tmp_path, seconds, expected):
+    facts, questions = RoundFacts(state="training"), AsyncMock(**{"ask.return_value": seconds})
+    trainer = AsyncMock(**{"evaluate.return_value": Evaluated(Score({"loss": 2.5}), 0.0)})
+
+    async def run() -> None:
+        evaluation = Evaluation(
+            facts, lambda row: None, found=AsyncMock(), progress=lambda: 0.5, questions=questions
+        )
+        await evaluation.before(trainer)
+        for height in ALL:
+            facts.computing_seconds = 100.0 * height
+            facts.state = "finished" if height >= 7 else "training"
+            evaluation.soon(trainer, height, tmp_path)
+            while not evaluation.is_idle:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+        await evaluation.ask(trainer, 8, None)
+
+    asyncio.run(run())
+    assert [call.args[1] for call in questions.ask.call_args_list] == expected
 
 
 def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_path) -> None:

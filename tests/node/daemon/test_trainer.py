@@ -7,8 +7,10 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.node.daemon import trainer as trainer_module
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess, TrainingFailed
 
 
@@ -32,6 +34,31 @@ class Child:
 
     def wait(self) -> None:
         os.close(self._inputs)
+
+
+def test_slow_tasks_are_logged_until_they_end(monkeypatch) -> None:
+    monkeypatch.setattr(trainer_module, "BUSY_S", 0.0)
+
+    async def busy_with(logs) -> list[str]:
+        child = Child()
+        trainer = TrainerProcess(child, size=8)
+        await trainer.start({})
+        await trainer.shard_tokens()
+        await trainer.started()
+        logs.clear()
+        asked = asyncio.ensure_future(trainer.ask(None))
+        while len(logs) < 2:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        child.say(event="answered", tag="questions", answers=[], seconds=1.0)
+        await asked
+        child.say(event="step", done=2, of=5)
+        child.end()
+        await trainer.stop()
+        return [each["what"] for each in logs]
+
+    with capture_logs() as logs:
+        *asking, last = asyncio.run(asyncio.wait_for(busy_with(logs), 20))
+    assert (set(asking), last) == ({"generating sample answers"}, "step 3 of 5")
 
 
 def test_nobody_waits_for_an_answer_of_a_process_that_has_ended() -> None:

@@ -2,6 +2,7 @@
 
 import json
 import re
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -93,6 +94,20 @@ def test_the_model_answers_its_own_questions_without_excuses(model, tokenizer, c
     # Most begin like one in the text.
     texts = tokenizer.spelled(tokens.tolist()).split("[user]")[1:]
     assert len(texts) / 3 < sum(each.startswith("W") for each in texts) < len(texts)
+
+
+@pytest.mark.parametrize(("run_tokens", "questions"), [(1, 64), (10_000, 100), (10**6, 0), (0, 0)])
+def test_slow_generation_takes_a_tenth_of_the_training_time(
+    model, tokenizer, corpus, monkeypatch, recwarn, run_tokens, questions
+):
+    # A question takes a second, and training on a token a tenth of a second.
+    monkeypatch.setattr(rehearsal, "time", Mock(perf_counter=Mock(side_effect=[0, 64, 0, 0.8])))
+    monkeypatch.setattr(rehearsal, "TIMED_TOKENS", 16)
+    marks = Replay.of(model, tokenizer, corpus, seed=1, run_tokens=run_tokens).marks
+    assert rehearsal.LEAST < np.count_nonzero(marks & FIRST) < (questions or rehearsal.QUESTIONS)
+    told = [str(each.message) for each in recwarn if each.category is FallbackWarning]
+    shortened = f"replay uses {questions} of 256 questions, because generation is slow"
+    assert told == ([shortened] if questions else [])
 
 
 def test_as_many_sequences_begin_with_one_as_was_asked(model, tokenizer, corpus):
