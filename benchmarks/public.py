@@ -18,7 +18,6 @@ works without them: pip install --no-deps flwr==1.41.0 pycryptodome iterators to
 
 import argparse
 import shlex
-import subprocess
 from datetime import UTC, datetime
 from itertools import groupby, product
 from pathlib import Path
@@ -29,12 +28,12 @@ from benchmarks.federated.baselines import Baselines
 from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.nodes import run_shoal
 from benchmarks.federated.processes import ROOT
-from benchmarks.federated.results import METHODS, Results, key_of
+from benchmarks.federated.results import METHODS, Results, current_commit, key_of
 from benchmarks.federated.rows import ROWS, Row
 from benchmarks.federated.sources import fetch
-from benchmarks.federated.table import table
+from benchmarks.federated.table import table, write_tables
 
-PAGE, MARKER = ROOT / "benchmarks/RESULTS.md", "<!-- generated tables -->"
+MARKER = "<!-- generated tables -->"
 
 
 def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespace) -> None:
@@ -46,7 +45,7 @@ def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespa
         key = key_of(row, method, options) | {"seed": seed}
         if results.find(**key) and not (arguments.again and method == "shoal"):
             continue
-        commit = _commit()
+        commit = current_commit()
         if method == "shoal":
             result = run_shoal(experiment, row, seed, options)
         elif method == "pooled":
@@ -102,18 +101,12 @@ def main() -> None:
     if arguments.command == "table":
         print(text := table(rows, Results(arguments.results)))
         if arguments.update:
-            before, _, after = PAGE.read_text().split(MARKER)
-            PAGE.write_text(MARKER.join((before, f"\n\n{text}\n\n", after)))
+            write_tables(MARKER, text)
         return
     torch.set_num_threads(1)
     for workload, its_rows in groupby(rows, key=lambda row: row.workload):
         data = workload.read(fetch(workload.source, arguments.data, work / "data"))
         measure(Experiment(workload, data, work / workload.name), [*its_rows], arguments)
-
-
-def _commit() -> str:
-    command = ["git", "describe", "--always", "--dirty"]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
 
 
 if __name__ == "__main__":

@@ -1,20 +1,30 @@
 """The results file: one JSON object per line, to which several processes may append."""
 
 import json
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from benchmarks.federated.rows import Row
+from benchmarks.federated.processes import ROOT
+
+if TYPE_CHECKING:
+    from benchmarks.federated.rows import Row
 
 Result = dict[str, Any]
 METHODS = ("pooled", "fedavg", "alone", "shoal")
 
 
-def key_of(row: Row, method: str, options: Sequence[str] = ()) -> Result:
+def key_of(row: "Row", method: str, options: Sequence[str] = ()) -> Result:
     """What identifies a result, besides its seed. Rows with the same split share baselines."""
     key = {"method": method, "workload": row.workload.name, "split": row.split}
     return key | {"row": row.name, "options": [*options]} if method == "shoal" else key
+
+
+def current_commit() -> str:
+    """The commit that is being measured."""
+    command = ["git", "describe", "--always", "--dirty"]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
 
 
 class Results:

@@ -2,16 +2,20 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from statistics import fmean
+from typing import TYPE_CHECKING
 
+from benchmarks.federated.processes import ROOT
 from benchmarks.federated.results import Result, Results, key_of
-from benchmarks.federated.rows import Row
+
+if TYPE_CHECKING:
+    from benchmarks.federated.rows import Row
 
 NAMES = {"pooled": "Pooled", "alone": "Best member alone", "fedavg": "FedAvg", "shoal": "Shoal"}
 MISSING = "not run"
 Runs = list[Result]
 
 
-def table(rows: Sequence[Row], results: Results) -> str:
+def table(rows: Sequence["Row"], results: Results) -> str:
     """Return the tables. A cell is the mean of the latest result of each seed."""
     quality, cost, milestones = [], [], []
     for row in rows:
@@ -48,15 +52,15 @@ def table(rows: Sequence[Row], results: Results) -> str:
     names = [*NAMES.values()]
     parts = [
         "Test metric, with the worst member's in parentheses:",
-        _markdown(["Data, model and split", "Metric", *names, "Shoal reports", "Seeds"], quality),
+        markdown(["Data, model and split", "Metric", *names, "Shoal reports", "Seeds"], quality),
         "CPU seconds (* with cached activations), megabytes sent by all participants, and the "
         "commit of Shoal's runs:",
-        _markdown(["Data, model and split", *names, "FedAvg, MB", "Shoal, MB", "Commit"], cost),
+        markdown(["Data, model and split", *names, "FedAvg, MB", "Shoal, MB", "Commit"], cost),
     ]
     if milestones:
         parts += [
             "CPU seconds until a test accuracy is first reached:",
-            _markdown(["Data, model and split", "Accuracy, %", "Pooled", "Shoal"], milestones),
+            markdown(["Data, model and split", "Accuracy, %", "Pooled", "Shoal"], milestones),
         ]
     return "\n\n".join(parts)
 
@@ -82,6 +86,14 @@ def _megabytes(count: float) -> str:
     return f"{count / 1e6:,.0f}" if count >= 1e7 else f"{count / 1e6:.2f}"
 
 
-def _markdown(header: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+def markdown(header: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    """Return a table whose columns after the first are aligned to the right."""
     rule = ["---", *["--:"] * (len(header) - 1)]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, rule, *lines))
+
+
+def write_tables(marker: str, text: str) -> None:
+    """Replace what stands between the two occurrences of `marker` in RESULTS.md."""
+    page = ROOT / "benchmarks/RESULTS.md"
+    before, _, after = page.read_text().split(marker)
+    page.write_text(marker.join((before, f"\n\n{text}\n\n", after)))
