@@ -17,7 +17,6 @@ from structlog.testing import capture_logs
 
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.members import MemberRecord
-from shoal.consensus.quorum import VALIDATORS_MAX
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.relay.settled import SettledState
@@ -30,6 +29,7 @@ from shoal.node.identity.identity import verify
 from shoal.node.settings.node_settings import load_settings
 from testing.tls import identity_of
 from tests.simulation.members.auditor import Auditor
+from tests.simulation.members.costs import Processor
 from tests.simulation.members.network import Network
 from tests.simulation.members.process import Process
 from tests.simulation.members.storage import Disk
@@ -50,7 +50,7 @@ class Machine:
         self.id, self.shared_with = self.identity.node_id, cache(self.identity.shared_with)
         self.disk, self.boots, self.process = Disk(), 0, None
         self.odd, self.is_gone, self.back_at = "", False, 0.0
-        self.backup = Disk()
+        self.backup, self.processor = Disk(), None
 
     def __repr__(self):
         return self.address
@@ -68,7 +68,7 @@ class Mesh:
         self.counts, self.is_calm, self.trains = Counter(), False, True
         self.parameters = MeshParameters(
             local_steps=1,
-            rounds_per_checkpoint=1,
+            rounds_per_checkpoint=plan.rounds_per_checkpoint,
             budget=8.0,
             trust=not plan.masked,
             staleness=plan.staleness,
@@ -79,6 +79,10 @@ class Mesh:
         self.initial_members[-1].odd = plan.odd
         self.newcomer = Machine(f"{plan.seed}-new") if plan.joins else None
         self.machines = {each.id: each for each in (*self.initial_members, self.newcomer) if each}
+        if plan.costs:
+            shared = plan.shared_cores and Processor(plan.shared_cores)
+            for each in self.machines.values():
+                each.processor = shared or Processor(1)
         members = sorted((each.id, 1000, 1000) for each in self.initial_members)
         terms = self.rule().first_terms(Roster(self.parameters, members))
         anchor = Anchor.zeros(SCHEMA)
@@ -109,7 +113,7 @@ class Mesh:
         members = [
             (each.id, MemberRecord(each.address, 1000, 1000)) for each in self.initial_members
         ]
-        validators = [each.id for each in self.initial_members[:VALIDATORS_MAX]]
+        validators = [each.id for each in self.initial_members[: self.plan.validators]]
         return Ledger.genesis(self.id, members, validators)
 
     def processes(self):
@@ -178,6 +182,11 @@ class Mesh:
         """A crash after which nobody starts it again."""
         machine.is_gone = True
         self.crash(machine)
+
+    def set_speed(self, speed):
+        """Of all processors, if work has costs; 1 is normal."""
+        for each in self.machines.values():
+            each.processor.speed = speed
 
     def stall(self, machine, seconds):
         """Block its event loop."""

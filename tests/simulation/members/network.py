@@ -1,9 +1,11 @@
 """Simulated links: they delay, lose, repeat and reorder messages, fall silent, and end."""
 
 import asyncio
+from functools import partial
 from itertools import product
 
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
+from tests.simulation.members.streams import Stream
 
 TIMEOUT_S = 1.0
 
@@ -15,6 +17,8 @@ class Network:
         self._blocked = {}
         # (process, id of its peer) -> the peer's process
         self._links = {}
+        # The same keys -> this end of the link, if messages have costs
+        self._streams = {}
 
     def block(self, senders, receivers):
         """Let nothing through from some machines to others. Their links stay open for a while."""
@@ -46,8 +50,7 @@ class Network:
                 ways = ((one, other), (other, one))
                 if all(b.me in admitted[a] and (a.me, b.me) not in self._blocked for a, b in ways):
                     for here, there in ways:
-                        self._links[here, there.me] = there
-                        here.loop.call_soon(here.driver.feed, LinkUp(there.me))
+                        self._link(here, there)
 
     def hang_up(self, process):
         for (here, _), there in [*self._links.items()]:
@@ -55,27 +58,58 @@ class Network:
                 self._part(here, there)
 
     def send(self, sender, peer, message):
-        if other := self._through(sender, peer):
-            for _ in range(1 + self._mesh.happens(self._mesh.plan.duplication)):
-                other.loop.call_later(self._delay(), self._arrive, sender, other, message)
+        if stream := self._streams.get((sender, peer)):
+            stream.put(message)
+        else:
+            self._transmit(sender, peer, message)
 
     async def ask(self, sender, peer, question):
         """A call to another process; None if it fails."""
+        costs = self._mesh.plan.costs
+        if costs:
+            sender.loop.spend(costs.call_s)
         await asyncio.sleep(self._delay())
         other = self._through(sender, peer)
         answers = other and other.loop.asleep_until <= self._mesh.time.now
         if not answers or (peer, sender.me) in self._blocked:
             return await asyncio.sleep(TIMEOUT_S if (sender, peer) in self._links else 0)
+        if costs:
+            await self._served(other, costs.call_s)
         return await asyncio.sleep(self._delay(), question(other))
+
+    async def _served(self, other, seconds):
+        """Wait until the other process has had time for a call."""
+        served = asyncio.Event()
+        other.loop.call_soon(other.loop.spend, seconds)
+        other.loop.call_soon(served.set)
+        await served.wait()
+
+    def _link(self, here, there):
+        self._links[here, there.me] = there
+        here.loop.call_soon(here.driver.feed, LinkUp(there.me))
+        if costs := self._mesh.plan.costs:
+            here.loop.call_soon(here.loop.spend, costs.call_s)
+            transmit = partial(self._transmit, here, there.me)
+            close = partial(self._part, here, there)
+            self._streams[here, there.me] = Stream(here, there.me, transmit, close)
+
+    def _transmit(self, sender, peer, sent):
+        if other := self._through(sender, peer):
+            for _ in range(1 + self._mesh.happens(self._mesh.plan.duplication)):
+                other.loop.call_later(self._delay(), self._arrive, sender, other, sent)
 
     def _part(self, one, other):
         for here, there in ((one, other), (other, one)):
             del self._links[here, there.me]
+            if stream := self._streams.pop((here, there.me), None):
+                stream.is_open = False
             here.loop.call_soon(here.driver.feed, LinkDown(there.me))
 
-    def _arrive(self, sender, other, message):
-        if (other, sender.me) in self._links:
-            other.driver.received(sender.me, message)
+    def _arrive(self, sender, other, sent):
+        if stream := self._streams.get((other, sender.me)):
+            stream.arrive(sent)
+        elif (other, sender.me) in self._links:
+            other.driver.received(sender.me, sent)
 
     def _through(self, sender, peer):
         is_lost = (sender.me, peer) in self._blocked or self._mesh.happens(self._mesh.plan.loss)

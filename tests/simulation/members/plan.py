@@ -3,6 +3,9 @@
 import random
 from dataclasses import dataclass
 
+from shoal.consensus.quorum import VALIDATORS_MAX
+from tests.simulation.members.costs import Costs
+
 # What one member does beyond crashing: its disk loses the newest writes; it signs two deltas with
 # one number; its memory flips a bit; it never comes back; it accuses the living.
 ODD = ("forgets", "equivocates", "miscounts", "dies", "slanders")
@@ -15,7 +18,14 @@ class Plan:
 
     seed: int
     initial_members: int
+    # The first members vote, at most this many.
+    validators: int = VALIDATORS_MAX
+    # Without costs, work takes no CPU time. With them, all members share this many cores, or each
+    # has a core of its own.
+    costs: Costs | None = None
+    shared_cores: int = 0
     masked: bool = False
+    rounds_per_checkpoint: int = 1
     staleness: int = 2
     chaos_s: float = 0.0
     round_s: float = 1.0

@@ -5,13 +5,14 @@ on: links, transfers, checkpoint directories, and training that makes up its ste
 """
 
 import asyncio
+from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
 import torch
 
-from shoal.consensus.pbft.effects import Decided
+from shoal.consensus.pbft.effects import Decided, TimerFired
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, make_delta
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.liveness.detector import TICK_S
@@ -32,7 +33,13 @@ from shoal.node.identity.signed_statements import header_statement
 from shoal.node.member import jobs
 from shoal.node.member.events import CountOn, MaySign
 from shoal.node.member.member import Member, restore_replica
-from shoal.node.network.link_messages import Announced
+from shoal.node.network.link_messages import (
+    Announced,
+    ConsensusMessages,
+    Ping,
+    Pong,
+    SummaryMessage,
+)
 from shoal.node.network.transfer_messages import Recalled
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.settings.parameters_in_force import ParametersInForce
@@ -42,6 +49,24 @@ from tests.simulation.members.virtual_time import VirtualLoop
 
 # How many transactions the writing of a checkpoint takes.
 WRITE_TIMES = 30
+# A thread gives way to the event loop this often (sys.getswitchinterval).
+SWITCH_S = 0.005
+KINDS = {
+    Announced: "announcement",
+    ConsensusMessages: "consensus",
+    Ping: "ping",
+    Pong: "ping",
+    SummaryMessage: "summary",
+}
+
+
+def kind_of(message):
+    """The name under which a control message is counted."""
+    if not isinstance(message, Message):
+        return KINDS[type(message)]
+    if message.kind is Kind.NEWS:
+        return "news"
+    return "indirect probe" if message.member else "probe"
 
 
 class Process:
@@ -56,11 +81,14 @@ class Process:
         self.published, self.returned = [], set()
         # The newest word of each member; what decides whom it dials, and those members.
         self._alive, self._dialled = {}, (None, [])
+        # The control messages that it has sent, by kind, and its frames if those have costs.
+        self.sent, self.frames = Counter(), 0
         self.loop = VirtualLoop(
             mesh.time,
             rate=1 + mesh.chance.uniform(-1, 1) * mesh.plan.drift,
             offset=mesh.chance.uniform(0, 1e5),
             work_s=lambda: mesh.takes(mesh.plan.work_s),
+            processor=machine.processor,
         )
         self.loop.create_task(self._run()).add_done_callback(self._ended)
 
@@ -137,6 +165,8 @@ class Process:
 
     def _step(self, now, event):
         mesh, logged = self.mesh, len(self.mesh.lines)
+        if mesh.plan.costs and isinstance(event, Tick | TimerFired):
+            self.loop.spend(mesh.plan.costs.timer_s)
         effects = self.member.step(now, event) if self.is_up else []
         for line in mesh.lines[logged:]:
             line.update(at=mesh.time.now, by=self.machine)
@@ -222,6 +252,8 @@ class Process:
     async def _write(self, found, outcome, is_kept):
         self.mesh.auditor.reached(self, found, outcome)
         if is_kept:
+            if costs := self.mesh.plan.costs:
+                await self._compute(costs.checkpoint_s)
             await asyncio.sleep(WRITE_TIMES * self.mesh.takes(self.mesh.plan.disk_s))
             written = {found.height: (found, replace(outcome, anchor=outcome.anchor.copy()))}
             await self._transact(lambda: self.disk.checkpoints.update(written))
@@ -241,6 +273,7 @@ class Process:
         return self._dialled[1]
 
     def send(self, peer, message):
+        self.sent[kind_of(message)] += 1
         if isinstance(message, Message):
             self.mesh.counts["messages of detectors"] += 1
             if self.machine.odd == "slanders" and message.kind is Kind.ANSWER:
@@ -273,19 +306,21 @@ class Process:
                 self._survives()
 
     async def perform(self, job, feed):
-        ask = self.mesh.network.ask
+        ask, costs = self._ask, self.mesh.plan.costs
         match job:
+            case jobs.Add() if costs:
+                await self._compute(costs.delta_s)
             case jobs.Download(peer, item):
-                if blob := await ask(self, peer, lambda other: other.disk.blob(*item)):
+                if blob := await ask(peer, lambda other: other.disk.blob(*item)):
                     return self.model.parse(blob)
                 raise FetchFailed("no answer")
             case jobs.FetchNewest(holders, above):
                 held = {}
                 for peer in holders:
-                    held |= await ask(self, peer, lambda other: other.disk.checkpoints) or {}
+                    held |= await ask(peer, lambda other: other.disk.checkpoints) or {}
                 return held[max(held)] if max(held, default=0) > above else None
             case jobs.AskWhatIsHeld(peer):
-                return await ask(self, peer, lambda other: other.held_from(self.me))
+                return await ask(peer, lambda other: other.held_from(self.me))
             case jobs.CountStart():
                 return None
             case jobs.Write(found, outcome, is_kept):
@@ -295,6 +330,17 @@ class Process:
             # Nothing says which of its deltas are in a state that was fetched whole.
             self.published.clear()
         return result
+
+    def _ask(self, peer, question):
+        self.sent["request"] += 1
+        return self.mesh.network.ask(self, peer, question)
+
+    async def _compute(self, seconds):
+        """Spend CPU time on a thread, which takes turns with the event loop."""
+        while seconds > 0:
+            self.loop.spend(min(seconds, SWITCH_S))
+            seconds -= SWITCH_S
+            await asyncio.sleep(0)
 
     def held_from(self, member):
         newest = max((key for key in self.disk.deltas if key[0] == member), default=None)

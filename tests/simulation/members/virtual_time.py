@@ -7,6 +7,7 @@ import asyncio
 import contextvars
 import heapq
 import itertools
+from collections import deque
 
 
 class Call:
@@ -43,20 +44,54 @@ class Time:
                     self.at(call.loop.asleep_until, call)
                     continue
                 asyncio._set_running_loop(call.loop)
-                call.context.run(call.callback, *call.arguments)
+                if call.loop.processor:
+                    call.loop.run_or_queue(call)
+                else:
+                    call.context.run(call.callback, *call.arguments)
         finally:
             asyncio._set_running_loop(None)
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """rate, offset: of its clock. work_s: draws how long a thread takes."""
+    """rate, offset: of its clock. work_s: draws how long a thread takes. processor: runs what
+    its callbacks `spend`; without one they take no time."""
 
-    def __init__(self, time, *, rate=1.0, offset=0.0, work_s=None):
+    def __init__(self, time, *, rate=1.0, offset=0.0, work_s=None, processor=None):
         self._time, self._rate, self._offset, self._work_s = time, rate, offset, work_s
         self.asleep_until = 0.0
         self.tasks = {}
         self._context = contextvars.Context()
         self._free_at = {}
+        self.processor, self.spent_s = processor, 0.0
+        self._owed_s = self._busy_until = 0.0
+        # The calls that became due while it was busy, and the call that takes the first of them.
+        self._ready, self._next = deque(), Call(self, self.run_or_queue, (), self._context)
+
+    def spend(self, seconds):
+        """Charge CPU time to the running callback; the next one waits until that is paid."""
+        self._owed_s += seconds
+
+    def run_or_queue(self, call):
+        """Run a call that is due, after all earlier ones."""
+        if call is self._next:
+            self._run(self._ready.popleft())
+            if self._ready:
+                self._time.at(self._busy_until, self._next)
+        elif self._ready:
+            self._ready.append(call)
+        elif self._busy_until > self._time.now:
+            self._ready.append(call)
+            self._time.at(self._busy_until, self._next)
+        else:
+            self._run(call)
+
+    def _run(self, call):
+        if call.callback is not None:
+            call.context.run(call.callback, *call.arguments)
+        if self._owed_s:
+            self._busy_until = self.processor.run(self._time.now, self._owed_s)
+            self.spent_s += self._owed_s
+            self._owed_s = 0.0
 
     def time(self):
         return self._offset + self._rate * self._time.now
