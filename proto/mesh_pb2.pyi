@@ -22,11 +22,15 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class LinkFrame(_message.Message):
     """Holds either one `kind`, or verbatim messages of consensus/pbft/messages.py. All consensus
     messages that are queued for a neighbour go into one frame, up to 1024 messages and 2 MiB.
+
+    `batch`, `wanted` and `sent` go only to a peer that has put `shoal-link: batches` into the
+    initial metadata of the call.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     CONSENSUS_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
     HELLO_FIELD_NUMBER: _builtins.int
     PROOF_FIELD_NUMBER: _builtins.int
     ANNOUNCE_FIELD_NUMBER: _builtins.int
@@ -34,8 +38,14 @@ class LinkFrame(_message.Message):
     PING_FIELD_NUMBER: _builtins.int
     PONG_FIELD_NUMBER: _builtins.int
     LIVENESS_FIELD_NUMBER: _builtins.int
+    WANTED_FIELD_NUMBER: _builtins.int
+    SENT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def consensus(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """instead of all else: up to 64 encoded frames that are no batches"""
+
     @_builtins.property
     def hello(self) -> Global___Hello: ...
     @_builtins.property
@@ -50,10 +60,15 @@ class LinkFrame(_message.Message):
     def pong(self) -> Global___Ping: ...
     @_builtins.property
     def liveness(self) -> Global___Liveness: ...
+    @_builtins.property
+    def wanted(self) -> Global___DeltasWanted: ...
+    @_builtins.property
+    def sent(self) -> Global___DeltasSent: ...
     def __init__(
         self,
         *,
         consensus: _abc.Iterable[_builtins.bytes] | None = ...,
+        batch: _abc.Iterable[_builtins.bytes] | None = ...,
         hello: Global___Hello | None = ...,
         proof: Global___Proof | None = ...,
         announce: Global___Announce | None = ...,
@@ -61,12 +76,14 @@ class LinkFrame(_message.Message):
         ping: Global___Ping | None = ...,
         pong: Global___Ping | None = ...,
         liveness: Global___Liveness | None = ...,
+        wanted: Global___DeltasWanted | None = ...,
+        sent: Global___DeltasSent | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "hello", b"hello", "kind", b"kind", "liveness", b"liveness", "ping", b"ping", "pong", b"pong", "proof", b"proof", "summary", b"summary"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "hello", b"hello", "kind", b"kind", "liveness", b"liveness", "ping", b"ping", "pong", b"pong", "proof", b"proof", "sent", b"sent", "summary", b"summary", "wanted", b"wanted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "consensus", b"consensus", "hello", b"hello", "kind", b"kind", "liveness", b"liveness", "ping", b"ping", "pong", b"pong", "proof", b"proof", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "batch", b"batch", "consensus", b"consensus", "hello", b"hello", "kind", b"kind", "liveness", b"liveness", "ping", b"ping", "pong", b"pong", "proof", b"proof", "sent", b"sent", "summary", b"summary", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "proof", "announce", "summary", "ping", "pong", "liveness"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "proof", "announce", "summary", "ping", "pong", "liveness", "wanted", "sent"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -314,6 +331,82 @@ class Announce(_message.Message):
 Global___Announce: _TypeAlias = Announce  # noqa: Y015
 
 @_typing.final
+class DeltasWanted(_message.Message):
+    """Requests small deltas over the link. Each reference gets an entry in a DeltasSent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DELTAS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def deltas(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeltaReference]:
+        """at most 64; an empty id accepts any"""
+
+    def __init__(
+        self,
+        *,
+        deltas: _abc.Iterable[Global___DeltaReference] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deltas", b"deltas"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeltasWanted: _TypeAlias = DeltasWanted  # noqa: Y015
+
+@_typing.final
+class DeltasSent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DELTAS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def deltas(self) -> _containers.RepeatedCompositeFieldContainer[Global___SentDelta]:
+        """at most 64"""
+
+    def __init__(
+        self,
+        *,
+        deltas: _abc.Iterable[Global___SentDelta] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deltas", b"deltas"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeltasSent: _TypeAlias = DeltasSent  # noqa: Y015
+
+@_typing.final
+class SentDelta(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    BLOB_FIELD_NUMBER: _builtins.int
+    IS_LARGE_FIELD_NUMBER: _builtins.int
+    blob: _builtins.bytes
+    """at most 32 KiB; empty if the delta is not held, or is large"""
+    is_large: _builtins.bool
+    """the delta must be downloaded with Fetch"""
+    @_builtins.property
+    def reference(self) -> Global___DeltaReference:
+        """as requested"""
+
+    def __init__(
+        self,
+        *,
+        reference: Global___DeltaReference | None = ...,
+        blob: _builtins.bytes = ...,
+        is_large: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "is_large", b"is_large", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SentDelta: _TypeAlias = SentDelta  # noqa: Y015
+
+@_typing.final
 class MemberSummary(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -349,7 +442,7 @@ class Summary(_message.Message):
     committed_height: _builtins.int
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberSummary]:
-        """at most 1024"""
+        """at most 1024; none if only the height is new"""
 
     def __init__(
         self,

@@ -7,9 +7,12 @@ from typing import TypeAlias
 
 from shoal.gossip.liveness.messages import Changed, SendProbe, Sign, State, Verify
 from shoal.gossip.liveness.suspicion import MemberState
-from shoal.gossip.liveness.timeouts import AwakeClock, LocalHealth, RoundTrips
+from shoal.gossip.liveness.timeouts import AwakeClock, Budget, LocalHealth, RoundTrips
 
 Effect: TypeAlias = SendProbe | Changed
+
+# How much longer a large mesh waits, since a refutation has to cross it and links come and go.
+LARGE_PATIENCE = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -17,7 +20,7 @@ class DetectorSettings:
     """How often and how widely to probe.
 
     patience: multiplies every deadline; interval_s and probes: a node probes `probes` members per
-    interval, so each member is probed that often on average, whatever the size of the mesh;
+    interval, so each member of a small mesh is probed that often on average;
     relays: how many members are asked for an indirect probe; fanout: how many receive news at
     once.
     """
@@ -34,7 +37,9 @@ class DetectorState:
     """One node's view. `sign(bytes)` signs with its key, `verify(key, bytes, signature)` checks.
 
     now: the real clock at this step; hubs: members that every member keeps a link to; linked: the
-    neighbours with an open link; touched: members to judge again at the end of this step.
+    neighbours with an open link; monitored: the members that this node probes regularly;
+    attended: those, and the others that have a probe or a verdict pending; touched: members to
+    judge again at the end of this step.
     """
 
     me: bytes
@@ -46,6 +51,10 @@ class DetectorState:
     now: float = 0.0
     clock: AwakeClock = field(default_factory=AwakeClock)
     health: LocalHealth = field(default_factory=LocalHealth)
+    budget: Budget = field(default_factory=Budget)
+    is_large: bool = False
+    monitored: frozenset[bytes] = frozenset()
+    attended: set[bytes] = field(default_factory=set)
     cases: dict[bytes, MemberState] = field(default_factory=dict)
     hubs: frozenset[bytes] = frozenset()
     linked: set[bytes] = field(default_factory=set)
@@ -60,10 +69,24 @@ class DetectorState:
         """Seconds that this process has been running, without stalls."""
         return self.clock.awake_s
 
+    @property
+    def slowdown(self) -> float:
+        """The multiplier for deadlines and pauses, by this node's health and the mesh's size."""
+        return self.health.factor * (LARGE_PATIENCE if self.is_large else 1.0)
+
+    @property
+    def patience(self) -> float:
+        """The multiplier for the time until a verdict."""
+        return self.settings.patience * (self.slowdown if self.is_large else 1.0)
+
+    def may_send(self, messages: int) -> bool:
+        """Charge messages to the budget; False if they have to wait."""
+        return self.budget.take(messages, self.awake, self.health.factor)
+
     def deadline_s(self, member: bytes) -> float:
         """How long to wait for a member's answer at present."""
         learned = self.cases[member].round_trips.deadline_s()
-        return self.settings.patience * self.health.factor * learned
+        return self.settings.patience * self.slowdown * learned
 
     def prove_alive(self, case: MemberState) -> None:
         """Clear all evidence against this member."""
@@ -78,7 +101,7 @@ class DetectorState:
             if case is None:
                 continue
             others, reached = self.others(case)
-            patience = self.settings.patience
+            patience = self.patience
             before = case.state
             case.state = case.judge(
                 self.awake, others=others, patience=patience, enough_reached=reached

@@ -2,8 +2,12 @@
 
 Every record is signed and verified before it has any effect; known ones are dropped before the
 signature check. A suspicion only makes this node probe the member itself.
+
+In a small mesh, records travel with the probes. A large mesh has few probes, so each node passes a
+record on once, to all the neighbours that it monitors.
 """
 
+import math
 from collections.abc import Callable, Iterable
 
 from shoal.gossip.liveness.broadcast_queue import BroadcastQueue, retransmissions
@@ -17,12 +21,17 @@ from shoal.gossip.liveness.messages import (
     SendProbe,
     Suspicion,
 )
-from shoal.gossip.liveness.suspicion import MemberState
+from shoal.gossip.liveness.suspicion import CONFIRMATIONS, CONFIRMATIONS_EXPECTED, MemberState
 
 # The minimum time between two refutations, and between two probes of one suspect. These bound the
 # work that Byzantine nodes can cause.
 REFUTE_S = 0.5
 CHECK_S = 0.5
+# In a large mesh, a neighbour gets at most FLOOD_MESSAGES messages of records every FLOOD_S.
+FLOOD_S, FLOOD_MESSAGES = 1.0, 4
+# How long a member that this node does not monitor has to refute confirmed suspicions before this
+# node probes it, as a range: every member does so, through the same few hubs.
+VERIFY_S = (2.0, 4.0)
 
 
 class Dissemination:
@@ -36,6 +45,7 @@ class Dissemination:
         self._look = look
         self._rumours = BroadcastQueue()
         self._news = False
+        self._flood_at = 0.0
         self._word = Alive(state.me, incarnation)
         self._refute = False
         self._refuted_at = -REFUTE_S
@@ -59,15 +69,18 @@ class Dissemination:
             # The peer may have been partitioned while this record spread. A verdict needs
             # suspicions of the same incarnation, so each side has to learn the other's.
             about.append(self.suspicion(subject))
-        further = self._rumours.take(peer, RUMOURS_MAX - len(about))
+        further = () if state.is_large else self._rumours.take(peer, RUMOURS_MAX - len(about))
         rumours = (*about, *(rumour for rumour in further if rumour not in about))
         state.effects.append(SendProbe(peer, message._replace(rumours=rumours)))
 
     def greet(self, peer: bytes) -> None:
-        """Send a new neighbour our Alive record and our own suspicions."""
-        own = [self.suspicion(case) for case in self._state.cases.values() if case.own is not None]
-        news = Message(Kind.NEWS, rumours=(self._word, *own[: RUMOURS_MAX - 1]))
-        self._state.effects.append(SendProbe(peer, news))
+        """Send a new neighbour our Alive record, a suspicion for it to refute, and our own ones."""
+        state = self._state
+        about = [self._word, *state.cases[peer].accusers.values()][:2]
+        failed = [case for case in state.cases.values() if case.own is not None]
+        chosen = state.rng.sample(failed, min(len(failed), RUMOURS_MAX - len(about)))
+        news = Message(Kind.NEWS, rumours=(*about, *map(self.suspicion, chosen)))
+        state.effects.append(SendProbe(peer, news))
 
     def accuse(self, case: MemberState) -> None:
         """Spread our suspicion of a member."""
@@ -79,20 +92,46 @@ class Dissemination:
         signature = self._state.sign(unsigned.signed_bytes(self._state.mesh_id))
         return unsigned._replace(signature=signature)
 
+    def due_awake(self) -> float:
+        """When `tick` or `flush` has something to do next, in seconds awake."""
+        state = self._state
+        due = self._refuted_at + REFUTE_S if self._refute else math.inf
+        has_news = len(self._rumours) > 0 if state.is_large else self._news
+        return min(due, self._flood_at) if has_news and state.linked else due
+
     def flush(self) -> None:
         """Send new records to `fanout` neighbours now; other messages carry them to the rest."""
-        if not self._news or not self._state.linked:
+        state = self._state
+        if not state.linked:
             return
-        self._news = False
-        linked = sorted(self._state.linked)
-        fanout = min(self._state.settings.fanout, len(linked))
-        for peer in self._state.rng.sample(linked, fanout):
-            if len(self._rumours):
-                self.send(peer, Message(Kind.NEWS))
+        if state.is_large:
+            self._flood()
+            return
+        fanout = min(state.settings.fanout, len(state.linked))
+        if self._news and state.may_send(fanout):
+            self._news = False
+            for peer in state.rng.sample(sorted(state.linked), fanout):
+                if len(self._rumours):
+                    self.send(peer, Message(Kind.NEWS))
+
+    def _flood(self) -> None:
+        state = self._state
+        if state.awake < self._flood_at or not len(self._rumours):
+            return
+        self._flood_at = state.awake + FLOOD_S * state.health.factor
+        peers = sorted(state.linked & state.monitored or state.linked)
+        for _ in range(FLOOD_MESSAGES):
+            if rumours := self._rumours.take(state.me):
+                news = Message(Kind.NEWS, rumours=rumours)
+                state.effects += (SendProbe(peer, news) for peer in peers)
 
     def _spread(self, rumour: Rumour) -> None:
-        self._rumours.add(rumour, retransmissions(len(self._state.cases) + 1))
+        self._queue(rumour)
         self._news = True
+
+    def _queue(self, rumour: Rumour) -> None:
+        state = self._state
+        self._rumours.add(rumour, 1 if state.is_large else retransmissions(len(state.cases) + 1))
 
     def _announce_alive(self, incarnation: int) -> None:
         unsigned = Alive(self._state.me, incarnation)
@@ -129,11 +168,17 @@ class Dissemination:
         signed = alive.signed_bytes(state.mesh_id)
         if not state.verify(alive.member, signed, alive.signature):
             return False
+        # In a large mesh, only those who hold a suspicion need its refutation.
+        is_news = not state.is_large or bool(case.accusers) or case.own is not None
         case.raise_to(alive.incarnation, alive.signature)
         self._rumours.forget(alive.member, alive.incarnation)
-        self._spread(alive)
+        if is_news:
+            self._spread(alive)
         state.touched.add(case.member)
-        if case.own is not None:
+        if case.member not in state.monitored:
+            if case.own is not None or case.unanswered_at is not None:
+                state.prove_alive(case)
+        elif case.own is not None:
             # It learned of the suspicion and signed a higher incarnation. Probe whether it
             # answers.
             state.prove_alive(case)
@@ -155,7 +200,14 @@ class Dissemination:
             return
         case.accusers[suspicion.accuser] = suspicion
         state.touched.add(case.member)
-        self._spread(suspicion)
+        if not state.is_large or len(case.accusers) <= CONFIRMATIONS_EXPECTED:
+            self._spread(suspicion)
+        if case.member not in state.monitored:
+            if len(case.accusers) >= CONFIRMATIONS and case.unanswered_at is None:
+                case.unanswered_at = state.awake
+                case.verify_at = state.awake + state.patience * state.rng.uniform(*VERIFY_S)
+                state.attended.add(case.member)
+            return
         case.doubted = True
         if case.own is None and (case.probed_at is None or state.awake - case.probed_at >= CHECK_S):
             self._look(case)
@@ -167,7 +219,7 @@ class Dissemination:
             return
         if suspicion.incarnation < self._word.incarnation:
             # The accuser has not received our refutation yet; the queue holds it only once.
-            self._rumours.add(self._word, retransmissions(len(state.cases) + 1))
+            self._queue(self._word)
             return
         signed = suspicion.signed_bytes(state.mesh_id)
         if suspicion.incarnation > self._word.incarnation or not state.verify(

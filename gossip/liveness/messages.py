@@ -151,10 +151,22 @@ class Opinion:
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """The current members; hubs are those that every member keeps a link to."""
+    """The current members.
+
+    hubs: those that every member keeps a link to; monitored: in a large mesh, the members that this
+    node probes, and None in a small one, where it probes all.
+    """
 
     everybody: frozenset[bytes]
     hubs: frozenset[bytes]
+    monitored: frozenset[bytes] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Heard:
+    """A neighbour has sent some other message, so a large mesh need not probe it for a while."""
+
+    peer: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +179,7 @@ class ProbeReceived:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time has passed; due every TICK_S. A later one means that this process was stalled."""
+    """A deadline has passed (`Detector.due_at`). A late tick means that this process stalled."""
 
 
 # --- effects -----------------------------------------------------------------------------------

@@ -4,8 +4,13 @@ A probe is direct if there is a link. If there is none, or its deadline passes, 
 asked to probe. The subject signs its answer, so no relay can answer for a dead member. A node
 relays at most RELAYED_MAX probes at a time, and answers "no" if one fails: to the asker, a relay
 that sends nothing at all is a sign that its own connection is the problem (Lifeguard's nacks).
+
+In a small mesh a node probes all members in turn. In a large one it probes only the neighbours that
+it monitors, and only when they have been quiet. It probes any other member once, after that
+member's neighbours have suspected it for a while.
 """
 
+import math
 from collections.abc import Callable
 
 from shoal.gossip.liveness.detector_state import DetectorState
@@ -21,6 +26,11 @@ RELAYED_MAX = 256
 # An indirect probe takes two trips, and the relay waits for its own deadline in between.
 DETOUR_FACTOR = 3.0
 NONCE_BITS = 62
+# The pause between probes of a suspect grows to this share of its silence, up to a limit.
+AGAIN_SHARE, AGAIN_MAX_S = 0.25, 30.0
+# In a large mesh: a neighbour is probed after QUIET_S without a message, and every MEASURE_S to
+# learn its round trip. One other member is probed every SWEEP_S, in case a record was lost.
+QUIET_S, MEASURE_S, SWEEP_S = 15.0, 120.0, 120.0
 
 
 class Probes:
@@ -49,31 +59,80 @@ class Probes:
         if handler is not None:
             handler(peer, message)
 
-    def tick(self) -> None:
-        """Give up overdue probes, and start the next one when it is due."""
+    def due_awake(self) -> float:
+        """When `tick` has something to do next, in seconds awake."""
         state = self._state
-        for case in list(state.cases.values()):
+        due = min(self._relayed.values(), default=math.inf)
+        for member in state.attended:
+            case = state.cases[member]
+            is_waiting = case.flight is not None or self._awaits_verdict(case)
+            due = min(due, state.awake if is_waiting else self._probe_at(case))
+        return min(due, self._next_at) if state.cases else due
+
+    def _awaits_verdict(self, case: MemberState) -> bool:
+        """Whether time alone may lead to a verdict soon."""
+        own = case.own
+        return own is not None and case.is_open and self._state.awake - own.since < AGAIN_MAX_S
+
+    def _probe_at(self, case: MemberState) -> float:
+        """When to probe a member apart from the routine order, in seconds awake."""
+        state, last = self._state, case.probed_at or 0.0
+        if case.own is not None and case.is_open:
+            # One lost message must not decide, so keep probing until there is a verdict.
+            grown_s = min(AGAIN_MAX_S, AGAIN_SHARE * (last - case.own.since))
+            return last + max(CHECK_S * state.slowdown, grown_s)
+        if case.member not in state.monitored:
+            return case.verify_at
+        if case.doubted:
+            return last + CHECK_S * state.slowdown
+        if state.is_large:
+            quiet_at = max(last, case.traffic_at) + QUIET_S * state.health.factor
+            return min(quiet_at, max(last, case.known_at) + MEASURE_S * state.health.factor)
+        return last + FIRST_AGAIN_S * state.slowdown if case.heard_at is None else math.inf
+
+    def tick(self) -> None:
+        """Give up overdue probes, and start those that are due."""
+        state = self._state
+        for member in sorted(state.attended):
+            case = state.cases[member]
             if case.flight is not None:
                 self._look_at(case, case.flight)
-            elif case.is_open or case.doubted or case.heard_at is None:
-                # One lost message must not decide, so keep probing until there is a verdict.
-                pause_s = CHECK_S if case.is_open or case.doubted else FIRST_AGAIN_S
-                if state.awake - (case.probed_at or 0.0) >= pause_s:
-                    self.probe(case)
+            elif (probe_at := self._probe_at(case)) <= state.awake:
+                self.probe(case)
+            elif probe_at == math.inf and member not in state.monitored:
+                state.attended.remove(member)
         for key in [key for key, until in self._relayed.items() if state.awake >= until]:
             del self._relayed[key]
             subject, asker, nonce = key
             self.dissemination.send(asker, Message(Kind.ANSWER, nonce, subject))
         if state.awake >= self._next_at:
-            # Jitter, so that nodes that start together do not keep probing in step.
-            pause_s = state.settings.interval_s / state.settings.probes
-            self._next_at = state.awake + pause_s * state.rng.uniform(0.8, 1.2)
-            # Two members take turns, because each message interrupts a core that is training. Both
-            # have to probe, to measure their own round-trip times.
-            self._has_probed = not (self._has_probed and self._probed_by.issuperset(state.cases))
+            self._routine_probe()
+
+    def _routine_probe(self) -> None:
+        state = self._state
+        pause_s = SWEEP_S if state.is_large else state.settings.interval_s / state.settings.probes
+        # A slow node, or one with slow peers, probes less often.
+        pause_s = max(pause_s * state.health.factor, state.round_trips.usual_s or 0.0)
+        # Jitter, so that nodes that start together do not keep probing in step.
+        self._next_at = state.awake + pause_s * state.rng.uniform(0.8, 1.2)
+        # Two members take turns, because each message interrupts a core that is training. Both
+        # have to probe, to measure their own round-trip times.
+        self._has_probed = not (self._has_probed and self._probed_by.issuperset(state.cases))
+        self._probed_by.clear()
+        if not state.is_large:
             if self._has_probed:
                 self._probe_next()
-            self._probed_by.clear()
+        elif state.awake >= SWEEP_S / 2:
+            # A living member that counts as dead does more harm than the reverse.
+            dead = [case for case in state.cases.values() if case.state is State.DEAD]
+            if dead and state.rng.random() < 0.5:
+                self.probe(state.rng.choice(dead))
+            else:
+                self._probe_next()
+
+    def restart(self) -> None:
+        """Forget the routine pause, which depends on the size of the mesh."""
+        self._next_at = 0.0
 
     def _probe_next(self) -> None:
         """Probe each member once per round, in a new random order each time (SWIM 4.3)."""
@@ -92,7 +151,8 @@ class Probes:
         state = self._state
         if case.flight is not None:
             return
-        case.probed_at, case.doubted = state.awake, False
+        case.probed_at, case.doubted, case.verify_at = state.awake, False, math.inf
+        state.attended.add(case.member)
         linked = case.member in state.linked
         nonce = state.rng.getrandbits(NONCE_BITS)
         case.flight = Probe(nonce, state.now, state.awake, state.clock.late_s, linked)
@@ -107,7 +167,9 @@ class Probes:
         """Ask relays, or give up, if a running probe has taken too long."""
         state = self._state
         if flight.asked_awake is None:
-            if state.awake - flight.sent_awake >= state.deadline_s(case.member):
+            if not flight.direct or state.awake - flight.sent_awake >= state.deadline_s(
+                case.member
+            ):
                 self._ask_relays(case, flight)
             return
         waits = [state.deadline_s(relay) for relay in flight.relays if relay in state.cases]
@@ -122,10 +184,13 @@ class Probes:
     def _ask_relays(self, case: MemberState, flight: Probe) -> None:
         """Ask k other members to probe, preferring those sure to have a link to the subject."""
         state, subject = self._state, case.member
+        if not state.may_send(state.settings.relays):
+            return
+        # In a large mesh, only the hubs are likely to have a link to a given member.
+        is_remote = state.is_large and subject not in state.hubs
+        linked = state.linked & state.hubs if is_remote else state.linked
         able = [
-            peer
-            for peer in sorted(state.linked - {subject})
-            if state.cases[peer].state is State.ALIVE
+            peer for peer in sorted(linked - {subject}) if state.cases[peer].state is State.ALIVE
         ]
         state.rng.shuffle(able)
         if subject not in state.hubs:
@@ -140,13 +205,26 @@ class Probes:
     def _fail(self, case: MemberState, flight: Probe) -> None:
         state = self._state
         case.flight = None
-        if case.heard_at is None and state.awake - case.known_at < GRACE_S:
+        is_monitored = case.member in state.monitored
+        grace_s = GRACE_S * (state.slowdown if state.is_large else 1.0)
+        if is_monitored and case.heard_at is None and state.awake - case.known_at < grace_s:
             case.unanswered_at = None
+            return
+        if not is_monitored and not self._is_conclusive(flight):
+            if case.accusers and case.own is None:
+                case.verify_at = state.awake + AGAIN_MAX_S
+            elif case.own is None:
+                case.unanswered_at = None
             return
         relays = tuple((relay, said or "silent") for relay, said in flight.relays.items())
         state.touched.add(case.member)
-        if case.failed(state.awake, state.deadline_s(case.member), relays):
+        # If every member spread its suspicion, each failure would cost n * n messages.
+        if case.failed(state.awake, state.deadline_s(case.member), relays) and is_monitored:
             self.dissemination.accuse(case)
+
+    def _is_conclusive(self, flight: Probe) -> bool:
+        """Whether a node with a link to the subject has tried. Busy relays say nothing."""
+        return flight.direct or self._state.me in self._state.hubs or any(flight.relays.values())
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -180,6 +258,9 @@ class Probes:
         state, subject = self._state, message.member
         if subject not in state.linked or len(self._relayed) >= RELAYED_MAX:
             self.dissemination.send(peer, Message(Kind.ANSWER, message.nonce, subject))
+            return
+        if not state.may_send(1):
+            # Silence makes the asker slow down, whereas "no" would count against the subject.
             return
         self._relayed[subject, peer, message.nonce] = state.awake + state.deadline_s(subject)
         self.dissemination.send(subject, Message(Kind.PROBE, message.nonce, peer))

@@ -8,7 +8,7 @@ itself.
 All times are seconds awake (timeouts.AwakeClock).
 """
 
-from collections import deque
+import math
 from dataclasses import dataclass, field
 
 from shoal.gossip.liveness.messages import Evidence, Opinion, State, Suspicion, boot_of
@@ -25,6 +25,7 @@ CONFIRMATIONS = 2
 CONFIRMATIONS_EXPECTED = 3
 ACCUSERS_MAX = 6
 FALSE_SILENCES_KEPT = 8
+NOT_MONITORED = "its neighbours monitor it"
 
 
 @dataclass(slots=True)
@@ -64,7 +65,7 @@ class MemberState:
     """One member, as this node sees it."""
 
     member: bytes
-    # When this node first saw it in the member list.
+    # When this node began to monitor it, or first saw it in the member list.
     known_at: float
     incarnation: int = 0
     # The member's signature for its incarnation.
@@ -81,7 +82,13 @@ class MemberState:
     # Whether another member has suspected it since the last probe began.
     doubted: bool = False
     round_trips: RoundTrips = field(default_factory=RoundTrips)
-    false_silences: deque[float] = field(default_factory=lambda: deque(maxlen=FALSE_SILENCES_KEPT))
+    false_silences: tuple[float, ...] = ()
+    # In a large mesh: when it last sent anything, and when to verify the suspicions of others if
+    # this node does not monitor it.
+    traffic_at: float = 0.0
+    verify_at: float = math.inf
+    # In a large mesh a member counts as alive until a probe fails.
+    is_presumed: bool = False
     state: State = State.SUSPECT
 
     @property
@@ -92,8 +99,9 @@ class MemberState:
     def proved_alive(self, awake: float) -> None:
         """It answered, linked, or signed a new incarnation: clear all evidence against it."""
         if self.own is not None and self.own.kind is Evidence.SILENT:
-            self.false_silences.append(awake - self.own.since)
-        self.heard_at = awake
+            silences = (*self.false_silences, awake - self.own.since)
+            self.false_silences = silences[-FALSE_SILENCES_KEPT:]
+        self.heard_at, self.verify_at = awake, math.inf
         self.own = self.unanswered_at = self.reset_at = self.flight = None
 
     def raise_to(self, incarnation: int, word: bytes) -> bool:
@@ -102,7 +110,7 @@ class MemberState:
             return False
         if boot_of(incarnation) != boot_of(self.incarnation):
             # A new process: stalls of the previous one do not predict its behaviour.
-            self.false_silences.clear()
+            self.false_silences = ()
         self.incarnation, self.word = incarnation, word
         self.accusers.clear()
         return True
@@ -129,7 +137,7 @@ class MemberState:
         if self.reset_at is not None:
             # A closed link proves nothing by itself; with failed relays it is fast evidence.
             kind, since = Evidence.RESET, min(since, self.reset_at)
-        elif self.heard_at is None:
+        elif self.heard_at is None and not self.is_presumed:
             kind = Evidence.UNHEARD
         if self.own is not None:
             since = min(since, self.own.since)
@@ -157,7 +165,8 @@ class MemberState:
         own = self.own
         if own is None:
             # Its Alive record may be old and forwarded. Still, it did start, and probes will tell.
-            return State.ALIVE if self.heard_at is not None or self.word else State.SUSPECT
+            has_started = self.heard_at is not None or self.word or self.is_presumed
+            return State.ALIVE if has_started else State.SUSPECT
         if self.state is State.DEAD:
             return State.DEAD
         if not enough_reached or len(self.accusers) < min(CONFIRMATIONS, others):
@@ -170,7 +179,7 @@ class MemberState:
         own, note = self.own, ""
         needed = min(CONFIRMATIONS, others)
         if own is None and self.heard_at is None:
-            note = "not heard from since this node started"
+            note = NOT_MONITORED if self.is_presumed else "not heard from since this node started"
         elif own is not None and self.state is State.SUSPECT and not reached:
             note = "this node reaches less than half of the mesh, so its own connection may be down"
         elif own is not None and self.state is State.SUSPECT and len(self.accusers) < needed:

@@ -10,7 +10,6 @@ not count (`AwakeClock`), and each sign of a stall makes the node wait longer fo
 """
 
 import math
-from collections import deque
 from statistics import median
 
 # A MAD of normal noise is 0.67 sigma: 6 of them are 4 sigma.
@@ -33,22 +32,35 @@ RECONNECT_S = 0.6
 RECONNECT_ROUND_TRIPS = 5
 # How much longer a suspicion lasts with no confirmation than with all of them.
 UNCONFIRMED_FACTOR = 2.0
-# A tick is due every 0.1 s; a gap longer than this means that the process was stalled.
-GAP_MAX_S = 0.3
+# The time between ticks while anything is under way. A step that comes more than LATE_S after it
+# was due means that the process was stalled.
+TICK_S = 0.1
+LATE_S = 0.2
 HEALTH_MAX = 8
+# Health improves by one step after this long without a sign of trouble.
+RECOVERY_S = 5.0
+# The messages that a healthy node may send beyond its routine probes and its replies.
+BUDGET_PER_S = 40.0
+BUDGET_BURST_S = 3.0
 
 
 class RoundTrips:
     """The last round trips to one peer, in seconds."""
 
+    __slots__ = ("_elsewhere", "_samples", "_usual_s")
+
     def __init__(self, elsewhere: "RoundTrips | None" = None) -> None:
         """elsewhere: round trips to all peers, used until there are SAMPLES_MIN to this one."""
-        self._samples: deque[float] = deque(maxlen=SAMPLES)
+        self._samples: tuple[float, ...] = ()
+        self._usual_s: float | None = None
         self._elsewhere = elsewhere
 
     def add(self, seconds: float) -> None:
         """Add a measured round trip."""
-        self._samples.append(max(0.0, seconds))
+        self._samples = samples = (*self._samples, max(0.0, seconds))[-SAMPLES:]
+        if len(samples) >= SAMPLES_MIN:
+            middle = median(samples)
+            self._usual_s = middle + DEVIATIONS * median(abs(each - middle) for each in samples)
         if self._elsewhere is not None:
             self._elsewhere.add(seconds)
 
@@ -60,10 +72,9 @@ class RoundTrips:
     @property
     def usual_s(self) -> float | None:
         """Median + K x MAD, above nearly all round trips; None before SAMPLES_MIN samples."""
-        if len(self._samples) < SAMPLES_MIN:
-            return self._elsewhere.usual_s if self._elsewhere is not None else None
-        middle = median(self._samples)
-        return middle + DEVIATIONS * median(abs(each - middle) for each in self._samples)
+        if self._usual_s is None and self._elsewhere is not None:
+            return self._elsewhere.usual_s
+        return self._usual_s
 
     def deadline_s(self) -> float:
         """How long to wait for an answer, before scaling by patience and health."""
@@ -74,10 +85,11 @@ class RoundTrips:
 
 
 class LocalHealth:
-    """Lifeguard's multiplier for deadlines, from 1 (healthy) to 9 (often late itself)."""
+    """Lifeguard's multiplier for deadlines and pauses, from 1 (healthy) to 9 (often late)."""
 
     def __init__(self) -> None:
         self._score = 0
+        self._calm_s = 0.0
 
     @property
     def factor(self) -> int:
@@ -86,11 +98,33 @@ class LocalHealth:
 
     def worse(self) -> None:
         """This node was late, was suspected, or got no answer from its relays."""
-        self._score = min(HEALTH_MAX, self._score + 1)
+        self._score, self._calm_s = min(HEALTH_MAX, self._score + 1), 0.0
 
     def better(self) -> None:
         """An answer came in time."""
         self._score = max(0, self._score - 1)
+
+    def rest(self, seconds: float) -> None:
+        """Let time pass. A node in a large mesh probes too rarely to recover by answers alone."""
+        steps, self._calm_s = divmod(self._calm_s + seconds, RECOVERY_S)
+        self._score = max(0, self._score - int(steps))
+
+
+class Budget:
+    """Limits the messages that one failure leads to: indirect probes and news.
+
+    These are the messages that make an overloaded mesh slower still.
+    """
+
+    def __init__(self) -> None:
+        self._spent_until = 0.0
+
+    def take(self, messages: int, now: float, health_factor: int) -> bool:
+        """Return whether these messages may be sent now; an unhealthy node pays more for each."""
+        if self._spent_until > now + BUDGET_BURST_S:
+            return False
+        self._spent_until = max(self._spent_until, now) + messages * health_factor / BUDGET_PER_S
+        return True
 
 
 class AwakeClock:
@@ -100,12 +134,17 @@ class AwakeClock:
         self.awake_s = 0.0
         self.late_s = 0.0
         self._last: float | None = None
+        self._due_s = TICK_S
+
+    def expect(self, seconds: float) -> None:
+        """The next step is due this long after the last one."""
+        self._due_s = max(TICK_S, seconds)
 
     def advance(self, now: float) -> float:
         """Advance to `now`, a monotonic time; returns the seconds that this step is late."""
         gap = 0.0 if self._last is None else max(0.0, now - self._last)
         self._last = now
-        late = max(0.0, gap - GAP_MAX_S)
+        late = max(0.0, gap - self._due_s - LATE_S)
         self.awake_s += gap - late
         self.late_s += late
         return late

@@ -142,6 +142,11 @@ class DeltaIndex:
         """All pending headers in order of (member, sequence)."""
         return tuple(self._pending[key] for key in sorted(self._pending))
 
+    @property
+    def pending_count(self) -> int:
+        """The number of pending headers."""
+        return len(self._pending)
+
     def pending_of(self, member: bytes) -> int:
         """The number of pending headers of one member."""
         return self._pending_of[member]

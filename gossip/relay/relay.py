@@ -6,13 +6,17 @@ it. Announcements may be lost, so neighbours also send each other summaries of t
 when a link comes up and at intervals after that, and pull whatever they lack. Repeated over a
 connected graph, this makes all sets equal, which is the only delivery guarantee needed.
 
+In a large mesh the relay is paced: it gossips with a bounded set of peers, and collects its
+announcements for one turn. So the number of messages depends on time, not on the number of deltas.
+
 The relay does no I/O: `step(now, event)` returns effects, to be carried out in order. It never asks
 two peers for the same delta at a time. Its memory is bounded per peer, so that a peer that
 announces garbage displaces only its own entries.
 """
 
+import math
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from shoal.gossip.delta import DeltaHeader, DeltaKey, DeltaReference
@@ -29,7 +33,9 @@ from shoal.gossip.relay.relay_events import (
     Held,
     LinkDown,
     LinkUp,
+    Paced,
     Refused,
+    SendHeight,
     SendSummary,
     SummaryReceived,
     Tick,
@@ -42,24 +48,23 @@ SLOW_BYTES_PER_S = 32 * 1024
 OFFERS_MAX = 4096
 NEEDED_MAX = 8192
 REFUSED_MAX = 4096
+# Names in one announcement.
+ANNOUNCED_MAX = 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelaySettings:
     """Timing and limits of summaries and pulls.
 
-    summary_interval_s: time between two summaries to one peer, +-20 %; fetch_timeout_s: after it
-    the next holder is asked, unless data still arrives; fetch_parallel: pulls in flight per peer;
-    fetch_bytes: the assumed size of one pull; bytes_per_s: limit for pulls started per peer, None
-    for no limit; retry_s: pause between two attempts for a delta that a cut names; refused_s: how
-    long a delta is not requested again after it was refused.
+    summary_interval_s: time between two summaries to one peer, +-20 %, or to any peer if the relay
+    is paced; fetch_timeout_s: after it the next holder is asked, unless data still arrives;
+    fetch_parallel: requests in flight per peer; retry_s: pause between two attempts for a delta
+    that a cut names; refused_s: how long a delta is not requested again after it was refused.
     """
 
     summary_interval_s: float = 5.0
     fetch_timeout_s: float = 20.0
     fetch_parallel: int = 4
-    fetch_bytes: int = 1
-    bytes_per_s: float | None = None
     retry_s: float = 1.0
     refused_s: float = 30.0
 
@@ -67,9 +72,8 @@ class RelaySettings:
 @dataclass(slots=True)
 class _Peer:
     summary_at: float
-    # The budget for new pulls in bytes, as of `credited_at`.
-    credit: float
-    credited_at: float
+    # The committed height that it was last told.
+    height: int
     # The deltas it announced -> their ids, empty if known from a summary. Oldest first.
     offers: dict[DeltaKey, bytes] = field(default_factory=dict)
     # The deltas to pull from it, in this order; used as an ordered set.
@@ -94,19 +98,54 @@ class _Need:
 class Relay:
     """One node's part in spreading deltas; `rng` is used only for jitter and ties."""
 
-    def __init__(self, index: DeltaIndex, settings: RelaySettings, rng: random.Random) -> None:
+    def __init__(
+        self,
+        index: DeltaIndex,
+        settings: RelaySettings,
+        rng: random.Random,
+        *,
+        me: bytes = b"",
+        per_request: Callable[[], int] = lambda: 1,
+    ) -> None:
+        """me: the member whose deltas never wait for a turn; per_request: returns how many deltas
+        of the current size fit into one request."""
         self._index = index
         self._settings = settings
         self._rng = rng
+        self._me, self._per_request = me, per_request
         self._peers: dict[bytes, _Peer] = {}
         self._flights: dict[DeltaKey, _Flight] = {}
         self._needed: dict[DeltaKey, _Need] = {}
         self._refused: dict[DeltaKey, float] = {}
+        self._paced = Paced(None)
+        # The deltas that wait for the next turn; when that may be; the height at the last one.
+        self._news: list[DeltaReference] = []
+        self._turn_at = 0.0
+        self._height = index.height
+        # No summary is due, and no pull times out, before these times.
+        self._summary_at = self._timeout_at = math.inf
 
     @property
     def peers(self) -> tuple[bytes, ...]:
         """Linked peers in ascending order."""
         return tuple(sorted(self._peers))
+
+    @property
+    def neighbours(self) -> tuple[bytes, ...]:
+        """The linked peers that this relay gossips with, in ascending order."""
+        chosen = self._paced.peers
+        return self.peers if chosen is None else tuple(sorted(chosen & self._peers.keys()))
+
+    @property
+    def due_at(self) -> float:
+        """When the next Tick is due; in the past while a cut waits for deltas."""
+        if self._needed:
+            return -math.inf
+        if self._paced.peers is None:
+            return min(self._timeout_at, self._summary_at)
+        has_news = self._news or self._height != self._index.height
+        turn_at = self._turn_at if has_news else max(self._turn_at, self._summary_at)
+        return min(self._timeout_at, turn_at)
 
     @property
     def missing(self) -> int:
@@ -125,6 +164,8 @@ class Relay:
                 return self._announced(now, peer, items)
             case SummaryReceived(peer, summary):
                 return self._summary_received(now, peer, summary)
+            case Paced():
+                return self._pace(now, event)
             case Held(header):
                 return self._held(now, header)
             case Arriving(peer, key, received):
@@ -148,9 +189,16 @@ class Relay:
 
     def _link_up(self, now: float, name: bytes) -> list[Effect]:
         effects = self._link_down(now, name)
-        limit = self._credit_max()
-        self._peers[name] = _Peer(self._next_summary(now), credit=limit, credited_at=now)
+        peer = self._peers[name] = _Peer(self._next_summary(now), self._index.height)
+        self._summary_at = min(self._summary_at, peer.summary_at)
         return [*effects, SendSummary(name)]
+
+    def _pace(self, now: float, paced: Paced) -> list[Effect]:
+        before, self._paced = self._paced.peers, paced
+        self._turn_at = min(self._turn_at, now + paced.pause_s)
+        if before != paced.peers:
+            self._summary_at = now
+        return self._announce_news() if paced.peers is None else []
 
     def _link_down(self, now: float, name: bytes) -> list[Effect]:
         if self._peers.pop(name, None) is None:
@@ -197,12 +245,48 @@ class Relay:
         pending = self._index.get(key)
         if pending is None or pending.id != header.id:
             return effects
-        news: list[Effect] = [
-            Announce(name, (header.reference,))
-            for name in self.peers
-            if self._peers[name].offers.get(key) not in (b"", header.id)
-        ]
-        return news + effects
+        self._news.append(header.reference)
+        if self._paced.peers is None:
+            return self._announce_news() + effects
+        # Starting a turn with each own delta saves it the longest wait on its way.
+        return self._turn(now) + effects if header.sender == self._me else effects
+
+    def _announce_news(self) -> list[Effect]:
+        news, self._news = self._news, []
+        effects: list[Effect] = []
+        for name in self.neighbours if news else ():
+            offers = self._peers[name].offers
+            items = [each for each in news if offers.get(each.key) not in (b"", each.delta_id)]
+            for start in range(0, len(items), ANNOUNCED_MAX):
+                effects.append(Announce(name, tuple(items[start : start + ANNOUNCED_MAX])))
+        return effects
+
+    def _turn(self, now: float) -> list[Effect]:
+        """Send all that has accumulated together, since waking up costs more than a message."""
+        self._turn_at = now + self._paced.pause_s * self._rng.uniform(0.8, 1.2)
+        effects = self._announce_news() + self._summaries(now)
+        if self._height != self._index.height:
+            self._height = self._index.height
+            behind = (name for name in self.peers if self._peers[name].height != self._height)
+            effects += map(SendHeight, behind)
+        return effects
+
+    def _summaries(self, now: float) -> list[Effect]:
+        effects: list[Effect] = []
+        self._summary_at = math.inf
+        for name in self.neighbours:
+            peer = self._peers[name]
+            if peer.summary_at <= now:
+                peer.summary_at, peer.height = self._next_summary(now), self._index.height
+                effects.append(SendSummary(name))
+                # Offers of deltas that are settled by now are useless.
+                peer.offers = {
+                    key: delta_id
+                    for key, delta_id in peer.offers.items()
+                    if self._index.get(key) is not None or self._wants(key)
+                }
+            self._summary_at = min(self._summary_at, peer.summary_at)
+        return effects
 
     def _fetch_failed(self, now: float, name: bytes, key: DeltaKey) -> list[Effect]:
         peer = self._peers.get(name)
@@ -247,19 +331,14 @@ class Relay:
             self._land(key)
         effects += self._ask_others(now, late)
         effects += self._ask_for_needed(now)
-        for name in self.peers:
-            peer = self._peers[name]
+        self._expire_refusals(now)
+        for name in sorted(name for name, peer in self._peers.items() if peer.queue):
             effects += self._fill(now, name)
-            if peer.summary_at <= now:
-                peer.summary_at = self._next_summary(now)
-                effects.append(SendSummary(name))
-                # Offers of deltas that are settled by now are useless.
-                peer.offers = {
-                    key: delta_id
-                    for key, delta_id in peer.offers.items()
-                    if self._wants(key) or self._index.get(key) is not None
-                }
-        return effects
+        deadlines = (flight.deadline for flight in self._flights.values())
+        self._timeout_at = min(deadlines, default=math.inf)
+        if self._paced.peers is None:
+            return effects + self._summaries(now)
+        return effects + self._turn(now) if now >= self._turn_at else effects
 
     def _wants(self, key: DeltaKey) -> bool:
         return key in self._needed or (key not in self._refused and self._index.wants(key))
@@ -309,11 +388,15 @@ class Relay:
         if peer is None:
             return []
         self._expire_refusals(now)
-        self._refill(peer, now)
+        if not peer.queue:
+            return []
+        per_request = self._per_request()
+        window = self._settings.fetch_parallel * per_request
+        if peer.fetching > window - per_request:
+            # Wait until there is room for a whole request.
+            return []
         items = []
-        while peer.queue and peer.fetching < self._settings.fetch_parallel:
-            if self._settings.bytes_per_s is not None and peer.credit < self._settings.fetch_bytes:
-                break
+        while peer.queue and peer.fetching < window:
             key = next(iter(peer.queue))
             del peer.queue[key]
             if key in self._flights or not self._wants(key):
@@ -323,26 +406,22 @@ class Relay:
             deadline = now + self._settings.fetch_timeout_s
             self._flights[key] = _Flight(name, delta_id, now, deadline)
             peer.fetching += 1
-            peer.credit -= self._settings.fetch_bytes
+            self._timeout_at = min(self._timeout_at, deadline)
             items.append(DeltaReference(*key, delta_id))
         return [Fetch(name, tuple(items))] if items else []
 
     def _land(self, key: DeltaKey) -> None:
         flight = self._flights.pop(key)
         self._peers[flight.peer].fetching -= 1
+        if not self._flights:
+            self._timeout_at = math.inf
 
     def _expire_refusals(self, now: float) -> None:
         # All entries wait equally long, so the oldest one always expires first.
         while self._refused and next(iter(self._refused.values())) <= now:
             del self._refused[next(iter(self._refused))]
 
-    def _credit_max(self) -> float:
-        return max(self._settings.bytes_per_s or 0.0, float(self._settings.fetch_bytes))
-
-    def _refill(self, peer: _Peer, now: float) -> None:
-        earned = (self._settings.bytes_per_s or 0.0) * (now - peer.credited_at)
-        peer.credit = min(self._credit_max(), peer.credit + earned)
-        peer.credited_at = now
-
     def _next_summary(self, now: float) -> float:
-        return now + self._settings.summary_interval_s * self._rng.uniform(0.8, 1.2)
+        # A summary grows with the mesh, so in a large one the neighbours share the interval.
+        shares = len(self._paced.peers or ()) or 1
+        return now + self._settings.summary_interval_s * shares * self._rng.uniform(0.8, 1.2)

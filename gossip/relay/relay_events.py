@@ -35,10 +35,22 @@ class Announced:
 
 @dataclass(frozen=True, slots=True)
 class SummaryReceived:
-    """A peer's summary of the deltas it holds (DeltaIndex.summary)."""
+    """A peer's summary of the deltas it holds (DeltaIndex.summary), and its committed height."""
 
     peer: bytes
     summary: Summary
+    height: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Paced:
+    """From now on, gossip only with these peers, and in turns that are about `pause_s` apart.
+
+    With `peers` None, as at the start, every linked peer hears of every delta at once.
+    """
+
+    peers: frozenset[bytes] | None
+    pause_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +107,7 @@ class Unwanted:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Time has passed; a few times a second is enough."""
+    """A deadline has passed (`Relay.due_at`). Further ticks do no harm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,11 +133,19 @@ class SendSummary:
     peer: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class SendHeight:
+    """Send a peer the committed height, as a summary that lists no deltas."""
+
+    peer: bytes
+
+
 Event: TypeAlias = (
     LinkUp
     | LinkDown
     | Announced
     | SummaryReceived
+    | Paced
     | Held
     | Arriving
     | FetchFailed
@@ -134,4 +154,4 @@ Event: TypeAlias = (
     | Unwanted
     | Tick
 )
-Effect: TypeAlias = Announce | Fetch | SendSummary
+Effect: TypeAlias = Announce | Fetch | SendSummary | SendHeight

@@ -15,6 +15,7 @@ the weights of their edges.
 
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache
 from itertools import pairwise
 from math import isqrt
 
@@ -26,22 +27,30 @@ GRAPHS = ("ring", "torus", "exponential", "random-regular", "complete")
 Graph = Mapping[bytes, tuple[bytes, ...]]
 
 
+def is_large(members: int) -> bool:
+    """Whether a mesh of this size is too large for all members to be neighbours."""
+    return members > FULL_MESH_MAX
+
+
 def neighbours(
     members: Collection[bytes], me: bytes, epoch_seed: bytes, degree: int = DEGREE
 ) -> tuple[bytes, ...]:
     """The ids that `me` links to, in ascending order; symmetric between members.
 
-    `degree` is even. Above 16 members each has exactly that many links, or one or two fewer if the
-    mesh is too small for disjoint cycles.
+    Above 16 members each has `degree` links, rounded up to an even number, or one or two fewer if
+    the mesh is too small for disjoint cycles.
     """
-    assert degree >= 2 and degree % 2 == 0, "each cycle gives two links"
-    everybody = sorted(set(members))
-    if me not in everybody:
+    if me not in members:
         return ()
-    if len(everybody) <= max(FULL_MESH_MAX, degree + 1):
-        return tuple(member for member in everybody if member != me)
-    linked = {link for link in _links(everybody, epoch_seed, degree // 2) if me in link}
-    return tuple(sorted(member for link in linked for member in link if member != me))
+    if not is_large(len(members)):
+        return tuple(sorted({*members} - {me}))
+    return _mesh_graph(frozenset(members), epoch_seed, degree + degree % 2)[me]
+
+
+# A simulation asks once for each member.
+@lru_cache(maxsize=4)
+def _mesh_graph(members: frozenset[bytes], seed: bytes, degree: int) -> Graph:
+    return graph("random-regular", members, seed, degree)
 
 
 def graph(

@@ -21,7 +21,6 @@ from shoal.consensus.pbft.effects import (
     TimerFired,
 )
 from shoal.gossip.delta import DeltaReference
-from shoal.gossip.liveness.detector import TICK_S
 from shoal.gossip.liveness.messages import Message, ProbeReceived
 from shoal.gossip.relay import relay_events as relay
 from shoal.node.common.counters import Meters
@@ -29,16 +28,19 @@ from shoal.node.common.errors import PeerError
 from shoal.node.daemon.message_capture import NOBODY, Capture, Direction
 from shoal.node.member.events import (
     Blame,
+    Dial,
     Effect,
     Event,
     Finished,
     Halt,
+    Immediate,
     InOrder,
     Notice,
     OfConsensus,
     Recorded,
     SendMessage,
     SendVote,
+    TickAt,
 )
 from shoal.node.member.jobs import Job
 from shoal.node.member.voting import checkpoint_of
@@ -58,6 +60,9 @@ INBOX_BYTES_MAX = 8 << 20
 GROUP_MAX = 64
 # Where the database keeps the last decision that was acted on.
 APPLIED = "applied"
+# The name of the timer for TickAt, and its delay: uvloop rounds times to whole milliseconds, and a
+# tick that is early would be wasted.
+TICK, TICK_DELAY_S = "tick", 0.002
 
 
 class Worker(Protocol):
@@ -138,7 +143,7 @@ class Driver:
                 self.feed(relay.Announced(peer, tuple(DeltaReference(*each) for each in deltas)))
             case SummaryMessage(height, members):
                 self._links.record(peer).committed_height = height
-                self.feed(relay.SummaryReceived(peer, members))
+                self.feed(relay.SummaryReceived(peer, members, height))
             case _:
                 raise PeerError(
                     "malformed-message",
@@ -165,17 +170,17 @@ class Driver:
             early, self._early = self._early or [], None
             for event in (Started(applied), *early):
                 self.feed(event)
-            self._spawn(self._tick())
             while self._error is None:
                 await self._work()
             raise self._error
         finally:
             self._has_ended = True
 
-    async def _tick(self) -> None:
-        while True:
+    def _tick(self) -> None:
+        try:
             self.feed(relay.Tick())
-            await asyncio.sleep(TICK_S)
+        except Exception as error:  # The loop would only log it.
+            self._halt(error)
 
     async def _work(self) -> None:
         if not self._inbox and not self._in_order:
@@ -226,12 +231,18 @@ class Driver:
 
     # --- effects --------------------------------------------------------------------------------
 
-    def _start(self, effect: SendMessage | Blame | Halt | Notice | Job[Any]) -> None:
+    def _start(self, effect: Immediate) -> None:
         match effect:
             case SendMessage(peer, message):
                 self._links.send(peer, message)
             case Job():
                 self._spawn(self._perform(effect))
+            case TickAt(at):
+                if TICK in self._timers:
+                    self._timers[TICK].cancel()
+                self._timers[TICK] = self._loop.call_at(at + TICK_DELAY_S, self._tick)
+            case Dial(targets, is_large):
+                self._links.dial(targets, is_large=is_large)
             case Blame(peer, reason):
                 self._links.blame(peer, reason)
             case Halt(error):

@@ -27,7 +27,6 @@ from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.best_checkpoint import FOUND, BestCheckpoint
-from shoal.node.daemon.dialling import keep_dialling
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
 from shoal.node.daemon.mesh_validation import STORED, MeshValidation
@@ -167,6 +166,7 @@ class Node:
             on_up=lambda peer: self.driver.feed(LinkUp(peer)),
             on_down=lambda peer: self.driver.feed(LinkDown(peer)),
             on_message=lambda peer, message: self.driver.received(peer, message),
+            load_delta=self.delta_blob,
         )
 
     def _make_state(self, stored: Stored) -> NodeState:
@@ -240,14 +240,6 @@ class Node:
             self._make_repair().run(),
             self._validation.run(),
             keep_model_card(self.state),
-            keep_dialling(
-                self.links,
-                self._replica,
-                self.member.liveness,
-                me=self._identity.node_id,
-                degree=self._settings.gossip.degree,
-                told=self._configured_peers,
-            ),
             self._join_and_train(trainer),
             self.publisher.send_keys(
                 trains=self._settings.train.enabled, length=self.state.run_tokens

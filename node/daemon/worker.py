@@ -107,7 +107,10 @@ class NodeWorker:
 
     async def perform(self, job: jobs.Job[Any], feed: Callable[[Event], None]) -> object:
         match job:
-            case jobs.Download(peer, item):
+            case jobs.Download(peer, item, is_small):
+                link = self._links.small_deltas(peer) if is_small else None
+                if link is not None and (blob := await link.fetch(item)):
+                    return self._model.parse(blob)
                 return await self._download(peer, item, feed)
             case jobs.FetchNewest(holders, above):
                 return await self._fetch(holders, above)

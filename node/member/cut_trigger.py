@@ -1,4 +1,4 @@
-"""Decides when a checkpoint is due, by checking the pending deltas several times per second.
+"""Decides when a checkpoint is due, by checking the pending deltas whenever they change.
 
 This only starts the search for a cut that a quorum can check (consensus/attest.py), so nodes may
 disagree, and it may depend on the local clock.
@@ -8,13 +8,17 @@ from collections.abc import Callable
 
 from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
+from shoal.gossip.relay.topology import is_large
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.liveness import Liveness
 from shoal.node.member.procedures import Procedure, Procedures
 from shoal.node.member.views import Model, Training
 from shoal.node.settings import run_length
 
-LOOK_S = 0.2
+# The pause after a change, in which more deltas may arrive, and the longest pause without one.
+LOOK_S, IDLE_S = 0.1, 1.0
+# A member of a large mesh that does not vote looks only for `shoal explain`.
+OBSERVE_S = 5.0
 # After QUIET_S seconds without a new delta, the pending ones get a cut of their own.
 QUIET_S = 4.0
 
@@ -25,9 +29,21 @@ def run_tokens(model: Model, replica: Replica) -> int:
     return run_length.run_tokens(model.mesh(), shards, model.initial_tokens)
 
 
+def _pause(run: Procedures, me: bytes, model: Model, replica: Replica) -> Procedure[None]:
+    def inputs() -> tuple[int, ...]:
+        return model.index.pending_count, model.height, replica.ledger.sequence
+
+    before = inputs()
+    if is_large(len(replica.ledger.members)) and me not in replica.validators.keys:
+        yield from run.sleep(OBSERVE_S)
+    elif (yield from run.until(lambda: inputs() != before, IDLE_S)):
+        yield from run.sleep(LOOK_S)
+
+
 def watch_for_cuts(
     run: Procedures,
     *,
+    me: bytes,
     model: Model,
     training: Training,
     replica: Replica,
@@ -40,13 +56,13 @@ def watch_for_cuts(
     height, committed_at = model.height, run.now
     members, until_height = set(model.terms.members), 0
     while True:
-        yield from run.sleep(LOOK_S)
+        yield from _pause(run, me, model, replica)
         now = run.now
         if set(replica.ledger.members) != members:
             # A checkpoint contains the list of members who train; the last one may have been in
             # progress when the members changed.
             members, until_height = set(replica.ledger.members), model.height + 1
-        count = len(model.index.pending())
+        count = model.index.pending_count
         if count != pending:
             pending, since = count, now
         if model.height != height:

@@ -5,6 +5,7 @@ before the next of them starts. All others may overtake them, so that a slow dis
 nothing else. A driver may crash between any two effects.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -67,6 +68,21 @@ class SendMessage:
 
 
 @dataclass(frozen=True, slots=True)
+class Dial:
+    """Keep links to these addresses, each with the id that must answer there."""
+
+    targets: Mapping[str, bytes]
+    is_large: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TickAt:
+    """Send one Tick at this time, instead of the one that was requested before."""
+
+    at: float
+
+
+@dataclass(frozen=True, slots=True)
 class Blame:
     """A peer sent a message that was rejected."""
 
@@ -121,4 +137,5 @@ Event: TypeAlias = (
 )
 InOrder = Persist | SendVote | SetTimer | CancelTimer | Decided | Restored
 Notice: TypeAlias = MaySign | CountOn | StageEnded
-Effect: TypeAlias = InOrder | SendMessage | Blame | Halt | Notice | Job[Any]
+Immediate: TypeAlias = SendMessage | Dial | TickAt | Blame | Halt | Notice | Job[Any]
+Effect: TypeAlias = InOrder | Immediate

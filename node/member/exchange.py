@@ -11,7 +11,13 @@ import structlog
 
 from shoal.compression.frame import FrameError
 from shoal.consensus.pbft.effects import Submitted
-from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference, EquivocationError
+from shoal.gossip.delta import (
+    BLOB_OVERHEAD_BYTES,
+    Delta,
+    DeltaHeader,
+    DeltaReference,
+    EquivocationError,
+)
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.relay import Relay
 from shoal.gossip.relay.relay_events import (
@@ -23,6 +29,7 @@ from shoal.gossip.relay.relay_events import (
     Held,
     LinkUp,
     Refused,
+    SendHeight,
     SendSummary,
     Unwanted,
 )
@@ -34,12 +41,21 @@ from shoal.node.member.jobs import Add, Download, Keep, Load
 from shoal.node.member.procedures import Procedure, Procedures
 from shoal.node.member.views import Model
 from shoal.node.network import transfers
-from shoal.node.network.link_messages import Announced, SummaryMessage
+from shoal.node.network.link_messages import SMALL_DELTA_BYTES_MAX, Announced, SummaryMessage
 
 log = structlog.get_logger()
 
 # The delta is valid but of no use here, so its sender is not to blame.
 USELESS = frozenset({"stale", "replayed", "future", "too-many-pending"})
+# The most small deltas in one request.
+PER_REQUEST_MAX = 16
+
+
+def deltas_per_request(model: Model) -> int:
+    """How many deltas of the current size one request fetches; 1 if each needs its own stream."""
+    # Two, since secure aggregation alternates between large and small messages.
+    usual_bytes = model.rule.cut_bytes(model.terms, 2) / 2 + BLOB_OVERHEAD_BYTES
+    return max(1, min(PER_REQUEST_MAX, int(SMALL_DELTA_BYTES_MAX / usual_bytes)))
 
 
 class Exchange:
@@ -59,6 +75,16 @@ class Exchange:
         """Number of deltas that are known to exist but not here."""
         return self._relay.missing
 
+    @property
+    def neighbours(self) -> tuple[bytes, ...]:
+        """The linked peers that this member gossips with."""
+        return self._relay.neighbours
+
+    @property
+    def due_at(self) -> float:
+        """When the relay needs a Tick."""
+        return self._relay.due_at
+
     def step(self, event: Event) -> None:
         """Hand an event to the relay."""
         if isinstance(event, Held):
@@ -71,9 +97,12 @@ class Exchange:
                 case SendSummary(peer):
                     summary = SummaryMessage(self._model.height, self._model.index.summary())
                     self._run.emit(SendMessage(peer, summary))
+                case SendHeight(peer):
+                    self._run.emit(SendMessage(peer, SummaryMessage(self._model.height, {})))
                 case Fetch(peer, items):
+                    is_small = deltas_per_request(self._model) > 1
                     for item in items:
-                        self._run.attempt(self._fetch(peer, item))
+                        self._run.attempt(self._fetch(Download(peer, item, is_small)))
 
     def ask_others(self, peer: bytes) -> None:
         """Request from other peers what a silent neighbour has not delivered, as if its link were
@@ -97,10 +126,11 @@ class Exchange:
     def _is_awaited(self, item: DeltaReference) -> bool:
         return any(item in lacking for lacking in self._awaited.values())
 
-    def _fetch(self, peer: bytes, item: DeltaReference) -> Procedure[None]:
+    def _fetch(self, download: Download) -> Procedure[None]:
+        peer, item = download.peer, download.item
         self.fetching += 1
         try:
-            delta = yield from Download(peer, item)
+            delta = yield from download
             if delta.header.key != item.key or item.delta_id not in (b"", delta.header.id):
                 raise PeerError(
                     "wrong-delta", "the peer sent a different delta from the one requested"

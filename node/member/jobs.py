@@ -34,10 +34,14 @@ class MissingDeltas(Exception):
 
 @dataclass(frozen=True, eq=False)
 class Download(Job[Delta]):
-    """Pull a delta. Raises FetchFailed, PeerError or GossipError."""
+    """Pull a delta. Raises FetchFailed, PeerError or GossipError.
+
+    is_small: whether the delta is expected to be small enough to travel on the link.
+    """
 
     peer: bytes
     item: DeltaReference
+    is_small: bool = False
 
 
 @dataclass(frozen=True, eq=False)

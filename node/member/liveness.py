@@ -5,7 +5,7 @@ are not asked for deltas and pieces (and pending requests go to others), their p
 of neighbours are filled, and after LOST_AFTER_S seconds others keep their share of the archive.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import structlog
 
@@ -16,7 +16,6 @@ from shoal.gossip.relay.relay_events import LinkUp
 from shoal.node.identity.identity import short
 from shoal.node.member.events import SendMessage
 from shoal.node.member.procedures import Procedures
-from shoal.node.member.voting import Voting
 
 log = structlog.get_logger()
 
@@ -28,9 +27,11 @@ class Liveness:
     """Tracks which members are alive, from one member's point of view."""
 
     def __init__(
-        self, run: Procedures, detector: Detector, voting: Voting, on_dead: Callable[[bytes], None]
+        self, run: Procedures, detector: Detector, on_dead: Callable[[bytes], None]
     ) -> None:
-        self._run, self._detector, self._voting, self._on_dead = run, detector, voting, on_dead
+        self._run, self._detector, self._on_dead = run, detector, on_dead
+        # How often the set of dead members has changed.
+        self.changes = 0
         self._known = Members(frozenset(), frozenset())
         self._dead_since: dict[bytes, float] = {}
 
@@ -57,18 +58,19 @@ class Liveness:
         now = self._run.now
         return frozenset(m for m, at in self._dead_since.items() if now - at >= LOST_AFTER_S)
 
-    def follow_members(self) -> None:
-        """Monitor the members that are currently in the ledger."""
-        replica = self._voting.replica
-        now = Members(frozenset(replica.ledger.members), frozenset(replica.validators.keys))
-        if now == self._known:
-            return
-        before, self._known = self._known, now
-        self.step(now)
-        for peer in list(self._dead_since.keys() - now.everybody):
+    @property
+    def due_at(self) -> float:
+        """When the detector needs a Tick."""
+        return self._detector.due_at
+
+    def follow(self, members: Members, linked: Collection[bytes]) -> None:
+        """Take note of new members or neighbours."""
+        before, self._known = self._known, members
+        self.step(members)
+        for peer in list(self._dead_since.keys() - members.everybody):
             del self._dead_since[peer]
         # A link may be older than its peer's membership.
-        for peer in sorted(self._voting.linked - before.everybody):
+        for peer in sorted(members.everybody.intersection(linked) - before.everybody):
             self.step(LinkUp(peer))
 
     def step(self, event: Event) -> None:
@@ -83,6 +85,7 @@ class Liveness:
     def _changed(self, opinion: Opinion) -> None:
         peer, state = opinion.member, opinion.state
         log.info(f"peer.{state}", peer=short(peer), why=why(opinion))
+        self.changes += state is State.DEAD or peer in self._dead_since
         if state is State.DEAD:
             self._dead_since[peer] = self._run.now
             self._on_dead(peer)

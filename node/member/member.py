@@ -4,29 +4,41 @@ It has no clock, no sockets, no files and no randomness of its own. `shoal run` 
 ones (daemon/driver.py), and tests/simulation/members with simulated ones derived from a seed.
 """
 
+import math
 import random
 from collections import Counter
 from collections.abc import Mapping
+from functools import partial
 
 from shoal.consensus.attest import Attestor, AttestorConfig
 from shoal.consensus.ledger.ledger import Ledger
-from shoal.consensus.pbft.effects import Check, Propose, Received, Started, Submitted, TimerFired
+from shoal.consensus.pbft.effects import (
+    Check,
+    Linked,
+    Propose,
+    Received,
+    Started,
+    Submitted,
+    TimerFired,
+)
 from shoal.consensus.pbft.state import Config
 from shoal.consensus.recall import Recall
 from shoal.consensus.replica import Replica
 from shoal.gossip.liveness import messages as probes
 from shoal.gossip.liveness.detector import Detector
 from shoal.gossip.liveness.detector_state import DetectorSettings
+from shoal.gossip.liveness.timeouts import TICK_S
 from shoal.gossip.relay.relay import Relay, RelaySettings
-from shoal.gossip.relay.relay_events import LinkDown, LinkUp, Tick
+from shoal.gossip.relay.relay_events import Announced, LinkDown, LinkUp, SummaryReceived, Tick
 from shoal.node.identity.identity import Identity, verify
 from shoal.node.identity.signed_statements import statement_reader
 from shoal.node.member.checkpointer import Checkpointer, deadline_s
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.cut_trigger import watch_for_cuts
-from shoal.node.member.events import Effect, Event, Finished, Recorded
-from shoal.node.member.exchange import Exchange
+from shoal.node.member.events import Effect, Event, Finished, Recorded, TickAt
+from shoal.node.member.exchange import Exchange, deltas_per_request
 from shoal.node.member.liveness import Liveness
+from shoal.node.member.neighbourhood import Neighbourhood
 from shoal.node.member.procedures import Procedures
 from shoal.node.member.recalling import Recalling
 from shoal.node.member.views import Model, Training
@@ -92,8 +104,20 @@ class Member:
         self.voting = Voting(
             replica, Attestor(attesting, rows, sign=identity.sign, verify=verify), rows
         )
-        self.exchange = Exchange(run, Relay(model.index, relaying, rng), model, self._vote)
-        self.liveness = Liveness(run, detector, self.voting, self.exchange.ask_others)
+        per_request = partial(deltas_per_request, model)
+        relay = Relay(model.index, relaying, rng, me=me, per_request=per_request)
+        self.exchange = Exchange(run, relay, model, self._vote)
+        self.liveness = Liveness(run, detector, self.exchange.ask_others)
+        self._neighbourhood = Neighbourhood(
+            run,
+            settings,
+            me,
+            voting=self.voting,
+            liveness=self.liveness,
+            exchange=self.exchange,
+            training=training,
+        )
+        self._ticked_at, self._tick_at = -math.inf, math.inf
         self.cut_history = CutHistory(self.liveness.states)
         self._checkpointer = Checkpointer(
             run,
@@ -110,6 +134,7 @@ class Member:
             self._checkpointer.follow(),
             watch_for_cuts(
                 run,
+                me=me,
                 model=model,
                 training=training,
                 replica=replica,
@@ -119,35 +144,62 @@ class Member:
             ),
         )
 
+    @property
+    def neighbours(self) -> tuple[bytes, ...]:
+        """The linked peers that this member gossips with: all of them in a small mesh."""
+        return self.exchange.neighbours
+
     def step(self, now: float, event: Event) -> list[Effect]:
-        """Handle one event. Started comes first, and a Tick every TICK_S of the detector; `now` is
-        in seconds and never decreases."""
+        """Handle one event. Started comes first; `now` is in seconds and never decreases."""
         self._run.now = now
         match event:
+            case Finished():
+                self._run.finished(event)
             case Received() | TimerFired() | Submitted():
                 self._vote(event)
             case probes.ProbeReceived():
                 self.liveness.step(event)
-            case Finished():
-                self._run.finished(event)
+            case Announced(peer):
+                self._neighbourhood.announced(peer)
+                self.liveness.step(probes.Heard(peer))
+                self.exchange.step(event)
+            case SummaryReceived(peer, _, height):
+                self.liveness.step(probes.Heard(peer))
+                self.exchange.step(event)
+                if height > self.replica.ledger.height:
+                    self._vote(Linked(peer))
             case Tick():
-                self.liveness.follow_members()
+                self._ticked_at, self._tick_at = now, math.inf
+                self._neighbourhood.follow()
                 self.liveness.step(probes.Tick())
                 self.exchange.step(event)
             case LinkUp() | LinkDown():
-                self.liveness.follow_members()
                 self.liveness.step(event)
                 self.exchange.step(event)
                 self._vote(event)
+                self._neighbourhood.follow()
             case Recorded(height):
                 self._checkpointer.recorded(height)
             case Started():
                 self._vote(event)
+                self._neighbourhood.follow()
                 for duty in self._duties:
                     self._run.start(duty)
             case _:
                 self.exchange.step(event)
+        self._run.resume()
+        self._request_tick()
         return self._run.drain()
+
+    def _request_tick(self) -> None:
+        """Sleep until the next deadline of any part."""
+        parts = (self._run, self.liveness, self.exchange, self._neighbourhood)
+        due_at = max(min([part.due_at for part in parts]), self._ticked_at + TICK_S, self._run.now)
+        # A tick that is due already must not be put off by the events that delay it.
+        is_later = self._run.now < self._tick_at < due_at - TICK_S
+        if due_at < self._tick_at - TICK_S / 10 or is_later:
+            self._tick_at = due_at
+            self._run.emit(TickAt(due_at))
 
     def refused(self) -> Counter[str]:
         """How many messages and deltas of peers were refused, by reason."""

@@ -59,19 +59,27 @@ class Procedures:
         return condition()
 
     def sleep(self, seconds: float) -> Procedure[bool]:
-        """Wait until the first event after this time."""
+        """Wait for this long."""
         return self.until(lambda: False, seconds)
+
+    @property
+    def due_at(self) -> float:
+        """When the next wait runs out."""
+        return min((wait.deadline for wait in self._waiting.values()), default=math.inf)
 
     def finished(self, event: Finished) -> None:
         """Resume the procedure that requested a job."""
         self._resume(self._working.pop(event.job), event.result, event.error)
 
-    def drain(self) -> list[Effect]:
-        """Resume the procedures whose wait is over; returns the effects of this step."""
+    def resume(self) -> None:
+        """Resume the procedures whose wait is over."""
         for procedure, wait in [*self._waiting.items()]:
             if wait.deadline <= self.now or wait.condition():
                 del self._waiting[procedure]
                 self._resume(procedure, None)
+
+    def drain(self) -> list[Effect]:
+        """Return the effects of this step."""
         effects, self._effects = self._effects, []
         return effects
 

@@ -61,8 +61,13 @@ class Recalling:
                 self._ask_all()
                 self._decide()
             # What this node learns of its own deltas while it catches up.
-            yield from self._count_on(self.model.index.settled.floor(self.me))
+            yield from self._count_on(self._floor())
+            if self._is_certain:
+                yield from self.run.until(lambda: self._floor() > self.training.sequence)
             yield from self.run.sleep(ASK_AGAIN_S)
+
+    def _floor(self) -> int:
+        return self.model.index.settled.floor(self.me)
 
     def _ask_all(self) -> None:
         members = self.replica.ledger.members

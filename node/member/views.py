@@ -5,7 +5,7 @@ from typing import Protocol
 
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.rule import Tally
+from shoal.gossip.rule.rule import Rule, Tally
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 
@@ -15,6 +15,7 @@ class Model(Protocol):
 
     mesh_id: bytes
     mesh: Callable[[], MeshParameters]
+    rule: Rule
     index: DeltaIndex
     tally: Tally
     initial_tokens: int

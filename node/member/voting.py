@@ -40,16 +40,19 @@ from shoal.consensus.pbft.messages import CommitProof, encode, is_attestation
 from shoal.consensus.recall import SeenVotes
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
+from shoal.gossip.relay.topology import is_large
 from shoal.node.identity.identity import short
 from shoal.node.member.events import Blame, Effect, OfConsensus, SendVote, StageEnded
 
 log = structlog.get_logger()
 
 EVIDENCE_MAX = 64
+# The validators that send each decision to a member of a large mesh.
+SENDERS = 2
 # The prefix of the attestor's timer names.
 ATTESTOR = "attestor/"
 VotingEvent: TypeAlias = (
-    Started | OfConsensus | LinkUp | LinkDown | CutDue | CandidateReady | Checked
+    Started | OfConsensus | LinkUp | LinkDown | Linked | CutDue | CandidateReady | Checked
 )
 VotingEffect: TypeAlias = Effect | Propose | Check
 
@@ -118,7 +121,7 @@ class Voting:
             case TimerFired(name):
                 machine = self._attestor if name.startswith(ATTESTOR) else self.replica
                 self._inner.append((machine, TimerFired(name.removeprefix(ATTESTOR))))
-            case Submitted():
+            case Submitted() | Linked():
                 self._inner.append((self.replica, event))
             case Started():
                 self._inner.append((self.replica, event))
@@ -170,11 +173,22 @@ class Voting:
     def _decided(self, decided: Decided) -> list[VotingEffect]:
         if checkpoint_of(decided) is not None:
             self._notify_attestor()
-        if not (followers := sorted(self.linked.difference(self._others))):
+        if not (followers := self._followers()):
             return [decided]
         # Members that do not vote follow by proofs; sending these now saves a request.
         proof = encode(CommitProof(decided.operation_bytes, decided.certificate))
         return [decided, SendVote(tuple(followers), proof)]
+
+    def _followers(self) -> list[bytes]:
+        """The linked members that get each decision from this node without asking."""
+        followers = sorted(self.linked.difference(self._others))
+        if not is_large(len(self.replica.ledger.members)):
+            return followers
+        # A member that misses a decision asks a neighbour that reports a greater height.
+        validators = self.replica.validators
+        if (index := validators.index(self._me)) is None:
+            return []
+        return [peer for peer in followers if (index - peer[0]) % validators.n < SENDERS]
 
     def _notify_attestor(self) -> None:
         ledger = self.replica.ledger

@@ -4,11 +4,12 @@ Every bound on the content of a frame is a constant and a check here; those of b
 transfer_messages.py.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from shoal.gossip.liveness.messages import RUMOURS_MAX, Message
+from shoal.gossip.relay.relay import ANNOUNCED_MAX
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.signed_statements import BOOT_STATEMENT_BYTES
 from shoal.node.network.liveness_messages import make_liveness, parse_liveness
@@ -16,11 +17,13 @@ from shoal.node.network.message_screen import Screen
 from shoal.proto import mesh_pb2
 
 PROTOCOL_VERSION = 11
+# In the initial metadata of a link: this end understands batches and requests for small deltas.
+# Older versions refuse unknown fields in a Hello, but ignore unknown metadata.
+BATCHES = ("shoal-link", "batches")
 
 # The largest frame or chunk with its envelope fits; larger messages could exhaust memory.
 MESSAGE_BYTES_MAX = 4 << 20
 ADDRESS_BYTES_MAX = 255
-ANNOUNCED_MAX = 1024
 MEMBERS_MAX = 1024
 BITMAP_BYTES_MAX = 128
 CONSENSUS_BYTES_MAX = 1 << 20
@@ -28,6 +31,10 @@ CONSENSUS_BYTES_MAX = 1 << 20
 CONSENSUS_MESSAGES_MAX = 1024
 CONSENSUS_FRAME_BYTES_MAX = 2 << 20
 SEQUENCE_MAX = 2**62
+BATCH_FRAMES_MAX = 64
+# The deltas in a request or reply on a link, and the size of one.
+SMALL_DELTAS_MAX = 64
+SMALL_DELTA_BYTES_MAX = 32 << 10
 
 # A full consensus frame is the largest; announcements and summaries are far smaller.
 FRAME_BYTES_MAX = CONSENSUS_FRAME_BYTES_MAX + 16 * CONSENSUS_MESSAGES_MAX
@@ -39,6 +46,9 @@ FRAMES = Screen(
     bytes_max=FRAME_BYTES_MAX,
     counts={
         "LinkFrame.consensus": CONSENSUS_MESSAGES_MAX,
+        "LinkFrame.batch": BATCH_FRAMES_MAX,
+        "DeltasWanted.deltas": SMALL_DELTAS_MAX,
+        "DeltasSent.deltas": SMALL_DELTAS_MAX,
         "Announce.deltas": ANNOUNCED_MAX,
         "Summary.members": MEMBERS_MAX,
         "Liveness.alive": RUMOURS_MAX,
@@ -79,6 +89,28 @@ class Announced:
 
 
 @dataclass(frozen=True, slots=True)
+class DeltasWanted:
+    """A request for small deltas."""
+
+    deltas: Sequence[Reference]
+
+
+class SentDelta(NamedTuple):
+    """The reply about one delta. blob: empty if it is not held or if it is large."""
+
+    reference: Reference
+    blob: bytes
+    is_large: bool
+
+
+@dataclass(frozen=True, slots=True)
+class DeltasSent:
+    """The reply to a request for small deltas."""
+
+    deltas: Sequence[SentDelta]
+
+
+@dataclass(frozen=True, slots=True)
 class SummaryMessage:
     """A summary of all deltas that the sender holds or has settled."""
 
@@ -108,7 +140,16 @@ class Pong:
 
 
 LinkMessage: TypeAlias = (
-    Hello | Proof | Announced | SummaryMessage | ConsensusMessages | Ping | Pong | Message
+    Hello
+    | Proof
+    | Announced
+    | DeltasWanted
+    | DeltasSent
+    | SummaryMessage
+    | ConsensusMessages
+    | Ping
+    | Pong
+    | Message
 )
 
 
@@ -162,9 +203,33 @@ def _parse_consensus(messages: tuple[bytes, ...]) -> ConsensusMessages:
     return ConsensusMessages(messages)
 
 
+def _parse_sent(sent: mesh_pb2.SentDelta) -> SentDelta:
+    require(len(sent.blob) <= SMALL_DELTA_BYTES_MAX, "a delta is too large for a link")
+    return SentDelta(parse_reference(sent.reference, id_required=False), sent.blob, sent.is_large)
+
+
+def unpack(frame: Frame) -> Iterator[Frame]:
+    """Yield the frames of a batch, or else the frame itself; raises PeerError."""
+    if not frame.batch:
+        yield frame
+        return
+    is_alone = frame.WhichOneof("kind") is None and not frame.consensus
+    require(is_alone, "a frame contains two types of message")
+    for part in frame.batch:
+        yield FRAMES.read(part)
+
+
+def pack(frames: Sequence[Frame]) -> Frame:
+    """Combine frames into one."""
+    if len(frames) == 1:
+        return frames[0]
+    return Frame(batch=[frame.SerializeToString() for frame in frames])
+
+
 def parse_frame(frame: Frame) -> LinkMessage:
     """Check one frame of a link; raises PeerError if it is invalid."""
     kind = frame.WhichOneof("kind")
+    require(not frame.batch, "a batch is inside another batch, or part of the handshake")
     if frame.consensus:
         require(kind is None, "a frame contains two types of message")
         return _parse_consensus(tuple(frame.consensus))
@@ -182,6 +247,12 @@ def parse_frame(frame: Frame) -> LinkMessage:
         return Announced(
             tuple(parse_reference(delta, id_required=True) for delta in frame.announce.deltas)
         )
+    if kind == "wanted":
+        return DeltasWanted(
+            tuple(parse_reference(delta, id_required=False) for delta in frame.wanted.deltas)
+        )
+    if kind == "sent":
+        return DeltasSent(tuple(map(_parse_sent, frame.sent.deltas)))
     if kind == "summary":
         return _parse_summary(frame.summary)
     if kind == "ping":
@@ -195,7 +266,9 @@ def parse_frame(frame: Frame) -> LinkMessage:
 
 def kind_of(frame: Frame) -> str:
     """The frame's kind in the counters."""
-    return frame.WhichOneof("kind") or ("consensus" if frame.consensus else "unknown")
+    kind = frame.WhichOneof("kind") or ("consensus" if frame.consensus else "unknown")
+    # Deltas count alike, whichever way they travel.
+    return "bulk" if kind == "sent" else kind
 
 
 def make_frame(message: LinkMessage) -> Frame:
@@ -218,6 +291,14 @@ def make_frame(message: LinkMessage) -> Frame:
             return Frame(
                 announce=mesh_pb2.Announce(deltas=[make_reference(delta) for delta in deltas])
             )
+        case DeltasWanted(deltas):
+            return Frame(wanted=mesh_pb2.DeltasWanted(deltas=map(make_reference, deltas)))
+        case DeltasSent(sent):
+            entries = [
+                mesh_pb2.SentDelta(reference=make_reference(asked), blob=blob, is_large=is_large)
+                for asked, blob, is_large in sent
+            ]
+            return Frame(sent=mesh_pb2.DeltasSent(deltas=entries))
         case SummaryMessage(height, members):
             return Frame(
                 summary=mesh_pb2.Summary(

@@ -2,7 +2,7 @@
 
 Either side may dial. The one with the smaller id dials at once and the other after a delay, so that
 two nodes that start together normally end up with one stream; a second one is harmless, because
-every message may arrive twice. Queued consensus messages are sent before gossip (send_queue.py).
+every message may arrive twice. link.py runs a link once it is established.
 
 TLS has authenticated the peer before the first frame (admitted_peers.py, authorization.py),
 and the link's own handshake must name the same node. A link ends when its peer is no longer a
@@ -12,10 +12,9 @@ member, or when the leaf that it was made with is too old.
 import asyncio
 import random
 import secrets
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
 
 import grpc
 import structlog
@@ -28,15 +27,14 @@ from shoal.node.identity.boots import PROOF_METADATA, Boots
 from shoal.node.identity.certificates import Presented
 from shoal.node.identity.identity import Identity, link_proof_bytes, short, verify
 from shoal.node.network.channels import Channels
+from shoal.node.network.link import Link, Stream
 from shoal.node.network.link_messages import (
+    BATCHES,
     PROTOCOL_VERSION,
     Frame,
     Hello,
     LinkMessage,
-    Ping,
-    Pong,
     Proof,
-    kind_of,
     make_frame,
     parse_frame,
 )
@@ -44,7 +42,7 @@ from shoal.node.network.message_screen import sound
 from shoal.node.network.nat_relay import NatRelay
 from shoal.node.network.peer_limits import PeerLimits
 from shoal.node.network.peer_record import PeerRecord
-from shoal.node.network.send_queue import SendQueue
+from shoal.node.network.small_deltas import LoadDelta, SmallDeltas
 from shoal.node.network.tls_probe import Sight, sight_of
 from shoal.node.network.tunnels import Tunnels, is_tunnel
 
@@ -56,10 +54,9 @@ log = structlog.get_logger()
 M = TypeVar("M", Hello, Proof)
 
 HANDSHAKE_TIMEOUT_S = 5.0
-# Every link is pinged this often if silent, and occasionally to measure its round trip.
+# A link is pinged this often while it is silent. A large mesh has many links that are idle.
 PING_INTERVAL_S = 2.0
-MEASURE_INTERVAL_S = 20.0
-SILENCE_MAX_S = 12.0
+LARGE_PING_INTERVAL_S = 15.0
 ANSWERS_S = 2.5 * PING_INTERVAL_S
 BACKOFF_S = (0.1, 5.0)
 POLITE_DELAY_S = 1.0
@@ -71,28 +68,8 @@ LOOK_PAUSE_S = (5.0, 60.0)
 LINKS_MAX = 4
 
 
-class Stream(Protocol):
-    """Either end of a gRPC stream of frames: a client's call, or a servicer's context."""
-
-    async def read(self) -> object:
-        """Return the next Frame, or grpc.aio.EOF at the end."""
-
-    async def write(self, frame: Frame, /) -> None:
-        """Send a frame; waits while the peer does not read."""
-
-
-@dataclass
-class _Link:
-    peer: bytes
-    stream: Stream
-    # When this link's leaf is replaced, in seconds since 1970.
-    good_until: float
-    # Set when the link must end, with a reason if the peer should get one.
-    cut: asyncio.Future[str] = field(
-        default_factory=lambda: asyncio.get_running_loop().create_future()
-    )
-    queue: SendQueue = field(default_factory=SendQueue)
-    heard_at: float = 0.0
+async def _no_delta(member: bytes, sequence: int, delta_id: bytes) -> None:
+    return None
 
 
 class Links:
@@ -114,10 +91,11 @@ class Links:
         on_up: Callable[[bytes], None],
         on_down: Callable[[bytes], None],
         on_message: Callable[[bytes, LinkMessage], None],
+        load_delta: LoadDelta = _no_delta,
     ) -> None:
         """boot: count of this key's starts; seen_votes: stores the boots of other members; address,
         join_address: where members and joining nodes dial this node; listen: where it accepts
-        members.
+        members; load_delta: reads a delta that a peer requests over its link.
         """
         self._identity = identity
         self._mesh_id = mesh_id
@@ -128,8 +106,13 @@ class Links:
         self._on_up = on_up
         self._on_down = on_down
         self._on_message = on_message
+        self._load_delta = load_delta
+        self._ping_interval_s = PING_INTERVAL_S
+        self._keepalive: asyncio.TimerHandle | None = None
         self.boots = Boots(identity, mesh_id, boot, seen_votes)
-        self._links: dict[bytes, list[_Link]] = {}
+        self._links: dict[bytes, list[Link]] = {}
+        # For each linked peer: set when its last link has ended.
+        self._ended: dict[bytes, asyncio.Event] = {}
         self._limits = PeerLimits()
         self._channels = Channels(admitted)
         admitted.watchers.append(self.refresh)
@@ -184,8 +167,14 @@ class Links:
         for peer in peers:
             self.send(peer, message)
 
-    def dial(self, targets: Mapping[str, bytes]) -> None:
+    def small_deltas(self, peer: bytes) -> SmallDeltas | None:
+        """Return the downloader on a link to `peer`; None without a link that offers one."""
+        usable = (link for link in self._links.get(peer, ()) if link.batches and not link.is_cut)
+        return next((link.deltas for link in usable), None)
+
+    def dial(self, targets: Mapping[str, bytes], *, is_large: bool = False) -> None:
         """Keep links to exactly these addresses, each with the id that must answer there."""
+        self._ping_interval_s = LARGE_PING_INTERVAL_S if is_large else PING_INTERVAL_S
         wanted = set(targets.items())
         for target in set(self._dialers) - wanted:
             self._dialers.pop(target).cancel()
@@ -207,9 +196,10 @@ class Links:
         now, ids = self.admitted.now(), self.admitted.ids
         for peer, links in self._links.items():
             for link in links:
-                if not link.cut.done() and (peer not in ids or now >= link.good_until):
+                if not link.is_cut and (peer not in ids or now >= link.good_until):
                     log.info("link.cut", peer=short(peer), member=peer in ids)
-                    link.cut.set_result("" if peer in ids else "not-a-member")
+                    left = PeerError("not-a-member", f"{short(peer)} is no longer a member")
+                    link.cut(None if peer in ids else left)
 
     async def close(self) -> None:
         """Stop dialling and close every channel."""
@@ -225,7 +215,11 @@ class Links:
         if self._identity.node_id > peer:
             await asyncio.sleep(POLITE_DELAY_S)
         while True:
-            if await self._dial_any_route(address, peer):
+            if peer in self._links:
+                # The peer has dialled.
+                await self._ended[peer].wait()
+                backoff_s = BACKOFF_S[0]
+            elif await self._dial_any_route(address, peer):
                 backoff_s = BACKOFF_S[0]
             try:
                 await asyncio.wait_for(self._hurry.wait(), backoff_s * random.uniform(0.8, 1.2))
@@ -284,14 +278,15 @@ class Links:
         try:
             # Our leaf is replaced before it expires, and the link must end by then too.
             good_until = self.admitted.leaf.rotate_at
-            call = self._channels.stub(peer, address).Link()
+            call = self._channels.stub(peer, address).Link(metadata=(BATCHES,))
             try:
                 await self._handshake(call, peer)
                 reached = True
                 record = self.record(peer)
                 record.tunnel = address if is_tunnel(address) else ""
                 record.address = record.address if record.tunnel else address
-                await self._hold(_Link(peer, call, good_until))
+                batches = BATCHES in tuple(await call.initial_metadata() or ())
+                await self._hold(peer, call, good_until, batches=batches)
             finally:
                 call.cancel()
         except grpc.aio.AioRpcError as error:
@@ -328,11 +323,17 @@ class Links:
             log.warning("peer.cut-off", peer=short(peer), why=reason)
 
     async def serve(
-        self, stream: Stream, caller: Presented, proved: Callable[[], None] = lambda: None
+        self,
+        stream: Stream,
+        caller: Presented,
+        proved: Callable[[], None] = lambda: None,
+        *,
+        batches: bool = False,
     ) -> None:
         """Hold a link that a neighbour dialled, until it ends; raises PeerError to refuse it.
 
-        caller: the id proved by TLS; proved: called once the handshake is complete.
+        caller: the id proved by TLS; proved: called once the handshake is complete; batches:
+        whether the caller has sent BATCHES.
         """
         stated = await self._handshake(stream, caller.node_id)
         if len(self._links.get(caller.node_id, ())) >= LINKS_MAX:
@@ -344,7 +345,7 @@ class Links:
         known = self.record(caller.node_id)
         looking = asyncio.create_task(self._look(caller.node_id, stated, known.address))
         try:
-            await self._hold(_Link(caller.node_id, stream, caller.not_after))
+            await self._hold(caller.node_id, stream, caller.not_after, batches=batches)
         finally:
             looking.cancel()
 
@@ -397,108 +398,84 @@ class Links:
         claim = link_proof_bytes(self._mesh_id, theirs.node_id, self._identity.node_id, nonce)
         if not verify(theirs.node_id, claim, proof.signature):
             raise PeerError("bad-signature", "the peer's handshake signature is invalid")
-        answers = self._answers(theirs.node_id)
+        answers = await self._still_answers(theirs.node_id, proof.boot)
         if self.boots.check(theirs.node_id, proof.boot, answers=answers):
             for link in self._links.get(theirs.node_id, ()):
-                if not link.cut.done():
-                    link.cut.set_result("")
+                link.cut()
         record = self.record(theirs.node_id)
         record.join_address = theirs.join_address
         record.address = record.address or theirs.address
         return theirs.address
+
+    async def _still_answers(self, peer: bytes, boot: bytes) -> bool:
+        """Whether the process of this peer that is linked already is running."""
+        links = self._links.get(peer, ())
+        is_idle = self._ping_interval_s > PING_INTERVAL_S and not self._answers(peer)
+        if links and is_idle and boot != self.boots.newest(peer):
+            # Silence on a link that is rarely pinged says nothing.
+            for link in links:
+                link.ping()
+            await asyncio.sleep(PING_INTERVAL_S)
+        return self._answers(peer)
 
     def _answers(self, peer: bytes) -> bool:
         """Whether something has just arrived on a link; it is pinged when silent."""
         now = asyncio.get_running_loop().time()
         return any(now - link.heard_at < ANSWERS_S for link in self._links.get(peer, ()))
 
-    async def _hold(self, link: _Link) -> None:
-        loop = asyncio.get_running_loop()
-        link.heard_at = loop.time()
-        self._links.setdefault(link.peer, []).append(link)
-        record = self.record(link.peer)
+    async def _hold(self, peer: bytes, stream: Stream, good_until: float, *, batches: bool) -> None:
+        record = self.record(peer)
         record.state, record.last_error = "connected", ""
-        if len(self._links[link.peer]) == 1:
-            log.info("link.up", peer=short(link.peer))
-            self._on_up(link.peer)
-        tasks = [
-            asyncio.create_task(work, name=f"link {short(link.peer)}")
-            for work in (self._read(link), self._write(link), self._watch(link))
-        ]
+        link = Link(
+            peer,
+            stream,
+            good_until=good_until,
+            batches=batches,
+            record=record,
+            meters=self._meters,
+            limits=self._limits,
+            load_delta=self._load_delta,
+        )
+        link.check(self._ping_interval_s)
+        self._links.setdefault(peer, []).append(link)
+        if self._keepalive is None:
+            self._schedule_keepalive()
+        if len(self._links[peer]) == 1:
+            log.info("link.up", peer=short(peer))
+            self._ended[peer] = asyncio.Event()
+            self._on_up(peer)
         try:
-            ends: list[asyncio.Future[Any]] = [*tasks, link.cut]
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            if link.cut.done() and link.cut.result():
-                raise PeerError(link.cut.result(), f"{short(link.peer)} is no longer a member")
-            for task in tasks:
-                if task.done():
-                    task.result()
+            await link.run(partial(self._received, peer), partial(self.blame, peer))
         finally:
-            for task in tasks:
-                task.cancel()
             self._drop(link)
-            # A cancellation here must propagate, or the dialling task would never end.
-            await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _drop(self, link: _Link) -> None:
+    def _received(self, peer: bytes, message: LinkMessage | None) -> None:
+        self.boots.rival = None  # This peer, at least, does not refuse it.
+        if message is not None:
+            self._on_message(peer, message)
+
+    def _drop(self, link: Link) -> None:
         links = self._links[link.peer]
         links.remove(link)
         if not links:
             del self._links[link.peer]
+            self._ended.pop(link.peer).set()
             self.record(link.peer).state = "unreachable"
             log.info("link.down", peer=short(link.peer))
             self._on_down(link.peer)
 
-    async def _read(self, link: _Link) -> None:
-        record = self.record(link.peer)
+    def _schedule_keepalive(self) -> None:
         loop = asyncio.get_running_loop()
-        while isinstance(read := await link.stream.read(), Frame | PeerError):
-            link.heard_at = loop.time()
-            self.boots.rival = None  # This peer, at least, does not refuse it.
-            try:
-                frame = sound(read)
-                size = frame.ByteSize()
-                record.received_bytes += size
-                self._meters.received_bytes[kind_of(frame)] += size
-                message = parse_frame(frame)
-                wait_s = self._limits.spend(link.peer, message, size, link.heard_at)
-                if isinstance(message, Ping):
-                    link.queue.put(Pong(message.stamp))
-                elif isinstance(message, Pong):
-                    record.round_trip_ms = max(0.0, (_now_us() - message.stamp) / 1000)
-                else:
-                    self._on_message(link.peer, message)
-            except PeerError as error:
-                self._meters.rejected[error.reason] += 1
-                self.blame(link.peer, error.reason)
-                self._limits.require_welcome(link.peer, link.heard_at)
-            else:
-                if wait_s > 0:
-                    await asyncio.sleep(wait_s)
+        self._keepalive = loop.call_later(self._ping_interval_s, self._check_links)
 
-    async def _write(self, link: _Link) -> None:
-        record = self.record(link.peer)
-        while True:
-            frame = await link.queue.take()
-            await link.stream.write(frame)
-            size = frame.ByteSize()
-            record.sent_bytes += size
-            self._meters.sent_bytes[kind_of(frame)] += size
-
-    async def _watch(self, link: _Link) -> None:
-        loop = asyncio.get_running_loop()
-        asked_at = -MEASURE_INTERVAL_S
-        while (silence_s := (now := loop.time()) - link.heard_at) < SILENCE_MAX_S:
-            if silence_s >= PING_INTERVAL_S or now - asked_at >= MEASURE_INTERVAL_S:
-                link.queue.put(Ping(_now_us()))
-                asked_at = now
-            await asyncio.sleep(PING_INTERVAL_S)
-        raise PeerError("silent", f"the peer has sent nothing for {SILENCE_MAX_S:.0f} s")
-
-
-def _now_us() -> int:
-    # uvloop's clock only counts whole milliseconds, more than a round trip over loopback.
-    return time.monotonic_ns() // 1000
+    def _check_links(self) -> None:
+        """Check all links together, so that the node wakes up once."""
+        self._keepalive = None
+        for links in self._links.values():
+            for link in links:
+                link.check(self._ping_interval_s)
+        if self._links:
+            self._schedule_keepalive()
 
 
 def _expect(kind: type[M], read: object) -> M:

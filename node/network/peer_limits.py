@@ -17,6 +17,8 @@ from shoal.node.common.token_bucket import TokenBucket
 from shoal.node.network.link_messages import (
     Announced,
     ConsensusMessages,
+    DeltasSent,
+    DeltasWanted,
     LinkMessage,
     SummaryMessage,
 )
@@ -26,6 +28,8 @@ BYTES = (16 << 20, 32 << 20)
 MESSAGES: dict[str, tuple[float, float]] = {
     "consensus": (1000, 8192),
     "announce": (2000, 8192),
+    "wanted": (400, 1024),
+    "sent": (2000, 8192),
     "summary": (4, 32),
     # Probes, relays and rumours of a peer: about ten per second, a hundred when many members fail.
     "liveness": (200, 800),
@@ -136,7 +140,11 @@ def _cost(message: LinkMessage) -> tuple[str, int]:
         case ConsensusMessages(messages):
             return "consensus", len(messages)
         case Announced(deltas):
-            return "announce", len(deltas)
+            return "announce", max(1, len(deltas))
+        case DeltasWanted(deltas):
+            return "wanted", max(1, len(deltas))
+        case DeltasSent(sent):
+            return "sent", max(1, len(sent))
         case SummaryMessage():
             return "summary", 1
         case Message():

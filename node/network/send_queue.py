@@ -1,9 +1,8 @@
-"""The send queue of a link, with three lanes: pings and probes, consensus, gossip.
+"""The send queue of a link. Its lanes, in order of priority: consensus, gossip, deltas, probes.
 
-Consensus goes before gossip, and all of its waiting messages go into one frame, since a write costs
-the same for one vote as for thirty. All lanes are bounded. If a neighbour reads too slowly, the
-oldest messages are dropped: anti-entropy repeats gossip, and STATUS retransmission repeats
-consensus.
+A write costs about the same for one message as for thirty, so all that is waiting goes into one
+frame. All lanes are bounded. If a neighbour reads too slowly, the oldest messages are dropped:
+anti-entropy repeats gossip, and STATUS retransmission repeats consensus.
 """
 
 import asyncio
@@ -11,9 +10,11 @@ from collections import deque
 
 from shoal.gossip.liveness.messages import Message
 from shoal.node.network.link_messages import (
+    BATCH_FRAMES_MAX,
     CONSENSUS_FRAME_BYTES_MAX,
     CONSENSUS_MESSAGES_MAX,
     ConsensusMessages,
+    DeltasSent,
     Frame,
     LinkMessage,
     Ping,
@@ -26,6 +27,9 @@ CONSENSUS_QUEUED_MAX = 4096
 # Maximum memory for a peer that does not read; any single message fits.
 CONSENSUS_QUEUED_BYTES_MAX = 16 << 20
 GOSSIP_QUEUED_MAX = 1024
+REPLIES_QUEUED_MAX = 32
+# A batch takes no further frame once it has this size.
+BATCH_BYTES = 128 << 10
 
 
 class SendQueue:
@@ -36,6 +40,7 @@ class SendQueue:
         self._consensus: deque[bytes] = deque()
         self._consensus_bytes = 0
         self._gossip: deque[Frame] = deque(maxlen=GOSSIP_QUEUED_MAX)
+        self._replies: deque[Frame] = deque(maxlen=REPLIES_QUEUED_MAX)
         self._wake = asyncio.Event()
 
     def put(self, message: LinkMessage) -> None:
@@ -45,6 +50,8 @@ class SendQueue:
                 self._put_consensus(messages)
             case Ping() | Pong() | Message():
                 self._pings.append(make_frame(message))
+            case DeltasSent():
+                self._replies.append(make_frame(message))
             case _:
                 self._gossip.append(make_frame(message))
         self._wake.set()
@@ -58,19 +65,25 @@ class SendQueue:
         ):
             self._consensus_bytes -= len(self._consensus.popleft())
 
-    async def take(self) -> Frame:
-        """Return the next frame; waits while there is none."""
+    async def take(self, *, several: bool = False) -> list[Frame]:
+        """Return the next frame, or as many as fit into a batch; waits while there is none."""
         while (frame := self._next()) is None:
             self._wake.clear()
             await self._wake.wait()
-        return frame
+        frames, size = [frame], frame.ByteSize()
+        # Only the first frame may be one of consensus, which can fill a batch by itself.
+        while several and not self._consensus and size < BATCH_BYTES:
+            if len(frames) == BATCH_FRAMES_MAX or (frame := self._next()) is None:
+                break
+            frames.append(frame)
+            size += frame.ByteSize()
+        return frames
 
     def _next(self) -> Frame | None:
-        if self._pings:
-            return self._pings.popleft()
         if self._consensus:
             return make_frame(ConsensusMessages(self._batch()))
-        return self._gossip.popleft() if self._gossip else None
+        lane = self._gossip or self._replies or self._pings
+        return lane.popleft() if lane else None
 
     def _batch(self) -> tuple[bytes, ...]:
         """As many consensus messages, in order, as fit into a frame; at least one."""

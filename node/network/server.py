@@ -27,7 +27,7 @@ from shoal.node.network.address_limits import Admission
 from shoal.node.network.authorization import Gate
 from shoal.node.network.checked_stubs import StrictServer
 from shoal.node.network.dial_back import serve_looks
-from shoal.node.network.link_messages import MESSAGE_BYTES_MAX
+from shoal.node.network.link_messages import BATCHES, MESSAGE_BYTES_MAX
 from shoal.node.network.links import Links
 from shoal.node.network.message_screen import sound
 from shoal.node.network.nat_relay import serve_nat_relay
@@ -143,7 +143,10 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
         handshake = ExitStack()
         try:
             await self._admit(handshake, "handshake", context)
-            await self._links.serve(context, self._gate.caller(context), handshake.close)
+            caller = self._gate.caller(context)
+            batches = BATCHES in tuple(context.invocation_metadata() or ())
+            await context.send_initial_metadata((BATCHES,))
+            await self._links.serve(context, caller, handshake.close, batches=batches)
         except PeerError as error:
             await self._turn_away(context, error, grpc.StatusCode.FAILED_PRECONDITION)
         except TimeoutError:

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.gossip.liveness.broadcast_queue import QUEUED_MAX
-from shoal.gossip.liveness.detector import TICK_S, Detector, Event
+from shoal.gossip.liveness.detector import Detector, Event
 from shoal.gossip.liveness.detector_state import DetectorSettings, Effect
 from shoal.gossip.liveness.messages import (
     RUMOURS_MAX,
@@ -26,6 +26,7 @@ from shoal.gossip.liveness.messages import (
     answer_bytes,
     first_incarnation,
 )
+from shoal.gossip.liveness.timeouts import TICK_S
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
 
 MESH = b"mesh" * 8

@@ -22,7 +22,9 @@ from shoal.gossip.relay.relay_events import (
     Held,
     LinkDown,
     LinkUp,
+    Paced,
     Refused,
+    SendHeight,
     SendSummary,
     SummaryReceived,
     Tick,
@@ -38,10 +40,14 @@ P, Q, R = (member(number) for number in (11, 12, 13))
 class Desk:
     """A relay with its delta index, and a clock that the test sets."""
 
-    def __init__(self, *peers: bytes, **changes: Any) -> None:
+    def __init__(
+        self, *peers: bytes, me: bytes = b"", per_request: int = 1, **changes: Any
+    ) -> None:
         self.index = DeltaIndex(MESH, SettledState.genesis(epoch(0, 4), staleness=2))
         self.settings = replace(RelaySettings(fetch_timeout_s=10.0), **changes)
-        self.relay = Relay(self.index, self.settings, random.Random(1))
+        self.relay = Relay(
+            self.index, self.settings, random.Random(1), me=me, per_request=lambda: per_request
+        )
         self.now = 0.0
         for peer in peers:
             assert self.tell(LinkUp(peer)) == [SendSummary(peer)]
@@ -138,13 +144,47 @@ def test_work_is_shared_between_holders() -> None:
     assert desk.hold(D2) == [Fetch(Q, names(D3))]
 
 
-def test_pulls_keep_to_the_byte_budget() -> None:
-    desk = Desk(P, fetch_bytes=100, bytes_per_s=50.0, fetch_parallel=9, summary_interval_s=1e6)
-    assert desk.tell(Announced(P, names(D1, D2, D3))) == [Fetch(P, names(D1))]
-    assert desk.after(1.9) == []
-    assert desk.after(0.2) == [Fetch(P, names(D2))]
-    # Unused budget does not accumulate for a burst.
-    assert desk.after(1000.0) == [Fetch(P, names(D3))]
+def test_small_deltas_are_pulled_in_whole_requests():
+    desk = Desk(P, fetch_parallel=1, per_request=2)
+    assert desk.tell(Announced(P, names(D1, D2, D3))) == [Fetch(P, names(D1, D2))]
+    assert desk.hold(D1) == []
+    assert desk.hold(D2) == [Fetch(P, names(D3))]
+
+
+def test_a_paced_relay_announces_in_turns_and_only_to_its_neighbours():
+    desk = Desk(P, Q, R, summary_interval_s=1e6)
+    desk.tell(Paced(frozenset((P, Q)), 5.0))
+    assert desk.after(0.1) == []
+    assert desk.hold(D1) + desk.hold(D2) + desk.after(3.0) == []
+    desk.tell(Announced(Q, names(D1)))
+    assert 4.0 <= desk.relay.due_at <= 6.1
+    assert desk.after(3.1) == [Announce(P, names(D1, D2)), Announce(Q, names(D2))]
+    assert desk.relay.due_at > 1000, "nothing is left to do"
+
+
+def test_an_own_delta_starts_a_turn_at_once():
+    desk = Desk(P, summary_interval_s=1e6, me=D2.sender)
+    desk.tell(Paced(frozenset((P,)), 5.0))
+    desk.after(0.1)
+    other = header(C, 7)
+    assert other.sender != D2.sender and desk.hold(other) == []
+    assert desk.hold(D2) == [Announce(P, names(other, D2))]
+
+
+def test_every_link_of_a_paced_relay_is_told_a_new_height():
+    desk = Desk(P, Q, summary_interval_s=1e6)
+    desk.tell(Paced(frozenset((P,)), 5.0))
+    desk.index.commit((), epoch(1, 4))
+    assert desk.after(0.1) == [SendHeight(P), SendHeight(Q)]
+    assert desk.after(10.0) == []
+
+
+def test_the_neighbours_of_a_paced_relay_share_the_interval_of_summaries():
+    desk = Desk(P, Q, R, summary_interval_s=5.0)
+    desk.tell(Paced(frozenset((P, Q)), 0.5))
+    sent = [effect for _ in range(2000) for effect in desk.after(0.5)]
+    assert {*sent} == {SendSummary(P), SendSummary(Q)}
+    assert 180 < len(sent) < 220
 
 
 def test_a_summary_shows_what_to_pull() -> None:

@@ -10,11 +10,12 @@ from shoal.gossip.liveness.timeouts import (
     DEADLINE_FIRST_S,
     DEADLINE_MAX_S,
     DEADLINE_MIN_S,
-    GAP_MAX_S,
     HEALTH_MAX,
+    LATE_S,
     SAMPLES,
     SILENCE_MAX_S,
     SILENCE_MIN_S,
+    TICK_S,
     AwakeClock,
     LocalHealth,
     RoundTrips,
@@ -78,7 +79,7 @@ def test_awake_time_and_lateness_add_up_to_the_clock(gaps: list[float]) -> None:
     for gap in gaps:
         now += gap
         late = clock.advance(now)
-        assert late == pytest.approx(max(0.0, gap - GAP_MAX_S), abs=1e-6)
+        assert late == pytest.approx(max(0.0, gap - TICK_S - LATE_S), abs=1e-6)
     assert clock.awake_s + clock.late_s == pytest.approx(now - 100.0)
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from shoal.consensus.ledger.members import MemberRecord
 from shoal.gossip.liveness.messages import Evidence, Opinion, State
-from shoal.node.daemon.dialling import targets
 from shoal.node.member.liveness import why
+from shoal.node.member.neighbourhood import addresses, graph_neighbours
 from shoal.node.telemetry.status_client import as_plain, fetch_explanation
 from testing.mesh import RunningNode, found_mesh, running, until, until_rebuilt
 
@@ -95,14 +95,13 @@ def test_a_reason_names_the_probe_the_lateness_and_who_confirms() -> None:
 
 def test_places_of_dead_neighbours_are_filled() -> None:
     names = [index.to_bytes(32, "big") for index in range(40)]
-    members = {name: MemberRecord(f"10.0.0.{int(name[-1])}:1", 1, 1000) for name in names}
     me, mesh_id = names[0], b"m" * 32
-    whole = targets(members, names[:4], (), me=me, mesh_id=mesh_id, degree=8)
-    dead = set(sorted(member for member in whole.values() if member is not None)[-3:])
-    now = targets(members, names[:4], dead, me=me, mesh_id=mesh_id, degree=8)
-    assert whole.items() <= now.items(), "the dead are dialled too, to see them return"
-    living = [member for member in now.values() if member not in dead]
-    assert len(living) >= len(whole) - 1
+    whole = graph_neighbours(names, (), me=me, mesh_id=mesh_id, degree=8)
+    dead = set(sorted(whole)[-3:])
+    now = graph_neighbours(names, dead, me=me, mesh_id=mesh_id, degree=8)
+    assert len(now) == len(whole) == 8 and not now & dead
+    few = [*dead, me]
+    assert graph_neighbours(few, dead, me=me, mesh_id=mesh_id, degree=8) == dead, "all are dialled"
 
 
 @pytest.mark.parametrize("dead", [1, 2])
@@ -110,5 +109,5 @@ def test_the_living_one_of_two_members_with_one_address_is_dialled(dead: int) ->
     names = [index.to_bytes(32, "big") for index in range(3)]
     members = {name: MemberRecord("10.0.0.1:7400", 1, 1000) for name in names}
     gone = {names[dead]}
-    found = targets(members, names, gone, me=names[0], mesh_id=b"m" * 32, degree=8)
+    found = addresses(members, names[1:], gone)
     assert found == {"10.0.0.1:7400": names[3 - dead]}

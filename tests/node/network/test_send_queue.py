@@ -2,11 +2,23 @@
 
 import asyncio
 
-from shoal.node.network.link_messages import Announced, ConsensusMessages, Ping
+from shoal.gossip.liveness.messages import Kind, Message
+from shoal.node.network.link_messages import (
+    FRAMES,
+    Announced,
+    ConsensusMessages,
+    DeltasSent,
+    Ping,
+    SentDelta,
+    pack,
+    parse_frame,
+    unpack,
+)
 from shoal.node.network.send_queue import (
     CONSENSUS_QUEUED_BYTES_MAX,
     CONSENSUS_QUEUED_MAX,
     GOSSIP_QUEUED_MAX,
+    PINGS_QUEUED_MAX,
     SendQueue,
 )
 
@@ -17,7 +29,7 @@ def drained(queue: SendQueue) -> list[bytes]:
     async def take() -> list[bytes]:
         found: list[bytes] = []
         while queue._consensus:
-            found += (await queue.take()).consensus
+            found += (await queue.take())[0].consensus
         return found
 
     return asyncio.run(take())
@@ -43,10 +55,35 @@ def test_the_oldest_goes_where_they_are_too_large() -> None:
     assert queue._consensus_bytes == 0
 
 
-def test_pings_and_gossip_are_bounded_too_and_pings_go_first() -> None:
+def test_pings_and_gossip_are_bounded_too() -> None:
     queue = SendQueue()
     for number in range(GOSSIP_QUEUED_MAX + 5):
         queue.put(Announced(((bytes(32), 1, bytes(32)),)))
         queue.put(Ping(number))
-    assert len(queue._gossip) == GOSSIP_QUEUED_MAX
-    assert asyncio.run(queue.take()).HasField("ping")
+    assert (len(queue._gossip), len(queue._pings)) == (GOSSIP_QUEUED_MAX, PINGS_QUEUED_MAX)
+
+
+def test_one_batch_holds_all_that_waits_with_consensus_first_and_probes_last():
+    queue, reference = SendQueue(), (bytes(32), 1, bytes(32))
+    messages = [
+        ConsensusMessages((b"vote",)),
+        Announced((reference,)),
+        DeltasSent((SentDelta(reference, b"delta", False),)),
+        Message(Kind.PROBE, 7),
+    ]
+    for message in reversed(messages):
+        queue.put(message)
+    sent = pack(asyncio.run(queue.take(several=True))).SerializeToString()
+    assert [*map(parse_frame, unpack(FRAMES.read(sent)))] == messages
+
+
+def test_no_batch_exceeds_what_the_receiver_accepts():
+    queue, reference = SendQueue(), (bytes(32), 1, bytes(32))
+    for number in range(100):
+        queue.put(ConsensusMessages((bytes(1 << 20),) * (number < 3) or (b"vote",)))
+        queue.put(Announced((reference,) * (1024 if number % 10 == 0 else 1)))
+        queue.put(DeltasSent((SentDelta(reference, bytes(32 << 10), False),) * 3))
+        queue.put(Ping(number))
+    while queue._pings:
+        sent = pack(asyncio.run(queue.take(several=True))).SerializeToString()
+        assert [*map(parse_frame, unpack(FRAMES.read(sent)))]

@@ -102,7 +102,7 @@ MUTANTS = (
     Mutant(
         "ignores summaries",
         DRIVER,
-        "self.feed(relay.SummaryReceived(peer, members))",
+        "self.feed(relay.SummaryReceived(peer, members, height))",
         "pass",
         {"joins": False, "loss": 0.2},
     ),

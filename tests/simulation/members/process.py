@@ -15,15 +15,14 @@ import torch
 from shoal.consensus.pbft.effects import Decided, TimerFired
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, make_delta
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.liveness.detector import TICK_S
 from shoal.gossip.liveness.messages import Alive, Kind, Message, ProbeReceived, Suspicion
+from shoal.gossip.liveness.timeouts import TICK_S
 from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, Tick
 from shoal.gossip.rule.rule import Expired
 from shoal.gossip.rule.senders import sender_of
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import DamagedError
-from shoal.node.daemon.dialling import targets
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.peer_selection import PeerSelection
 from shoal.node.daemon.round import Publisher, RoundFacts
@@ -79,10 +78,10 @@ class Process:
         self.facts = RoundFacts(sequence=self.disk.meta.get("sequence", 0))
         # The deltas that it has published and must account for, and those that came back to it.
         self.published, self.returned = [], set()
-        # The newest word of each member; what decides whom it dials, and those members.
-        self._alive, self._dialled = {}, (None, [])
         # The control messages that it has sent, by kind, and its frames if those have costs.
         self.sent, self.frames = Counter(), 0
+        # The newest word of each member; the members that it dials.
+        self._alive, self._dialled = {}, []
         self.loop = VirtualLoop(
             mesh.time,
             rate=1 + mesh.chance.uniform(-1, 1) * mesh.plan.drift,
@@ -261,16 +260,11 @@ class Process:
 
     # --- links ------------------------------------------------------------------------------------
 
+    def dial(self, targets, is_large):
+        self._dialled = [*targets.values()]
+
     def dials(self):
-        ledger, validators = self.replica.ledger, self.replica.validators.keys
-        known = (set(ledger.members), validators, self.member.liveness.dead)
-        if known != self._dialled[0]:
-            degree = self.mesh.settings.gossip.degree
-            found = targets(
-                ledger.members, *known[1:], me=self.me, mesh_id=self.mesh.id, degree=degree
-            )
-            self._dialled = known, [*found.values()]
-        return self._dialled[1]
+        return self._dialled
 
     def send(self, peer, message):
         self.sent[kind_of(message)] += 1

@@ -7,6 +7,7 @@ wait in their queues, while timers are only one turn late.
 from collections import deque
 
 from shoal.gossip.liveness.messages import Message
+from shoal.node.network.link import MEASURE_CHECKS, PINGS_MAX
 from shoal.node.network.link_messages import (
     Announced,
     ConsensusMessages,
@@ -14,7 +15,7 @@ from shoal.node.network.link_messages import (
     Pong,
     SummaryMessage,
 )
-from shoal.node.network.links import MEASURE_INTERVAL_S, PING_INTERVAL_S, SILENCE_MAX_S
+from shoal.node.network.links import PING_INTERVAL_S
 from shoal.node.network.send_queue import GOSSIP_QUEUED_MAX, PINGS_QUEUED_MAX
 
 
@@ -35,7 +36,7 @@ class Stream:
         self._loop, self._costs = process.loop, process.mesh.plan.costs
         self._pings, self._votes = deque(maxlen=PINGS_QUEUED_MAX), []
         self._gossip, self._unread = deque(maxlen=GOSSIP_QUEUED_MAX), deque()
-        self._heard_at, self._asked_at = self._loop.time(), -MEASURE_INTERVAL_S
+        self._heard_at, self._asked_at = self._loop.time(), -MEASURE_CHECKS * PING_INTERVAL_S
         self.is_open = True
         self._loop.call_soon(self._watch)
 
@@ -92,10 +93,10 @@ class Stream:
         if not self.is_open:
             return
         now = self._loop.time()
-        if (silence_s := now - self._heard_at) >= SILENCE_MAX_S:
+        if (silence_s := now - self._heard_at) >= (PINGS_MAX + 1) * PING_INTERVAL_S:
             self._close()
             return
-        if silence_s >= PING_INTERVAL_S or now - self._asked_at >= MEASURE_INTERVAL_S:
+        if silence_s >= PING_INTERVAL_S or now - self._asked_at >= MEASURE_CHECKS * PING_INTERVAL_S:
             self._process.send(self._peer, Ping(0))
             self._asked_at = now
         self._loop.call_later(PING_INTERVAL_S, self._watch)

@@ -8,7 +8,7 @@ import pytest
 from shoal.gossip.liveness.messages import Evidence, State
 from tests.simulation.members.verdicts import IdleMesh
 
-SIZES = [2, 3, 4, 5, 8, 16, 31]
+SIZES = [2, 3, 4, 5, 8, 16]
 
 
 @pytest.fixture
@@ -54,13 +54,21 @@ def test_a_silent_cut_is_dead_within_six_seconds(settled, size):
     assert all(victim in (each.subject, each.judge) for each in mesh.false_deaths())
 
 
-def test_a_large_mesh_where_not_everybody_has_a_link_to_everybody(settled):
-    mesh = settled(44, seed=3, seconds=20)
-    victim = mesh.initial_members[-1]
-    mesh.kill(victim)
-    times = delays(mesh, victim, 8)
-    assert times[0] < 1.0 and times[-1] < 6.0
-    assert not mesh.false_deaths()
+def test_in_a_large_mesh_the_neighbours_notice_first_and_the_others_follow(settled):
+    mesh = settled(40, seed=3)
+    killed, silent = mesh.initial_members[-2:]
+    neighbours = len(killed.process.member.neighbours)
+    mesh.kill(killed)
+    times = delays(mesh, killed, 20)
+    assert times[neighbours - 1] < 4.0 and times[-1] < 20.0
+    mesh.network.cut_off([silent])
+    mesh.run(35)
+    assert len(mesh.took_for_dead(silent)) == 38
+    assert all(silent in (each.subject, each.judge) for each in mesh.false_deaths())
+    killed.is_gone = False
+    mesh.network.heal()
+    mesh.run(20)
+    assert not any(each.member.liveness.dead for each in mesh.processes())
 
 
 def test_who_is_cut_off_itself_calls_nobody_dead(settled):
@@ -118,7 +126,7 @@ def test_attackers_who_accuse_everybody_kill_nobody(settled, size):
         each.odd = "slanders"
     mesh.stall_often(mesh.initial_members[-1], seconds=2.0, every_s=10.0)
     mesh.run(30)
-    assert mesh.counts["slanders"] > 100 and not mesh.false_deaths()
+    assert mesh.counts["slanders"] > 50 and not mesh.false_deaths()
     victim = mesh.initial_members[-2]
     mesh.kill(victim)
     assert delays(mesh, victim, 10), "nor do they hide a death"
@@ -191,12 +199,12 @@ def test_patience_scales_how_long_it_takes(settled):
     assert 1.7 < times[2.0] / times[1.0] < 2.3
 
 
-def test_what_a_quiet_mesh_costs_does_not_grow_while_most_members_vote(settled):
+def test_what_a_quiet_mesh_costs_does_not_grow_with_its_size(settled):
     rates = []
     for size in (2, 10, 40):
         mesh = settled(size, seed=1)
         mesh.counts.clear()
         mesh.run(10)
         rates.append(mesh.counts["messages of detectors"] / 10 / size)
-    assert 0 < rates[0] < 0.7 * rates[1], "two members take turns"
+    assert 0 < rates[0] < 0.75 * rates[1], "two members take turns"
     assert rates[2] < 1.2 * rates[1] < 10

@@ -12,7 +12,7 @@ from tests.simulation.members.plan import draw_plan
 from tests.simulation.members.schedule import simulate
 
 # Seeds and mesh sizes of short schedules that show every planted mistake.
-SCHEDULES = ((1, 5), (1, 4), (2, 4), (3, 4))
+SCHEDULES = ((1, 5), (1, 4), (2, 4), (3, 4), (5, 5))
 
 
 def masked(seed, initial_members):
