@@ -9,6 +9,7 @@ record on once, to all the neighbours that it monitors.
 
 import math
 from collections.abc import Callable, Iterable
+from itertools import islice
 
 from shoal.gossip.liveness.broadcast_queue import BroadcastQueue, retransmissions
 from shoal.gossip.liveness.detector_state import DetectorState
@@ -76,7 +77,7 @@ class Dissemination:
     def greet(self, peer: bytes) -> None:
         """Send a new neighbour our Alive record, a suspicion for it to refute, and our own ones."""
         state = self._state
-        about = [self._word, *state.cases[peer].accusers.values()][:2]
+        about: list[Rumour] = [self._word, *islice(state.cases[peer].accusers.values(), 1)]
         failed = [case for case in state.cases.values() if case.own is not None]
         chosen = state.rng.sample(failed, min(len(failed), RUMOURS_MAX - len(about)))
         news = Message(Kind.NEWS, rumours=(*about, *map(self.suspicion, chosen)))

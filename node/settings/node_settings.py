@@ -149,11 +149,11 @@ class GossipSettings(_Section):
     degree: Annotated[int, Field(ge=1, le=64)] = 8
     """number of gossip neighbours; in a mesh of up to 16 members, all are neighbours"""
     summary_interval_s: Seconds = 5.0
-    """seconds between the summaries that tell neighbours which deltas this node holds"""
+    """seconds between summaries of held deltas; above 16 members, the neighbours take turns"""
     fetch_timeout_s: Seconds = 20.0
     """seconds to wait for a delta before requesting it from another peer"""
     fetch_parallel: Annotated[int, Field(ge=1, le=64)] = 4
-    """concurrent delta downloads per neighbour"""
+    """concurrent requests for deltas per neighbour; one request may fetch several small ones"""
     patience: Annotated[float, Field(ge=0.25, le=16, allow_inf_nan=False)] = 1.0
     """multiplier for the failure detector's timeouts, which adapt to the network"""
 

@@ -1,0 +1,146 @@
+"""Two ends of a link over queues: batches, small deltas and silence."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from shoal.node.common.counters import Meters
+from shoal.node.common.errors import PeerError
+from shoal.node.network.link import PINGS_MAX, Link
+from shoal.node.network.link_messages import (
+    FRAMES,
+    SMALL_DELTA_BYTES_MAX,
+    Announced,
+    Frame,
+    Ping,
+    make_frame,
+    pack,
+    parse_frame,
+    unpack,
+)
+from shoal.node.network.peer_limits import PeerLimits
+from shoal.node.network.peer_record import PeerRecord
+from shoal.node.network.transfers import FetchFailed, NotHeld
+
+MEMBER = bytes(32)
+STORED = {number: bytes([number]) * 2000 for number in range(1, 101)}
+STORED[200] = bytes(SMALL_DELTA_BYTES_MAX + 1)
+
+
+class End:
+    """A link, and the stream that it runs on."""
+
+    def __init__(self, batches):
+        self.inbox, self.written, self.messages, self.other = asyncio.Queue(), [], [], None
+        self.link = Link(
+            MEMBER,
+            self,
+            good_until=0.0,
+            batches=batches,
+            record=PeerRecord(),
+            meters=Meters(),
+            limits=PeerLimits(),
+            load_delta=self.load,
+        )
+        self.task = asyncio.create_task(self.link.run(self.messages.append, pytest.fail))
+
+    async def load(self, member, sequence, delta_id):
+        return STORED.get(sequence)
+
+    async def read(self):
+        return FRAMES.receive(await self.inbox.get())
+
+    async def write(self, frame):
+        self.written.append(frame)
+        if self.other is not None:
+            self.other.inbox.put_nowait(frame.SerializeToString())
+
+    def fetch(self, sequence):
+        return self.link.deltas.fetch((MEMBER, sequence, b""))
+
+
+@asynccontextmanager
+async def linked(batches=True):
+    one, other = End(batches), End(batches)
+    one.other, other.other = other, one
+    yield one, other
+    for end in (one, other):
+        end.task.cancel()
+    await asyncio.gather(one.task, other.task, return_exceptions=True)
+
+
+async def settle():
+    for _ in range(20):
+        await asyncio.sleep(0)
+
+
+def test_downloads_that_start_together_share_a_frame():
+    async def story():
+        async with linked() as (one, other):
+            blobs = await asyncio.gather(*map(one.fetch, range(1, 101)))
+            assert blobs == [STORED[number] for number in range(1, 101)]
+            assert (len(one.written), len(other.written)) == (1, 2)
+
+    asyncio.run(story())
+
+
+def test_a_large_delta_is_left_to_a_stream_and_a_missing_one_fails():
+    async def story():
+        async with linked() as (one, _):
+            assert await one.fetch(200) is None
+            with pytest.raises(NotHeld):
+                await one.fetch(300)
+
+    asyncio.run(story())
+
+
+def test_a_download_fails_when_its_link_ends():
+    async def story():
+        async with linked() as (one, _):
+            one.other = None
+            download = asyncio.ensure_future(one.fetch(1))
+            await settle()
+            one.link.cut()
+            with pytest.raises(FetchFailed, match="link ended"):
+                await download
+
+    asyncio.run(story())
+
+
+@pytest.mark.parametrize(("batches", "frames"), [(True, 1), (False, 3)])
+def test_only_a_peer_that_understands_batches_gets_one(batches, frames):
+    async def story():
+        async with linked(batches) as (one, other):
+            sent = [Announced(((MEMBER, number, bytes(32)),)) for number in (1, 2, 3)]
+            for message in sent:
+                one.link.queue.put(message)
+            await settle()
+            assert other.messages == sent and len(one.written) == frames
+
+    asyncio.run(story())
+
+
+def test_a_link_ends_after_unanswered_pings_however_long_the_silence_was():
+    async def story():
+        async with linked() as (one, other):
+            one.link.heard_at -= 3600
+            for _ in range(3 * PINGS_MAX):
+                one.link.check(0.0)
+                await settle()
+            other.other = None
+            for _ in range(PINGS_MAX):
+                one.link.check(0.0)
+            assert not one.link.is_cut
+            one.link.check(0.0)
+            with pytest.raises(PeerError, match="has sent nothing"):
+                await one.task
+
+    asyncio.run(story())
+
+
+def test_a_batch_holds_neither_a_batch_nor_anything_beside_it():
+    ping = make_frame(Ping(1))
+    for frame in (pack([pack([ping, ping]), ping]), Frame(batch=[b""], ping=ping.ping)):
+        with pytest.raises(PeerError, match=r"batch|two types"):
+            [*map(parse_frame, unpack(frame))]
