@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from shoal.node.commands.export import Precision
-from shoal.node.commands.options import JoinPort, TrustId
+from shoal.node.commands.options import JoinPort, ProxyUrl, TrustId
 from shoal.node.commands.serve import read_key
 from shoal.node.common.addresses import DEFAULT_SERVE
 from shoal.node.common.errors import OK
@@ -30,6 +30,7 @@ def follow(
         ),
     ] = None,
     trust_id: TrustId = None,
+    proxy_url: ProxyUrl = None,
     serves: Annotated[
         bool,
         typer.Option("--serve/--no-serve", help="Serve the model over an OpenAI-compatible API."),
@@ -65,21 +66,34 @@ def follow(
     """
     from shoal.node.common.clock import now_ms
     from shoal.node.common.log import configure_logging
-    from shoal.node.membership.follow import Follower, begin_following, is_following
+    from shoal.node.membership.follow import (
+        Follower,
+        begin_following,
+        follower_proxy,
+        is_following,
+        keep_proxy,
+    )
     from shoal.node.membership.invitations import keep_invitation, require_current
     from shoal.node.membership.whom_to_ask import given_invitation, whom_to_ask
 
     key = read_key(api_key_file, listen) if serves else ""
+    proxy = follower_proxy(directory, proxy_url)
     if not is_following(directory):
         invitation = given_invitation(token, directory)
         where, contact = whom_to_ask(invitation, address, trust_id, first_use=False)
         require_current(invitation, now_ms())
         with progress_bar("looking for a member"):
-            asyncio.run(begin_following(where, directory, invitation=invitation, contact=contact))
+            asyncio.run(
+                begin_following(
+                    where, directory, invitation=invitation, contact=contact, proxy=proxy
+                )
+            )
     elif token is not None:
         keep_invitation(directory, given_invitation(token, directory))
+    if proxy_url is not None:
+        keep_proxy(directory, proxy_url)
     configure_logging(level="info", output_format="auto", node="follower")
-    follower = Follower(directory)
+    follower = Follower(directory, proxy=proxy)
     if not serves:
         asyncio.run(follower.run())
     from shoal.node.models.checkpoint_watcher import CheckpointWatcher

@@ -19,6 +19,7 @@ from shoal.node.commands.options import (
     JoinPort,
     Overrides,
     PresetFile,
+    ProxyUrl,
     TrustId,
     UntilDone,
     parse_overrides,
@@ -26,6 +27,7 @@ from shoal.node.commands.options import (
 from shoal.node.common.addresses import is_loopback, split_peer
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
+from shoal.node.common.proxy import without_passwords
 from shoal.node.common.terminal import printable
 
 if TYPE_CHECKING:
@@ -135,6 +137,7 @@ def join(
     advertise: Annotated[
         str, typer.Option(help="The host:port at which other members can reach this node.")
     ] = "",
+    proxy: ProxyUrl = None,
     device: Device = None,
     preset: PresetFile = None,
     start: Annotated[bool, typer.Option(help="Start the node after joining.")] = True,
@@ -158,7 +161,7 @@ def join(
     from shoal.node.settings.presets import planned_settings
 
     chosen = {"train.device": device, "train.base": base_setting(base), "train.task": task}
-    flags = {**chosen, **parse_overrides(settings)}
+    flags = {**chosen, "node.proxy": proxy, **parse_overrides(settings)}
     train = planned_settings(preset, flags).train
     # The training process starts now, because torch reads its thread settings only on import. It
     # continues to load while the genesis is fetched.
@@ -185,8 +188,13 @@ def join(
         for line in summary:
             print(f"data: {printable(line)}", flush=True)
         where, contacts = loaded.node.advertised, loaded.node.contacts
-        print(f"ready: other members can reach this node at {where}", flush=True)
-        if is_loopback(where) and not all(is_loopback(split_peer(each)[1]) for each in contacts):
+        through = loaded.node.http_proxy
+        if through is not None:
+            print(f"ready: this node connects through the proxy at {through.address}", flush=True)
+        else:
+            print(f"ready: other members can reach this node at {where}", flush=True)
+        are_local = all(is_loopback(split_peer(each)[1]) for each in contacts)
+        if through is None and is_loopback(where) and not are_local:
             print(
                 "warning: only members on this machine can reach that address; set --advertise",
                 file=sys.stderr,
@@ -209,7 +217,7 @@ def _answers(missing: "MissingOptionsError", arguments: Sequence[str]) -> dict[s
     }
     if not sys.stdin.isatty() or missing.options.keys() - asked.keys():
         # The invitation is already saved in the directory.
-        kept = re.sub(r" --token(=| )\S+", "", f" {shlex.join(arguments)}")
+        kept = re.sub(r" --token(=| )\S+", "", f" {shlex.join(without_passwords(arguments))}")
         more = " ".join(f"{option} {value or 'PATH'}" for option, value in missing.options.items())
         raise UserError(f"{missing}; run: shoal{kept} {more}")
     print(missing, file=sys.stderr)

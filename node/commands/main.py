@@ -55,6 +55,7 @@ from shoal.node.common.addresses import DEFAULT_INSPECT
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
+from shoal.node.common.proxy import without_passwords
 from shoal.node.settings.node_settings import load_settings
 from shoal.training.process import avoid_spinning
 
@@ -597,7 +598,7 @@ def _write_traceback(text: str) -> str:
     with tempfile.NamedTemporaryFile(
         "w", prefix="shoal-error-", suffix=".log", encoding="utf-8", delete=False
     ) as file:
-        file.write(f"shoal {shoal.__version__}\n{' '.join(sys.argv)}\n{text}")
+        file.write(f"shoal {shoal.__version__}\n{' '.join(without_passwords(sys.argv))}\n{text}")
     return file.name
 
 

@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 
 from shoal.node.common.errors import UserError
+from shoal.node.common.proxy import without_passwords
 
 Target = Annotated[
     str, typer.Argument(help="A node directory, or the host:port of a node's inspection port.")
@@ -53,6 +54,16 @@ TrustId = Annotated[
         help="The id of the node at ADDRESS, if that node did not issue the invitation.",
     ),
 ]
+ProxyUrl = Annotated[
+    str | None,
+    typer.Option(
+        "--proxy",
+        metavar="URL",
+        help="Connect to the mesh through this HTTP proxy: http://HOST:PORT, or "
+        "http://USER:PASSWORD@HOST:PORT. It is saved in --dir. SHOAL_NODE__PROXY sets it "
+        "without saving it.",
+    ),
+]
 
 
 def parse_overrides(pairs: Sequence[str]) -> dict[str, object]:
@@ -70,8 +81,9 @@ def parse_overrides(pairs: Sequence[str]) -> dict[str, object]:
                 f"when you create a mesh, pass --set mesh.{pair}"
             )
         if not (separator and dot and section and key):
+            [shown] = without_passwords([pair])
             raise UserError(
-                f"--set {pair}: expected section.key=value, for example --set train.batch=4"
+                f"--set {shown}: expected section.key=value, for example --set train.batch=4"
             )
         value: object = text
         with contextlib.suppress(tomllib.TOMLDecodeError):

@@ -21,9 +21,16 @@ def sync(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
-def write_durably(path: Path, data: bytes) -> None:
-    """Write `data` to `path` atomically; it is on disk when this returns."""
+def write_durably(path: Path, data: bytes, *, private: bool = False) -> None:
+    """Write `data` to `path` atomically; it is on disk when this returns.
+
+    Only the owner can read a `private` file.
+    """
     temporary = path.with_name(path.name + TEMPORARY)
+    if private:
+        # Created anew, since whoever has opened a file can read it whatever its mode becomes.
+        temporary.unlink(missing_ok=True)
+        temporary.touch(0o600)
     with temporary.open("wb") as file:
         file.write(data)
         file.flush()

@@ -8,7 +8,7 @@ from shoal.node.creation.measure import measure
 from shoal.node.creation.plan import MeshPlan, plan_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.identity.identity import Identity
-from shoal.node.settings.node_settings import CONFIG_NAME, document_settings
+from shoal.node.settings.node_settings import write_settings
 from shoal.node.storage.genesis import (
     Genesis,
     InitialMember,
@@ -73,5 +73,5 @@ def write_mesh(plan: MeshPlan, anchor: Anchor) -> Genesis:
         directory.mkdir(parents=True, exist_ok=True)
         identity.write(directory / "identity.key")
         write_genesis(directory / "genesis", genesis, anchor, measured.files)
-        (directory / CONFIG_NAME).write_text(document_settings(settings), encoding="utf-8")
+        write_settings(directory, settings)
     return genesis

@@ -159,6 +159,7 @@ class Node:
             listen=addresses.listen,
             validators=lambda: self._replica.validators.keys,
             join_address=addresses.join_advertised,
+            proxy=addresses.http_proxy,
             meters=self.meters,
             boot=self._database.boots,
             seen_votes=self.member.voting.seen_votes,

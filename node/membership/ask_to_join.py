@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import grpc
 import structlog
 
+from shoal.node.common.proxy import Proxy
 from shoal.node.network.channels import open_channel
 from shoal.node.network.checked_stubs import strict_stub
 from shoal.proto.mesh_pb2 import JoinRequest
@@ -14,7 +15,9 @@ log = structlog.get_logger()
 TIMEOUT_S = 5.0
 
 
-async def ask_to_join(contacts: Sequence[tuple[bytes, str]], operation: bytes) -> list[str]:
+async def ask_to_join(
+    contacts: Sequence[tuple[bytes, str]], operation: bytes, proxy: Proxy | None = None
+) -> list[str]:
     """Send a signed Join to the contacts until one accepts; membership begins once it is ordered.
 
     `contacts` has the IDs and addresses of join ports. Returns the replies: a reason for each
@@ -23,11 +26,12 @@ async def ask_to_join(contacts: Sequence[tuple[bytes, str]], operation: bytes) -
     replies: list[str] = []
     for peer, address in contacts:
         try:
-            async with open_channel(address, peer, None) as channel:
+            async with open_channel(address, peer, None, proxy=proxy) as channel:
                 request = JoinRequest(operation=operation)
                 reply = await strict_stub(channel).Join(request, timeout=TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            log.info("join.unanswered", address=address, why=error.code().name)
+            why = proxy.explain(error.details() or "", address) if proxy else error.code().name
+            log.info("join.unanswered", address=address, why=why)
             continue
         if reply.accepted:
             return [*replies, ""]

@@ -45,7 +45,10 @@ def join_and_configure(
     if (directory / CONFIG_NAME).exists():
         overrides = {"train.data": data, "node.listen": listen, "node.advertise": advertise or None}
         return _invited_again(directory, target.invitation, chosen, {**overrides, **flags})
-    listen, advertise = addresses_to_join(listen, advertise, split_address(target.address)[0])
+    proxy = load_settings(None, with_preset(chosen, {}, flags)).node.http_proxy
+    # Behind a proxy, this machine may neither resolve the contact's name nor have a route to it.
+    contact = "" if proxy else split_address(target.address)[0]
+    listen, advertise = addresses_to_join(listen, advertise, contact)
     addresses = {"node.listen": listen, "node.advertise": advertise}
     load_settings(None, {**chosen.settings, **addresses, **flags})
     summary = asyncio.run(
@@ -59,6 +62,7 @@ def join_and_configure(
             contact=target.contact,
             preset=chosen,
             flags=flags,
+            proxy=proxy,
         )
     )
     return load_settings(directory), summary
@@ -68,7 +72,7 @@ def addresses_to_join(listen: str | None, advertise: str, contact: str) -> tuple
     """Return a new node's listen address and its advertised address ("" if they are equal).
 
     `contact` is the host of the member through which it joins. If that is another machine, the new
-    node must be reachable from outside too.
+    node must be reachable from outside too. With "", the default route decides the address.
     """
     if advertise or (listen is not None and not is_wildcard(listen)):
         return listen or free_address(), advertise

@@ -19,13 +19,14 @@ from shoal.node.common.addresses import is_sound_address
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError, UnreachableError, UserError
 from shoal.node.common.progress import report_progress
+from shoal.node.common.proxy import Proxy
 from shoal.node.identity.identity import short
 from shoal.node.membership.fetch_genesis import fetch_genesis, fetch_tokenizer
 from shoal.node.membership.verify_history import is_history_known, require_same_history
 from shoal.node.network import transfers
 from shoal.node.network.channels import open_channel
 from shoal.node.network.checked_stubs import strict_stub
-from shoal.node.network.tls_probe import who_answers
+from shoal.node.network.tls_probe import who_answers, who_answers_through
 from shoal.node.network.transfer_messages import Contact
 from shoal.node.replication.chunk_store import ChunkDirectory
 from shoal.node.replication.fetch import fetch_checkpoint
@@ -68,6 +69,7 @@ async def fetch_mesh(
     follows: bool = False,
     accept: Callable[[Genesis], None] = lambda genesis: None,
     check: Callable[[Genesis], None] = lambda genesis: None,
+    proxy: Proxy | None = None,
 ) -> FetchedMesh:
     """Fetch the genesis and the newest checkpoint of a mesh from the join port at `address`.
 
@@ -79,7 +81,7 @@ async def fetch_mesh(
     Raises UnreachableError if no member responds, and UserError if the data is invalid or belongs
     to another mesh or history than the invitation or the directory.
     """
-    async with connected(address, contact) as (contact, stub):
+    async with connected(address, contact, proxy) as (contact, stub):
         try:
             report_progress("fetching the genesis")
             genesis, parts, anchor = await fetch_genesis(
@@ -87,13 +89,13 @@ async def fetch_mesh(
             )
             require_same_mesh(directory, genesis)
             await asyncio.to_thread(check, genesis)
-            await is_history_known([(contact, address)], genesis, invitation)
+            await is_history_known([(contact, address)], genesis, invitation, proxy)
             certifier = CertificateCache(genesis)
             report_progress("looking for the newest checkpoint")
             others = await acquaintances(stub, genesis.mesh_id)
             # The address at which the contact was reached overrides the one that it reports.
             known = {each.node_id: each.join_address for each in others} | {contact: address}
-            async with open_holders(known) as holders:
+            async with open_holders(known, proxy) as holders:
                 checkpoints = directory / "checkpoints"
                 tokenizer = await fetch_tokenizer(genesis, parts, holders, checkpoints)
                 part = await fetch_newest(holders, genesis, certifier, checkpoints)
@@ -121,23 +123,34 @@ def write_mesh(directory: Path, fetched: FetchedMesh) -> None:
 
 
 @asynccontextmanager
-async def connected(address: str, contact: bytes | None) -> "AsyncIterator[tuple[bytes, Stub]]":
+async def connected(
+    address: str, contact: bytes | None, proxy: Proxy | None
+) -> "AsyncIterator[tuple[bytes, Stub]]":
     """Yield the contact's id and a client of its join port; raises UserError, UnreachableError."""
     if contact is None:
-        contact = await asyncio.to_thread(who_answers, address, CONNECT_TIMEOUT_S)
+        contact = await _probe(address, proxy)
         log.warning("join.trusting-first-use", address=address, id=contact.hex())
-    async with open_channel(address, contact, None) as channel:
+    elif proxy is not None:
+        # A channel would repeat a wrong password many times, which can lock the user's account.
+        await _probe(address, proxy)
+    async with open_channel(address, contact, None, proxy=proxy) as channel:
         try:
             await asyncio.wait_for(channel.channel_ready(), CONNECT_TIMEOUT_S)
         except TimeoutError:
-            raise await asyncio.to_thread(_diagnose, address, contact) from None
+            raise await _diagnose(address, contact, proxy) from None
         yield contact, strict_stub(channel)
 
 
-def _diagnose(address: str, contact: bytes) -> UserError:
+async def _probe(address: str, proxy: Proxy | None) -> bytes:
+    if proxy is None:
+        return await asyncio.to_thread(who_answers, address, CONNECT_TIMEOUT_S)
+    return await who_answers_through(proxy, address, CONNECT_TIMEOUT_S)
+
+
+async def _diagnose(address: str, contact: bytes, proxy: Proxy | None) -> UserError:
     """Diagnose a failed connection: no response, or a different node."""
     try:
-        found = who_answers(address, CONNECT_TIMEOUT_S)
+        found = await _probe(address, proxy)
     except UnreachableError as error:
         return error
     return UserError(
@@ -165,9 +178,13 @@ def is_sound(contact: Contact) -> bool:
 
 
 @asynccontextmanager
-async def open_holders(known: Mapping[bytes, str]) -> "AsyncIterator[Holders]":
+async def open_holders(
+    known: Mapping[bytes, str], proxy: Proxy | None = None
+) -> "AsyncIterator[Holders]":
     """Yield clients for all members whose join port is known."""
-    channels = {short(peer): open_channel(each, peer, None) for peer, each in known.items()}
+    channels = {
+        short(peer): open_channel(each, peer, None, proxy=proxy) for peer, each in known.items()
+    }
     try:
         yield {each: strict_stub(channel) for each, channel in channels.items()}
     finally:

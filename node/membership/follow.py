@@ -9,10 +9,12 @@ invitation has expired, or when the deltas are larger than the model.
     DIR/checkpoints/   the newest certified checkpoints, as in a node's directory
     DIR/invitation     presented with each request for deltas
     DIR/follow.json    the members' join ports
+    DIR/proxy          the URL of the HTTP proxy, if one was given
 """
 
 import asyncio
 import json
+import os
 import shutil
 import time
 from collections.abc import Callable
@@ -31,6 +33,7 @@ from shoal.node.common.addresses import split_peer
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import PeerError, UnreachableError, UserError
 from shoal.node.common.progress import report_progress
+from shoal.node.common.proxy import PROXY_VARIABLE, Proxy
 from shoal.node.membership.contact_mesh import (
     acquaintances,
     fetch_mesh,
@@ -52,7 +55,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-FOLLOW_NAME = "follow.json"
+FOLLOW_NAME, PROXY_NAME = "follow.json", "proxy"
 # Complete checkpoints to keep: the newest, and the one that may still be serving requests.
 KEPT = 2
 # The polling interval for the next checkpoint is a fraction of the time that the last one took.
@@ -69,7 +72,12 @@ INVALID = (PeerError, GossipError, ConsensusError, FrameError)
 
 
 async def begin_following(
-    address: str, directory: Path, *, invitation: Invitation, contact: bytes | None
+    address: str,
+    directory: Path,
+    *,
+    invitation: Invitation,
+    contact: bytes | None,
+    proxy: Proxy | None = None,
 ) -> None:
     """Fetch a mesh's newest checkpoint from `address` into a new directory.
 
@@ -79,7 +87,12 @@ async def begin_following(
     while True:
         try:
             fetched = await fetch_mesh(
-                address, directory, invitation=invitation, contact=contact, follows=True
+                address,
+                directory,
+                invitation=invitation,
+                contact=contact,
+                follows=True,
+                proxy=proxy,
             )
             break
         except UnreachableError as error:
@@ -95,6 +108,23 @@ def is_following(directory: Path) -> bool:
     return (directory / FOLLOW_NAME).is_file()
 
 
+def follower_proxy(directory: Path, flag: str | None) -> Proxy | None:
+    """Return the proxy of the flag, the environment or the directory; raises UserError."""
+    path = directory / PROXY_NAME
+    stored = path.read_text(encoding="utf-8", errors="replace") if path.is_file() else ""
+    layers = {"--proxy": flag, PROXY_VARIABLE: os.environ.get(PROXY_VARIABLE), str(path): stored}
+    origin, url = next((name, url) for name, url in layers.items() if url is not None)
+    try:
+        return Proxy.parse(url)
+    except ValueError as error:
+        raise UserError(f"{origin}: {error}") from None
+
+
+def keep_proxy(directory: Path, url: str) -> None:
+    """Store a proxy's URL for later starts; "" means no proxy."""
+    write_durably(directory / PROXY_NAME, f"{url}\n".encode(), private=True)
+
+
 def _write_contacts(directory: Path, join_ports: dict[bytes, str]) -> None:
     contacts = [f"{member.hex()}@{address}" for member, address in sorted(join_ports.items())]
     write_durably(directory / FOLLOW_NAME, (json.dumps({"contacts": contacts}) + "\n").encode())
@@ -103,10 +133,13 @@ def _write_contacts(directory: Path, join_ports: dict[bytes, str]) -> None:
 class Follower:
     """Keeps a directory that `begin_following` created up to date."""
 
-    def __init__(self, directory: Path, clock: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, directory: Path, clock: Callable[[], float] = time.time, proxy: Proxy | None = None
+    ) -> None:
         """`clock` returns Unix time. Raises DamagedError or UserError if files are damaged."""
         self._directory = directory
         self._clock = clock
+        self._proxy = proxy
         self._genesis, tokenizer = load_document(directory / "genesis")
         certifier = CertificateCache(self._genesis)
         checkpoints = directory / "checkpoints"
@@ -149,10 +182,13 @@ class Follower:
             if self._is_offline:
                 await asyncio.sleep(ALONE_S)
 
-    def _log_connectivity(self, *, is_offline: bool) -> None:
+    def _log_connectivity(self, *, is_offline: bool, why: str = "") -> None:
         """Log transitions between offline and online."""
         if is_offline and not self._is_offline:
-            log.warning("follow.offline", height=self.height, unchecked_s=round(self.age_s))
+            cause = {"why": self._proxy.explain(why, "a member's join port")} if self._proxy else {}
+            log.warning(
+                "follow.offline", height=self.height, unchecked_s=round(self.age_s), **cause
+            )
         if self._is_offline and not is_offline:
             log.info("follow.online", height=self.height)
         self._is_offline = is_offline
@@ -162,13 +198,13 @@ class Follower:
         loop = asyncio.get_running_loop()
         began = advanced_at = asked_best = loop.time()
         pause = ASK_MIN_S
-        async with open_holders(self._contacts) as holders:
+        async with open_holders(self._contacts, self._proxy) as holders:
             while loop.time() < began + seconds:
                 try:
                     is_new = await self.advance(holders)
                 except transfers.FetchFailed as error:
                     log.debug("follow.unanswered", why=str(error))
-                    self._log_connectivity(is_offline=True)
+                    self._log_connectivity(is_offline=True, why=str(error))
                     return
                 self._log_connectivity(is_offline=False)
                 if is_new or loop.time() > asked_best + BEST_EVERY_S:

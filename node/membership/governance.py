@@ -161,7 +161,12 @@ async def _hand_over(
         validators=status.consensus.validators,
     )
     outstanding = await hand_over(
-        estate, identity=identity, mesh_id=mesh_id, limit_s=limit_s, report=report
+        estate,
+        identity=identity,
+        mesh_id=mesh_id,
+        limit_s=limit_s,
+        report=report,
+        proxy=settings.node.http_proxy,
     )
     if outstanding.pieces:
         unresponsive = ", ".join(short(member) for member in sorted(outstanding.silent))

@@ -14,16 +14,19 @@ from typing import Any
 import structlog
 
 from shoal.consensus.ledger.invitations import JOINING, Invitation
-from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, require_memory
 from shoal.node.common.progress import report_progress
+from shoal.node.common.proxy import Proxy
 from shoal.node.creation.machine import node_defaults, read_source, workload_values
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.contact_mesh import FetchedMesh, fetch_mesh, write_mesh
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.settings.hub import PREFIX
-from shoal.node.settings.node_settings import CONFIG_NAME, document_settings, load_settings
+from shoal.node.settings.node_settings import (
+    load_settings,
+    write_settings,
+)
 from shoal.node.settings.presets import Preset, with_preset
 from shoal.node.storage.genesis import Genesis
 from shoal.training.errors import TrainingError
@@ -82,6 +85,7 @@ async def join_mesh(
     contact: bytes | None,
     preset: Preset = NO_PRESET,
     flags: Mapping[str, object] | None = None,
+    proxy: Proxy | None = None,
 ) -> tuple[str, ...]:
     """Fetch a mesh from `address` and write its genesis, newest checkpoint, a key and node.toml.
 
@@ -124,6 +128,7 @@ async def join_mesh(
         contact=contact,
         accept=accept,
         check=check,
+        proxy=proxy,
     )
     report_progress("verifying and saving the download")
     return await asyncio.to_thread(
@@ -205,7 +210,7 @@ def _write_directory(
     identity = _own_key(directory / "identity.key")
     write_mesh(directory, fetched)
     settings, summary = training_settings(fetched.genesis, chosen, directory, with_data=True)
-    write_durably(directory / CONFIG_NAME, document_settings({**values, **settings}).encode())
+    write_settings(directory, {**values, **settings})
     log.info(
         "mesh.fetched",
         mesh=fetched.genesis.mesh_id.hex(),

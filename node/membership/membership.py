@@ -164,7 +164,9 @@ class Membership:
         waited = False
         require_same_history(self._replica.epochs, invitation)
         while self._replica.epochs.last < invitation.epoch:
-            if await is_history_known(self._contacts(), self._genesis, invitation):
+            if await is_history_known(
+                self._contacts(), self._genesis, invitation, self._links.proxy
+            ):
                 return
             if not waited:
                 log.info("join.waiting-for-epoch", epoch=invitation.epoch)
@@ -188,7 +190,7 @@ class Membership:
         contacts, final_refusals = self._contacts(), 0
         while self._identity.node_id not in self._replica.ledger.members:
             self._require_not_evicted()
-            replies = await ask_to_join(contacts, operation)
+            replies = await ask_to_join(contacts, operation, self._links.proxy)
             if "" in replies:
                 # Other members accept its links within moments of ordering the join.
                 self._links.hurry()

@@ -16,6 +16,7 @@ from shoal.consensus.ledger.epochs import EpochChain, build_chain, split_links
 from shoal.consensus.ledger.invitations import Invitation
 from shoal.consensus.ledger.validators import STABILITY_INTERVAL
 from shoal.node.common.errors import NotAdmittedError, PeerError
+from shoal.node.common.proxy import Proxy
 from shoal.node.identity.identity import verify
 from shoal.node.membership.submit_operation import is_of_another_history
 from shoal.node.network import transfers
@@ -39,7 +40,10 @@ def require_same_history(chain: EpochChain, invitation: Invitation) -> None:
 
 
 async def is_history_known(
-    contacts: Sequence[tuple[bytes, str]], genesis: Genesis, invitation: Invitation
+    contacts: Sequence[tuple[bytes, str]],
+    genesis: Genesis,
+    invitation: Invitation,
+    proxy: Proxy | None = None,
 ) -> bool:
     """Query these join ports until one has a chain that includes the invitation's epoch.
 
@@ -47,7 +51,7 @@ async def is_history_known(
     """
     for peer, address in contacts:
         try:
-            async with open_channel(address, peer, None) as channel:
+            async with open_channel(address, peer, None, proxy=proxy) as channel:
                 data = await transfers.fetch_epochs(strict_stub(channel), genesis.mesh_id)
             # Checking the signatures of thousands of epochs takes seconds.
             chain = await asyncio.to_thread(_checked, data, genesis)

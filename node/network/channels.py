@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from shoal.node.common.proxy import Proxy, connect_target
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.certificates import Leaf, host_name, issue_leaf, trust_anchor
 from shoal.node.identity.identity import Identity
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 CARRYING = (("grpc.use_local_subchannel_pool", 1),)
 # Seconds that transfers may continue on a channel that is being replaced.
 CLOSE_GRACE_S = 60.0
+# An unused channel to a member behind NAT would repeat its CONNECT every two seconds for half an
+# hour, and fill the proxy's log.
+PROXIED = (("grpc.client_idle_timeout_ms", 30_000),)
 
 CHANNEL_OPTIONS = (
     ("grpc.enable_http_proxy", 0),
@@ -41,10 +45,10 @@ CHANNEL_OPTIONS = (
 
 
 def open_channel(
-    address: str, peer: bytes, leaf: Leaf | None, *more: tuple[str, int]
+    address: str, peer: bytes, leaf: Leaf | None, *more: tuple[str, int], proxy: Proxy | None = None
 ) -> grpc.aio.Channel:
     """A channel to the node `peer` at an address; `leaf` is our certificate, if any; more: further
-    options of gRPC.
+    options of gRPC. With a proxy, TLS still runs from this node to `peer`.
     """
     credentials = grpc.ssl_channel_credentials(
         root_certificates=trust_anchor(peer),
@@ -52,7 +56,15 @@ def open_channel(
         certificate_chain=leaf.certificate if leaf is not None else None,
     )
     options = (*CHANNEL_OPTIONS, *more, ("grpc.ssl_target_name_override", host_name(peer)))
-    return grpc.aio.secure_channel(address, credentials, options=options)
+    if proxy is None:
+        return grpc.aio.secure_channel(address, credentials, options=options)
+    # The option grpc.http_proxy sets these two, but bypasses the proxy for hosts in $no_proxy.
+    connect = [("grpc.http_connect_server", connect_target(address))]
+    if proxy.header:
+        connect.append(("grpc.http_connect_headers", proxy.header.replace(": ", ":")))
+    return grpc.aio.secure_channel(
+        proxy.address, credentials, options=(*options, *PROXIED, *connect)
+    )
 
 
 def own_channel(address: str, identity: Identity, now: float) -> grpc.aio.Channel:
@@ -78,8 +90,9 @@ class Use(Enum):
 class Channels:
     """The channels of one node: one for each use of a peer."""
 
-    def __init__(self, admitted: AdmittedPeers) -> None:
+    def __init__(self, admitted: AdmittedPeers, proxy: Proxy | None = None) -> None:
         self._admitted = admitted
+        self._proxy = proxy
         self._open: dict[tuple[bytes, Use], _Open] = {}
         self._closing: set[asyncio.Task[None]] = set()
         admitted.watchers.append(self.refresh)
@@ -102,7 +115,9 @@ class Channels:
         if found is None or found.address != address or found.leaf is not leaf:
             self._retire(key, CLOSE_GRACE_S)
             more = CARRYING if use is Use.CARRYING else ()
-            found = _Open(address, leaf, open_channel(address, peer, leaf, *more))
+            # A tunnel's socket is local, and the channel to its relay uses the proxy.
+            proxy = None if use is Use.CARRIED else self._proxy
+            found = _Open(address, leaf, open_channel(address, peer, leaf, *more, proxy=proxy))
             self._open[key] = found
         return found.channel
 

@@ -14,6 +14,7 @@ import grpc
 
 from shoal import __version__
 from shoal.node.common.errors import PeerError
+from shoal.node.common.proxy import Proxy
 from shoal.node.common.token_bucket import TokenBucket
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import short
@@ -38,10 +39,16 @@ LOOKED_AT_MAX = 2048
 class DialBack:
     """Dials back with rate limits. Times are in seconds and never decrease."""
 
-    def __init__(self, address_of: Callable[[bytes], str], now: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        address_of: Callable[[bytes], str],
+        now: Callable[[], float],
+        proxy: Proxy | None = None,
+    ) -> None:
         """address_of: a member's address in the ledger, "" for none; now: seconds since 1970."""
         self._address_of = address_of
         self._now = now
+        self._proxy = proxy
         self._of_all = TokenBucket(LOOKS_PER_S_MAX, burst=2 * LOOKS_OPEN_MAX)
         self._of_one: dict[bytes, TokenBucket] = {}
         self._open = 0
@@ -55,7 +62,7 @@ class DialBack:
             return Sight.NOT_NOW, address
         self._open += 1
         try:
-            return await sight_of(address, peer, self._now(), LOOK_S_MAX), address
+            return await sight_of(address, peer, self._now(), LOOK_S_MAX, self._proxy), address
         finally:
             self._open -= 1
 
@@ -82,10 +89,12 @@ class Listed(Protocol):
 class LookServicer(look_pb2_grpc.LookServicer):
     """The service that a member's operator may call on other members."""
 
-    def __init__(self, listed: Listed, admitted: AdmittedPeers, gate: Gate) -> None:
+    def __init__(
+        self, listed: Listed, admitted: AdmittedPeers, gate: Gate, proxy: Proxy | None
+    ) -> None:
         self._admitted = admitted
         self._gate = gate
-        self._lookout = DialBack(listed.address_of, admitted.now)
+        self._lookout = DialBack(listed.address_of, admitted.now, proxy)
 
     async def Back(self, request: look_pb2.LookRequest, context: Any) -> look_pb2.LookReply:
         """Dial the caller back; the gate turns a PeerError into a refusal."""
@@ -112,7 +121,11 @@ class LookServicer(look_pb2_grpc.LookServicer):
 
 
 def serve_looks(
-    server: grpc.aio.Server, listed: Listed, admitted: AdmittedPeers, gate: Gate
+    server: grpc.aio.Server,
+    listed: Listed,
+    admitted: AdmittedPeers,
+    gate: Gate,
+    proxy: Proxy | None,
 ) -> None:
     """Register the service; `server` is the members' port, behind the gate."""
-    look_pb2_grpc.add_LookServicer_to_server(LookServicer(listed, admitted, gate), server)
+    look_pb2_grpc.add_LookServicer_to_server(LookServicer(listed, admitted, gate, proxy), server)

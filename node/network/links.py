@@ -22,6 +22,7 @@ import structlog
 from shoal.consensus.recall import SeenVotes
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
+from shoal.node.common.proxy import Proxy
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.boots import PROOF_METADATA, Boots
 from shoal.node.identity.certificates import Presented
@@ -84,6 +85,7 @@ class Links:
         listen: str,
         validators: Callable[[], Collection[bytes]],
         join_address: str = "",
+        proxy: Proxy | None = None,
         meters: Meters,
         boot: int,
         seen_votes: SeenVotes | None = None,
@@ -114,7 +116,8 @@ class Links:
         # For each linked peer: set when its last link has ended.
         self._ended: dict[bytes, asyncio.Event] = {}
         self._limits = PeerLimits()
-        self._channels = Channels(admitted)
+        self.proxy = proxy
+        self._channels = Channels(admitted, proxy)
         admitted.watchers.append(self.refresh)
         self._dialers: dict[tuple[str, bytes], asyncio.Task[None]] = {}
         self._hurry = asyncio.Event()
@@ -264,7 +267,7 @@ class Links:
         record, pause_s = self.record(peer), LOOK_PAUSE_S[0]
         while True:
             for address in dict.fromkeys(addresses):
-                sight = await sight_of(address, peer, self.admitted.now(), LOOK_S)
+                sight = await sight_of(address, peer, self.admitted.now(), LOOK_S, self.proxy)
                 if sight is Sight.ANSWERS:
                     record.address, record.tunnel = address, ""
                     return
@@ -313,6 +316,7 @@ class Links:
         if is_tunnel(address):
             return  # The failure at the peer's own address is more informative.
         record = self.record(peer)
+        why = self.proxy.explain(why, address) if self.proxy else why
         if record.last_error != why:
             log.info("link.failed", peer=short(peer), why=why)
         record.last_error = why

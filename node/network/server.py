@@ -345,7 +345,7 @@ class Server:
         mesh_pb2_grpc.add_MeshServicer_to_server(mesh, self._members)
         join = JoinServicer(backend, links, meters, gate)
         mesh_pb2_grpc.add_MeshServicer_to_server(join, self._newcomers)
-        serve_looks(self._members, backend, links.admitted, gate)
+        serve_looks(self._members, backend, links.admitted, gate, links.proxy)
         serve_nat_relay(self._members, links.nat_relay, gate)
         for server, status in (
             (self._members, backend.status_for_others),

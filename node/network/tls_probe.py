@@ -11,8 +11,12 @@ import ssl
 from enum import StrEnum
 
 from shoal.node.common.addresses import split_address
-from shoal.node.common.errors import PeerError, UnreachableError
+from shoal.node.common.errors import UNREACHABLE, PeerError, UnreachableError, UserError
+from shoal.node.common.proxy import Proxy
 from shoal.node.identity.certificates import Presented, read_leaf
+from shoal.node.network.proxy_connect import ProxyError, connect_through
+
+INSPECTION_FIX = "if the proxy inspects TLS, ask its administrator to exempt the members' addresses"
 
 
 class Sight(StrEnum):
@@ -32,11 +36,11 @@ class Sight(StrEnum):
 
 
 class NothingSeen(Exception):
-    """No node answered; `sight` has the reason."""
+    """No node answered; `sight` has the reason, and `proxy_error` that of a proxy, if any."""
 
-    def __init__(self, sight: Sight) -> None:
+    def __init__(self, sight: Sight, proxy_error: ProxyError | None = None) -> None:
         super().__init__(sight)
-        self.sight = sight
+        self.sight, self.proxy_error = sight, proxy_error
 
 
 def unpinned_context() -> ssl.SSLContext:
@@ -53,13 +57,24 @@ def read_presented(der: bytes | None) -> Presented:
     return read_leaf(ssl.DER_cert_to_PEM_cert(der or b"").encode())
 
 
-async def who_is_at(address: str, timeout_s: float) -> Presented:
-    """Return the leaf shown at host:port; raises NothingSeen, also on timeout."""
-    context = unpinned_context()
-    try:
-        host, port = split_address(address)
-        async with asyncio.timeout(timeout_s):
+async def _handshake(address: str, timeout_s: float, proxy: Proxy | None) -> asyncio.StreamWriter:
+    context, (host, port) = unpinned_context(), split_address(address)
+    deadline = asyncio.get_running_loop().time() + timeout_s
+    writer = None if proxy is None else await connect_through(proxy, address, deadline)
+    async with asyncio.timeout_at(deadline):
+        if writer is None:
             _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname="")
+        else:
+            await writer.start_tls(context)
+    return writer
+
+
+async def who_is_at(address: str, timeout_s: float, proxy: Proxy | None = None) -> Presented:
+    """Return the leaf shown at host:port; raises NothingSeen, also on timeout."""
+    try:
+        writer = await _handshake(address, timeout_s, proxy)
+    except ProxyError as error:
+        raise NothingSeen(Sight.UNREACHABLE, error) from None
     except TimeoutError:
         raise NothingSeen(Sight.SILENT) from None
     except (ValueError, socket.gaierror):
@@ -80,10 +95,12 @@ async def who_is_at(address: str, timeout_s: float) -> Presented:
         writer.transport.abort()
 
 
-async def sight_of(address: str, expected: bytes, now: float, timeout_s: float) -> Sight:
+async def sight_of(
+    address: str, expected: bytes, now: float, timeout_s: float, proxy: Proxy | None = None
+) -> Sight:
     """Whether the node `expected` answers at an address with a leaf that is valid at `now`."""
     try:
-        presented = await who_is_at(address, timeout_s)
+        presented = await who_is_at(address, timeout_s, proxy)
     except NothingSeen as nothing:
         return nothing.sight
     if presented.node_id != expected:
@@ -91,6 +108,25 @@ async def sight_of(address: str, expected: bytes, now: float, timeout_s: float) 
     if not presented.not_before <= now <= presented.not_after:
         return Sight.OUT_OF_DATE
     return Sight.ANSWERS
+
+
+async def who_answers_through(proxy: Proxy, address: str, timeout_s: float) -> bytes:
+    """Return the id of the node at a join port, reached through a proxy.
+
+    Raises UnreachableError if a later attempt may succeed, and UserError if the proxy refuses.
+    """
+    try:
+        return (await who_is_at(address, timeout_s, proxy)).node_id
+    except NothingSeen as nothing:
+        error = nothing.proxy_error
+    if error is None:
+        raise UnreachableError(
+            f"the proxy at {proxy.address} connected to {address}, but no Shoal node answers "
+            f"there; check the address, and {INSPECTION_FIX}"
+        )
+    if error.status and not error.is_target_down:
+        raise UserError(str(error), UNREACHABLE)
+    raise UnreachableError(str(error))
 
 
 def who_answers(address: str, timeout_s: float) -> bytes:

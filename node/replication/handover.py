@@ -22,6 +22,7 @@ import grpc
 from shoal.consensus.quorum import faults
 from shoal.gossip.chunks.placement import copies
 from shoal.node.common.errors import PeerError
+from shoal.node.common.proxy import Proxy
 from shoal.node.identity.certificates import issue_leaf
 from shoal.node.identity.identity import Identity
 from shoal.node.network import transfers
@@ -96,6 +97,7 @@ async def hand_over(
     mesh_id: bytes,
     limit_s: float,
     report: Callable[[Outstanding], None],
+    proxy: Proxy | None = None,
 ) -> Outstanding:
     """Send farewells, then wait until nothing is outstanding, or for `limit_s` seconds.
 
@@ -106,7 +108,7 @@ async def hand_over(
     async with AsyncExitStack() as stack:
         stubs = {}
         for member, address in estate.others.items():
-            channel = open_channel(address, member, leaf)
+            channel = open_channel(address, member, leaf, proxy=proxy)
             stubs[member] = strict_stub(await stack.enter_async_context(channel))
         give_up_at, say_at = loop.time() + limit_s, loop.time()
         notified: list[bool] = []

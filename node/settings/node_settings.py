@@ -8,11 +8,20 @@ its layer.
 
 import difflib
 import os
+import stat
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    ValidationError,
+)
 from pydantic_settings import BaseSettings, EnvSettingsSource, NoDecode, SettingsConfigDict
 from pydantic_settings.exceptions import SettingsError
 
@@ -28,6 +37,7 @@ from shoal.node.common.addresses import (
 )
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
+from shoal.node.common.proxy import Proxy, without_password
 from shoal.node.settings.toml_file import line_of, merge, nested, read_toml, toml_value
 from shoal.training.settings import TrainingOptions
 
@@ -54,6 +64,11 @@ def _checked_peer(text: str) -> str:
     return text
 
 
+def _checked_proxy(url: str) -> str:
+    Proxy.parse(url)
+    return url
+
+
 def _comma_separated(value: object) -> object:
     """Split "a:7400,b:7400", as environment variables have no lists; a flag may be one number."""
     if isinstance(value, str):
@@ -63,6 +78,7 @@ def _comma_separated(value: object) -> object:
 
 Address = Annotated[str, AfterValidator(_checked_address)]
 PeerAddress = Annotated[str, AfterValidator(_checked_peer)]
+ProxyUrl = Annotated[str, AfterValidator(_checked_proxy), PlainSerializer(without_password)]
 Tracker = Literal["tensorboard", "wandb", "mlflow"]
 Height = Annotated[int, Field(ge=1, lt=1 << 62)]
 Seconds = Annotated[float, Field(gt=0, le=3600, allow_inf_nan=False)]
@@ -94,6 +110,13 @@ class NodeSettings(_Section):
     """ID@host:port of the members to connect to first; the others are found in the ledger"""
     contacts: Annotated[list[PeerAddress], NoDecode, BeforeValidator(_comma_separated)] = []
     """ID@host:port of the join ports to contact until this node has become a member"""
+    proxy: ProxyUrl = Field(default="", repr=False)
+    """HTTP proxy for all connections to other members, as http://[USER:PASSWORD@]HOST:PORT"""
+
+    @property
+    def http_proxy(self) -> Proxy | None:
+        """The proxy through which this node connects to other members, if any."""
+        return Proxy.parse(self.proxy)
 
     @property
     def advertised(self) -> str:
@@ -302,6 +325,12 @@ def document_settings(values: Mapping[str, object]) -> str:
     return "\n".join(lines) + "\n"
 
 
+def write_settings(directory: Path, values: Mapping[str, object]) -> None:
+    """Write a node.toml durably. Only its owner can read it if it contains a password."""
+    has_password = "@" in str(values.get("node.proxy", ""))
+    write_durably(directory / CONFIG_NAME, document_settings(values).encode(), private=has_password)
+
+
 def _from_file(path: Path) -> dict[str, Any]:
     if path.is_file() and (path.parent / "identity.key").exists():
         _refuse_damaged(path)
@@ -340,7 +369,8 @@ def keep_settings(directory: Path) -> None:
     """Back up settings that loaded successfully, in case the file is damaged later."""
     path, backup = directory / CONFIG_NAME, directory / KEPT_NAME
     if path.is_file() and not (backup.is_file() and backup.read_bytes() == path.read_bytes()):
-        write_durably(backup, path.read_bytes())
+        is_private = not path.stat().st_mode & stat.S_IROTH
+        write_durably(backup, path.read_bytes(), private=is_private)
 
 
 def _resolve_paths(values: dict[str, Any], path: Path) -> dict[str, Any]:
@@ -369,7 +399,8 @@ def _explain(error: ValidationError, path: Path | None, flags: Mapping[str, Any]
     problem = first["msg"].removeprefix("Value error, ")
     problem = problem[:1].lower() + problem[1:]
     value = first["input"]
-    if isinstance(value, str | int | float) and str(value) not in problem:
+    # A proxy's URL may contain a password.
+    if isinstance(value, str | int | float) and str(value) not in problem and key != "proxy":
         problem += f", not {value!r}"
     return f"{where}: {problem} ({key}: {SECTIONS[section].model_fields[key].description})"
 

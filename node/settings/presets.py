@@ -13,15 +13,14 @@ from typing import Any
 from pydantic import ValidationError
 
 import shoal
-from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import UserError
 from shoal.node.settings.node_settings import (
     CONFIG_NAME,
     Settings,
-    document_settings,
     load_settings,
     nearest,
     setting_names,
+    write_settings,
 )
 from shoal.node.settings.toml_file import read_toml
 from shoal.training.privacy.settings import CLEAR, MASKED
@@ -121,7 +120,7 @@ def apply_preset(
     before = flatten(read_toml(path))
     values = with_preset(preset, before, flags)
     if values != before:
-        write_durably(path, document_settings(values).encode())
+        write_settings(directory, values)
 
 
 def check_names(where: str, names: Iterable[str], known: Iterable[str]) -> None:

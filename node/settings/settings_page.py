@@ -23,6 +23,7 @@ from shoal.training.privacy.settings import RANGES as PRIVACY_RANGES
 FLAGS: Mapping[str, tuple[str, str]] = {
     "node.listen": ("--listen", "`run`, `join`"),
     "node.advertise": ("--advertise", "`join`"),
+    "node.proxy": ("--proxy", "`join`, `follow`"),
     "train.device": ("--device", "`run`, `join`"),
     "train.data": ("--data", "`init`, `join`"),
     "train.base": ("--base", "`join`"),

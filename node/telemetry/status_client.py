@@ -19,7 +19,7 @@ from shoal.node.common.errors import PeerError, UnreachableError, UserError
 from shoal.node.common.refusal import last_refusal
 from shoal.node.network.limited_channel import StrictChannel
 from shoal.node.network.message_screen import Screen, sound
-from shoal.node.settings.node_settings import load_settings
+from shoal.node.settings.node_settings import CONFIG_NAME, load_settings
 from shoal.proto import inspect_pb2, inspect_pb2_grpc
 
 if TYPE_CHECKING:
@@ -128,8 +128,10 @@ def _as_member(target: str, member: Path) -> grpc.aio.Channel:
         peer, address = split_peer(target)
     except ValueError as error:
         raise UserError(str(error)) from None
-    leaf = issue_leaf(Identity.load(member / "identity.key"), time.time())
-    return open_secured(address, peer, leaf)
+    identity = Identity.load(member / "identity.key")
+    settings = load_settings(member if (member / CONFIG_NAME).is_file() else None)
+    proxy = None if peer == identity.node_id else settings.node.http_proxy
+    return open_secured(address, peer, issue_leaf(identity, time.time()), proxy=proxy)
 
 
 def _stub(channel: grpc.aio.Channel) -> "InspectAsyncStub":

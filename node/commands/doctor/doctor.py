@@ -7,6 +7,7 @@ None of them changes anything.
 
 import asyncio
 import importlib.metadata
+import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -23,6 +24,7 @@ from shoal.node.commands.doctor import (
     network_facts,
     peer_checks,
     port_checks,
+    proxy_checks,
     start_checks,
     torch_checks,
 )
@@ -53,7 +55,7 @@ _PLACE = ("directory", "key", "key-backup")
 _START = ("votes", "genesis", "checkpoints")
 _DISK = ("disk-space", "file-system", "fsync")
 _HERE = ("node", "listen", "join", "inspect", "metrics", "commits", "training")
-_MEMBERS = ("quorum", "peers", "clock", "protocol", "advertised")
+_MEMBERS = ("quorum", "proxy", "peers", "clock", "protocol", "advertised")
 _MACHINE = (
     "python",
     "libraries",
@@ -373,8 +375,9 @@ async def _members(
     queried = network_facts.members_to_ask(
         identity.node_id, local.status, settings, initial_members
     )
+    proxy = settings.node.http_proxy
     peers = await asyncio.gather(
-        *(network_facts.ask_member(*each, identity, clock) for each in queried)
+        *(network_facts.ask_member(*each, identity, clock, proxy) for each in queried)
     )
     carried = network_facts.carried(local.status)
     peers = [
@@ -392,6 +395,7 @@ async def _members(
     advertised = settings.node.advertised
     return [
         quorum,
+        proxy_checks.judge_proxy(proxy, peers, os.environ),
         peer_checks.judge_peers(peers, alone=alone, running=local.running),
         peer_checks.judge_clock(peers),
         peer_checks.judge_protocol(peers, PROTOCOL_VERSION, __version__, refused),
@@ -400,5 +404,6 @@ async def _members(
             advertised,
             running=local.running,
             relays=local.status.reached_through if local.status is not None else (),
+            has_proxy=proxy is not None,
         ),
     ]

@@ -41,6 +41,7 @@ CHECKS = (
     "join",
     "inspect",
     "metrics",
+    "proxy",
     "peers",
     "clock",
     "protocol",

@@ -23,6 +23,7 @@ from shoal.node.commands.doctor.time_limits import stretched
 from shoal.node.common.addresses import split_address, split_peer
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.listening import Port, try_port
+from shoal.node.common.proxy import Proxy
 from shoal.node.common.threads import aside
 from shoal.node.identity.certificates import issue_leaf
 from shoal.node.identity.identity import Identity
@@ -151,7 +152,11 @@ def members_to_ask(
 
 
 async def ask_member(
-    node_id: bytes, address: str, identity: Identity, now: Callable[[], float]
+    node_id: bytes,
+    address: str,
+    identity: Identity,
+    now: Callable[[], float],
+    proxy: Proxy | None = None,
 ) -> PeerFacts:
     """Ask one member to dial back; if it does not respond, probe who is at its address.
 
@@ -160,17 +165,17 @@ async def ask_member(
     """
     facts = PeerFacts(node_id, address)
     try:
-        where = await looked_up(address)
+        where = address if proxy else await looked_up(address)
     except NothingSeen as failure:
         return replace(facts, sight=failure.sight)
     leaf = issue_leaf(identity, now() - AHEAD_S_MAX)
     try:
-        async with open_channel(where, node_id, leaf) as channel:
+        async with open_channel(where, node_id, leaf, proxy=proxy) as channel:
             sent_at = now()
             looked = await ask_to_look_back(channel, stretched(ASK_S))
             received_at = now()
     except grpc.aio.AioRpcError as error:
-        return await _probe(replace(facts, refusal=error.code().name), where, now())
+        return await _probe(replace(facts, refusal=error.code().name), where, now(), proxy)
     except (PeerError, ValueError) as error:
         # An id that is not a key, or an invalid reply.
         return replace(facts, refusal=str(error))
@@ -178,13 +183,13 @@ async def ask_member(
     return replace(facts, looked=looked, ahead_s=ahead_s)
 
 
-async def _probe(facts: PeerFacts, where: str, now: float) -> PeerFacts:
+async def _probe(facts: PeerFacts, where: str, now: float, proxy: Proxy | None) -> PeerFacts:
     if facts.refusal in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
         return facts
     try:
-        presented = await who_is_at(where, stretched(LEAF_S))
+        presented = await who_is_at(where, stretched(LEAF_S), proxy)
     except NothingSeen as failure:
-        return replace(facts, sight=failure.sight)
+        return replace(facts, sight=failure.sight, proxy_error=failure.proxy_error)
     if presented.node_id != facts.node_id:
         return replace(facts, sight=Sight.SOMEBODY_ELSE)
     leaf = (presented.not_before - now, presented.not_after - now)

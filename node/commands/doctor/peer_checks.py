@@ -9,6 +9,7 @@ from shoal.node.common.addresses import is_loopback
 from shoal.node.identity.certificates import BACKDATED_S, LEAF_LIFETIME_S, ROTATE_AFTER
 from shoal.node.identity.identity import short
 from shoal.node.network.dial_back_messages import LookedBack
+from shoal.node.network.proxy_connect import ProxyError
 from shoal.node.network.tls_probe import Sight
 
 # If this clock is further ahead, members reject its new certificate as not yet valid; if it is
@@ -41,6 +42,7 @@ class PeerFacts:
     - `sight`: the result of a TLS probe, if it did not reply.
     - `leaf`: the validity period of its certificate, in seconds from now.
     - `carried`: whether the running node reaches it through a relay.
+    - `proxy_error`: why the proxy did not connect to it.
     """
 
     node_id: bytes
@@ -51,6 +53,12 @@ class PeerFacts:
     sight: Sight | None = None
     leaf: tuple[float, float] | None = None
     carried: bool = False
+    proxy_error: ProxyError | None = None
+
+    @property
+    def was_reached(self) -> bool:
+        """Whether a connection to its address reached the member, even if it refused the call."""
+        return self.leaf is not None or self.sight is None
 
     @property
     def answers(self) -> bool:
@@ -87,6 +95,8 @@ def judge_peers(peers: Sequence[PeerFacts], *, alone: bool, running: bool | None
 def _failure_reason(peer: PeerFacts) -> str:
     if peer.refusal == "PERMISSION_DENIED":
         return "it does not accept this node as a member"
+    if peer.proxy_error is not None:
+        return str(peer.proxy_error).partition("; ")[0]
     if peer.sight is Sight.ANSWERS:
         return "it closes the connection, perhaps because it does not know this node"
     return _SIGHTS[peer.sight] if peer.sight is not None else peer.refusal or "no response"
@@ -174,6 +184,7 @@ def judge_advertised(
     *,
     running: bool | None,
     relays: Sequence[str] = (),
+    has_proxy: bool = False,
 ) -> Finding:
     """Whether members can reach this node at its address in the ledger.
 
@@ -210,6 +221,8 @@ def judge_advertised(
     fix = _reach_fix(first.outcome, advertised)
     if relays:
         names = ", ".join(each[:8] for each in relays)
+        if has_proxy:
+            return fine("advertised", f"behind a proxy; members reach it through a relay: {names}")
         return warning("advertised", f"{what}; they reach this node through a relay: {names}", fix)
     grade = warning if len(failed) < len(counted) else problem
     return grade("advertised", what, fix)
