@@ -397,7 +397,7 @@ def _peers(state: NodeState) -> list[inspect_pb2.Peer]:
             committed_height=record.committed_height,
             pending_deltas=state.model.index.pending_of(peer),
             strikes=state.strikes.of(peer),
-            through=state.links.tunnels.through.get(peer, b"").hex() if record.tunnel else "",
+            through=state.links.tunnels.relay_of(peer).hex() if record.tunnel else "",
         )
         if peer in opinions:
             _add_opinion(found, opinions[peer])

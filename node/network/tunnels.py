@@ -72,10 +72,14 @@ class Tunnels:
         self._closed = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._waits: dict[bytes, asyncio.Task[None]] = {}
-        # The relay last used for each member, and the number of open incoming connections per
-        # relay.
-        self.through: dict[bytes, bytes] = {}
+        # The relay of each open connection, with the member at its other end.
+        self._routes: list[tuple[bytes, bytes]] = []
+        # The number of open incoming connections per relay.
         self.callers: Counter[bytes] = Counter()
+
+    def relay_of(self, member: bytes) -> bytes:
+        """The relay of the newest open connection to or from a member; b"" if there is none."""
+        return next((relay for end, relay in reversed(self._routes) if end == member), b"")
 
     async def open(self, member: bytes) -> str:
         """Return the address of a tunnel to a member; "" if its socket cannot be created."""
@@ -167,7 +171,7 @@ class Tunnels:
             self.callers[relay_id] += 1
             try:
                 first = Piece(ticket=summons.ticket)
-                await self._through(relay_id, first, reader, writer)
+                await self._through(summons.caller, relay_id, first, reader, writer)
             finally:
                 self.callers[relay_id] -= 1
                 writer.close()
@@ -178,17 +182,16 @@ class Tunnels:
         """Connect a client of a tunnel's socket to that tunnel's member."""
         if self._nat_relay.is_waiting(member):
             carried = self._nat_relay.connect(self._me, member, lambda: reader.read(DATA_BYTES_MAX))
-            if await _join(carried, writer):
-                self.through[member] = self._me
+            if await self._join((member, self._me), carried, writer):
                 return
         for relay_id in self._in_order(member)[:ASKED_MAX]:
             first = Piece(member=member)
-            if relay_id != member and await self._through(relay_id, first, reader, writer):
-                self.through[member] = relay_id
+            if relay_id != member and await self._through(member, relay_id, first, reader, writer):
                 return
 
     async def _through(
         self,
+        member: bytes,
         relay_id: bytes,
         first: Piece,
         reader: asyncio.StreamReader,
@@ -216,30 +219,39 @@ class Tunnels:
                 await asyncio.gather(passing, return_exceptions=True)
 
         try:
-            return await _join(replies(), writer)
+            return await self._join((member, relay_id), replies(), writer)
         finally:
             call.cancel()
+
+    async def _join(
+        self,
+        route: tuple[bytes, bytes],
+        arriving: AsyncGenerator[bytes, None],
+        writer: asyncio.StreamWriter,
+    ) -> bool:
+        """Write what arrives until the connection ends; returns whether there was one."""
+        connected = False
+        async with aclosing(arriving):
+            try:
+                async for data in arriving:
+                    if not connected:
+                        connected = True
+                        self._routes.append(route)
+                    if data:
+                        writer.write(data)
+                        await writer.drain()
+            except (grpc.aio.AioRpcError, asyncio.InvalidStateError, PeerError, OSError) as error:
+                log.debug("carry.ended", why=_why(error))
+            finally:
+                if connected:
+                    self._routes.remove(route)
+        return connected
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
-
-
-async def _join(arriving: AsyncGenerator[bytes, None], writer: asyncio.StreamWriter) -> bool:
-    """Write what arrives until the connection ends; returns whether there was one."""
-    connected = False
-    async with aclosing(arriving):
-        try:
-            async for data in arriving:
-                connected = True
-                if data:
-                    writer.write(data)
-                    await writer.drain()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, PeerError, OSError) as error:
-            log.debug("carry.ended", why=_why(error))
-    return connected
 
 
 def _why(error: Exception) -> str:

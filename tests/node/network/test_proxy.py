@@ -28,7 +28,6 @@ from shoal.node.membership.join import join_mesh
 from shoal.node.network.channels import open_channel
 from shoal.node.network.dial_back_messages import ask_to_look_back
 from shoal.node.network.tls_probe import Sight, sight_of
-from shoal.node.network.tunnels import is_tunnel
 from shoal.node.replication.handover import Estate, hand_over
 from shoal.node.settings.node_settings import keep_settings, load_settings, write_settings
 from shoal.node.telemetry.status_client import fetch_status
@@ -291,7 +290,7 @@ def test_members_behind_a_proxy_join_train_and_commit(tmp_path):
         identity = Identity.load(directory / "identity.key")
         me = identity.node_id
         await until(lambda: all(me in each.node.links.connected for each in nodes), nodes)
-        assert is_tunnel(bank.node.links.record(me).tunnel)
+        assert bank.node.links.tunnels.relay_of(me) == first.id
 
         # Its own update is in a checkpoint, whose root it has rebuilt too.
         index = first.model.index
