@@ -3,9 +3,12 @@
 Consensus executes an operation as soon as it is committed. The anchor follows here, one height at a
 time, because deltas may have to be fetched first. If the recomputed root differs from the certified
 one, this node's state is wrong, and it fetches the certified state.
+
+Joins are ordered while a candidate is computed and checked, so validators may have different lists
+of members. A candidate may therefore omit recent newcomers, as if they had joined just after it.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from functools import partial
 from typing import TypeVar
 
@@ -36,7 +39,7 @@ from shoal.node.member.views import Model
 from shoal.node.member.voting import Voting
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.replication.retention import Retention
-from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint, certified, cut_of
+from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint, certified, cut_of, terms_of
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -80,6 +83,8 @@ class Checkpointer:
         self._exchange, self._retention = exchange, retention
         self._obtain_s = deadline_s(OBTAIN_TIMEOUT_S, model.schema.layout.total)
         self._target, self._written = self._replica.ledger.height, model.height
+        # The members as of the last two checkpoints. No candidate may omit the established ones.
+        self._established = self._recent = frozenset(self._replica.ledger.members)
 
     # --- requests of consensus ------------------------------------------------------------------
 
@@ -91,22 +96,42 @@ class Checkpointer:
 
     def check(self, record: CheckpointRecord) -> Procedure[None]:
         """Recompute a candidate, and report whether root, terms and settled state are equal."""
-        equal = yield from self._current(record.height, "check", partial(self._check, record))
+        try:
+            listed = terms_of(record).members
+        except GossipError:
+            # No terms that this node computes can be equal to these.
+            listed = frozenset()
+        yield from self._await_joins(listed)
+        work = partial(self._check, record)
+        equal = yield from self._current(record.height, "check", work, listed | self._established)
         self._vote(Checked(record.digest, equal))
 
-    def _current(
-        self, height: int, stage: str, work: Callable[[Roster], Procedure[T]]
-    ) -> Procedure[T]:
-        """Repeat a computation if the epoch or the members changed while it ran.
+    def _await_joins(self, listed: Set[bytes]) -> Procedure[None]:
+        """Wait for the joins that the proposer has executed before this node."""
+        replica = self._replica
+        unknown = listed - replica.ledger.members.keys() - replica.ledger.departed.keys()
+        yield from self._run.until(lambda: unknown <= replica.ledger.members.keys(), self._obtain_s)
 
-        A result counts in the epoch in which it is sent.
+    def _current(
+        self,
+        height: int,
+        stage: str,
+        work: Callable[[Roster], Procedure[T]],
+        among: Set[bytes] | None = None,
+    ) -> Procedure[T]:
+        """Repeat a computation if the epoch or its members changed while it ran.
+
+        A result counts in the epoch in which it is sent. Joins cause at most one repetition, which
+        helps validators of the first release: they refuse a candidate that omits any member.
         """
         while True:
-            roster, began = self._roster(), self._run.now
+            roster, began = self._roster(among), self._run.now
             result = yield from work(roster)
             self._run.emit(StageEnded(height, stage, self._run.now - began))
-            if roster == self._roster():
+            if roster == self._roster(among):
                 return result
+            if among is None:
+                among = frozenset(self._replica.ledger.members)
 
     def _propose(self, wish: Propose, roster: Roster) -> Procedure[CheckpointRecord | None]:
         if self._model.height != wish.height - 1:
@@ -173,10 +198,12 @@ class Checkpointer:
                 raise
         return (yield from AddUp(cut, basis))
 
-    def _roster(self) -> Roster:
+    def _roster(self, among: Set[bytes] | None) -> Roster:
+        """The ledger's members, or only those of them that are in `among`."""
         members = [
             (member, known.shard_tokens, known.share_permille)
             for member, known in sorted(self._replica.ledger.members.items())
+            if among is None or member in among
         ]
         return Roster(self._model.mesh(), members)
 
@@ -185,6 +212,7 @@ class Checkpointer:
     def recorded(self, height: int) -> None:
         """Note that this height is committed and recorded on disk."""
         self._target = max(self._target, height)
+        self._established, self._recent = self._recent, frozenset(self._replica.ledger.members)
 
     def follow(self) -> Procedure[None]:
         """Bring the anchor to each committed height."""

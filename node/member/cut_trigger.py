@@ -21,6 +21,9 @@ LOOK_S, IDLE_S = 0.1, 1.0
 OBSERVE_S = 5.0
 # After QUIET_S seconds without a new delta, the pending ones get a cut of their own.
 QUIET_S = 4.0
+# A change of members causes a checkpoint only this long after the last one, so that many joins
+# share it. The pause grows with the mesh, as the cost of a checkpoint does.
+PAUSE_PER_MEMBER_S, PAUSE_MAX_S = 0.5, 60.0
 
 
 def run_tokens(model: Model, replica: Replica) -> int:
@@ -83,7 +86,9 @@ def watch_for_cuts(
                 waited_s=now - committed_at,
                 quiet_s=now - since,
             )
-        if not why and members != set(model.terms.members) and model.height <= until_height:
+        is_outdated = members != set(model.terms.members) and model.height <= until_height
+        pause_s = min(PAUSE_MAX_S, PAUSE_PER_MEMBER_S * (len(members) - 1))
+        if not why and is_outdated and now - committed_at >= pause_s:
             why = "the membership had changed"
         if why and model.height == replica.ledger.height:
             cut_history.due(now, coming, why)

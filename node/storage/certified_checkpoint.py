@@ -55,7 +55,7 @@ class CertifiedCheckpoint:
     @property
     def terms(self) -> DeltaTerms:
         """The terms in force from this height on."""
-        return DeltaTerms.from_bytes(self.record.parameters[:-DIGEST_BYTES])
+        return terms_of(self.record)
 
     @property
     def settled_digest(self) -> bytes:
@@ -66,6 +66,11 @@ class CertifiedCheckpoint:
     def cut(self) -> list[DeltaReference]:
         """The deltas in the cut."""
         return cut_of(self.record)
+
+
+def terms_of(record: CheckpointRecord) -> DeltaTerms:
+    """The terms that a record puts in force; raises GossipError."""
+    return DeltaTerms.from_bytes(record.parameters[:-DIGEST_BYTES])
 
 
 def cut_of(record: CheckpointRecord) -> list[DeltaReference]:

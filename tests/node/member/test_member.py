@@ -134,7 +134,7 @@ def asked_to(duty):
     one = Starting(key).voting()
     for each in KEYS:
         one.model.index.admit(delta(1, each).header)
-    (job,) = only(AddUp, one.step(Tick()))
+    (job,) = only(AddUp, one.step(Tick()) + one.step(Tick()))
     if duty == "check":
         (candidate,) = only(SendVote, one.step(Finished(job, FIRST)))
         one = Starting(next(each for each in KEYS if each is not key)).voting()
@@ -149,11 +149,22 @@ def test_what_a_new_epoch_or_member_overtakes_is_worked_out_again(duty, change):
     if change == "epoch":
         one.parameters = replace(one.parameters, clip_factor=3.0)
     else:
-        one.member.replica.ledger.members[bytes(32)] = Known("host:1", 9, 1)
+        one.member.replica.ledger.members[KEYS[0].node_id] = Known("host:1", 9, 1)
     effects = one.step(Finished(job, FIRST))
     (again,) = only(AddUp, effects)
     assert again.basis != job.basis and not only(SendVote, effects)
     assert only(SendVote, one.step(Finished(again, FIRST)))
+
+
+@pytest.mark.parametrize(("duty", "repetitions"), [("check", 0), ("propose", 1)])
+def test_joins_do_not_restart_a_candidate_for_ever(duty, repetitions):
+    one, job = asked_to(duty)
+    for number in range(repetitions + 1):
+        one.member.replica.ledger.members[bytes([number]) * 32] = Known("host:1", 9, 1)
+        effects = one.step(Finished(job, FIRST))
+        if number < repetitions:
+            (job,) = only(AddUp, effects)
+    assert only(SendVote, effects) and not only(AddUp, effects)
 
 
 def test_no_candidate_ends_a_member():

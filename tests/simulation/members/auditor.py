@@ -57,8 +57,10 @@ class Auditor:
                 and row
                 and (found := self._candidates.get(row[:32]))
             ):
+                members, listed = set(process.replica.ledger.members), found.terms.members
+                before = self.outcomes[max(0, found.height - 3)].terms.members
                 self.require(
-                    set(found.terms.members) == set(process.replica.ledger.members),
+                    members & before <= listed <= members,
                     "it attests terms for other members than its ledger has",
                 )
 

@@ -69,9 +69,9 @@ MUTANTS = (
     Mutant(
         "attests for former members",
         CHECKPOINTER,
-        "if roster == self._roster():",
+        "if roster == self._roster(among):",
         "if True:",
-        JOINS,
+        {"leaves": True, "work_s": 0.2},
     ),
     Mutant(
         "never fetches a checkpoint", CHECKPOINTER, "if newest is None:", "if True:", FAR_BEHIND
