@@ -45,6 +45,10 @@ class UnreachableError(UserError):
         super().__init__(message, UNREACHABLE)
 
 
+class BusyError(UnreachableError):
+    """The peer is there, but is slow or did not deliver. A later attempt may succeed."""
+
+
 class NotAdmittedError(UserError):
     """The mesh does not admit this node, and retrying would not help."""
 

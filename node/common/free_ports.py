@@ -19,13 +19,27 @@ _BLOCK = len(_LISTENERS) * JOIN_PORT_ABOVE
 
 
 def free_address() -> str:
-    """The first free loopback port from 7400 on."""
+    """The first free loopback port from 7400 on that no other starting node has chosen."""
     for port in range(_FIRST_PORT, _FIRST_PORT + _PORTS_TRIED):
-        if _is_free(port):
+        if _is_free(port) and _reserve(port):
             return f"127.0.0.1:{port}"
     raise UserError(
         f"no port from {_FIRST_PORT} upwards is free; choose an address with --listen HOST:PORT"
     )
+
+
+def _reserve(port: int) -> bool:
+    """Claim a port until this process ends, because a joining node listens only much later.
+
+    The claim is a UDP socket with the same number, which does not get in the way of TCP.
+    """
+    with socket.socket(type=socket.SOCK_DGRAM) as claim:
+        try:
+            claim.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+        claim.detach()
+    return True
 
 
 def free_ports(count: int) -> list[int]:

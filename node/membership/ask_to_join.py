@@ -12,7 +12,8 @@ from shoal.proto.mesh_pb2 import JoinRequest
 
 log = structlog.get_logger()
 
-TIMEOUT_S = 5.0
+# Includes the TLS handshake, which takes seconds on a busy machine.
+TIMEOUT_S = 10.0
 
 
 async def ask_to_join(

@@ -60,6 +60,7 @@ def join_and_configure(
             data=data,
             invitation=target.invitation,
             contact=target.contact,
+            retries=True,
             preset=chosen,
             flags=flags,
             proxy=proxy,

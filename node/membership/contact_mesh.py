@@ -5,7 +5,7 @@ Used by joining nodes and followers, which connect to the members' join ports.
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -17,7 +17,7 @@ from shoal.consensus.ledger.invitations import Invitation
 from shoal.gossip.errors import GossipError
 from shoal.node.common.addresses import is_sound_address
 from shoal.node.common.counters import Meters
-from shoal.node.common.errors import PeerError, UnreachableError, UserError
+from shoal.node.common.errors import BusyError, PeerError, UnreachableError, UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.common.proxy import Proxy
 from shoal.node.identity.identity import short
@@ -41,6 +41,14 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 CONNECT_TIMEOUT_S = 5.0
+
+
+class DownloadError(BusyError):
+    """A download failed. `others` are the members that could be asked instead."""
+
+    def __init__(self, message: str, others: Sequence[Contact]) -> None:
+        super().__init__(message)
+        self.others = others
 
 
 class FetchedMesh(NamedTuple):
@@ -102,9 +110,10 @@ async def fetch_mesh(
             if part is not None and (described := part.description()) is not None:
                 require_same_history(certifier.epochs(described), invitation)
         except transfers.FetchFailed as error:
-            raise UnreachableError(
-                f"cannot download the mesh's files from {address}: {error}"
-            ) from None
+            why = f"cannot download the mesh's files from {address}: {error}"
+            if isinstance(error, transfers.TooOld):
+                raise UnreachableError(why) from None
+            raise DownloadError(why, await acquaintances(stub, invitation.mesh_id)) from None
         except (PeerError, GossipError, ConsensusError) as error:
             raise UserError(f"{address} sent invalid data: {error}") from None
     return FetchedMesh(genesis, anchor, tokenizer, certifier, others, known, part)
@@ -153,6 +162,11 @@ async def _diagnose(address: str, contact: bytes, proxy: Proxy | None) -> UserEr
         found = await _probe(address, proxy)
     except UnreachableError as error:
         return error
+    if found == contact:
+        return BusyError(
+            f"the node at {address} is running, but no connection was established within "
+            f"{CONNECT_TIMEOUT_S:g} s; it may be busy, or its clock may differ from this machine's"
+        )
     return UserError(
         f"the node at {address} has the ID {short(found)}, not {short(contact)}; check the "
         "address, or pass that member's ID with --trust-id"

@@ -8,6 +8,7 @@ and by the Merkle root of its anchor.
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from shoal.node.creation.machine import node_defaults, read_source, workload_val
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.contact_mesh import FetchedMesh, fetch_mesh, write_mesh
 from shoal.node.membership.invitations import keep_invitation
+from shoal.node.membership.retries import from_any_contact
 from shoal.node.settings.hub import PREFIX
 from shoal.node.settings.node_settings import (
     load_settings,
@@ -83,6 +85,7 @@ async def join_mesh(
     data: str | None,
     invitation: Invitation,
     contact: bytes | None,
+    retries: bool = False,
     preset: Preset = NO_PRESET,
     flags: Mapping[str, object] | None = None,
     proxy: Proxy | None = None,
@@ -95,6 +98,7 @@ async def join_mesh(
     `invitation` identifies the mesh and an epoch of its history, and is stored for the node.
     `contact` is the ID required at the join port `address`; None trusts any. If `data` is None, the
     built-in text is used. Returns a summary of how much of the data the mesh's task can use.
+    With `retries`, a busy contact is asked again, as are the members that it names.
 
     Raises UnreachableError if no member responds, and UserError if the data is invalid or belongs
     to another mesh or history than the invitation or the directory; only chunks are left behind
@@ -121,14 +125,18 @@ async def join_mesh(
     def check(genesis: Genesis) -> None:
         training_settings(genesis, chosen, directory)
 
-    fetched = await fetch_mesh(
-        address,
-        directory,
+    fetch = partial(
+        fetch_mesh,
+        directory=directory,
         invitation=invitation,
-        contact=contact,
         accept=accept,
         check=check,
         proxy=proxy,
+    )
+    fetched = await (
+        from_any_contact(lambda at, node: fetch(at, contact=node), address, contact, invitation)
+        if retries
+        else fetch(address, contact=contact)
     )
     report_progress("verifying and saving the download")
     return await asyncio.to_thread(

@@ -6,6 +6,7 @@ the ledger no longer lists it.
 """
 
 import asyncio
+import random
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
@@ -28,6 +29,7 @@ from shoal.node.membership.invitations import (
     kept_invitation,
     require_current,
 )
+from shoal.node.membership.retries import pauses
 from shoal.node.membership.verify_history import is_history_known, require_same_history
 from shoal.node.network.links import Links
 from shoal.node.settings.node_settings import Settings
@@ -48,6 +50,8 @@ REFUSED_S = 15.0
 HEIGHTS_BEHIND_MAX = 1
 # The number of consecutive attempts that must get only final refusals before giving up.
 HOPELESS_ROUNDS = 2
+# The same if some contacts did not answer, since only those may know the inviter.
+DOUBTFUL_ROUNDS = 4
 NO_INVITATION = (
     "this node is not a member and has no invitation; ask a member to run `shoal invite`, then "
     "run `shoal join --token TOKEN --dir DIR` with this directory"
@@ -188,6 +192,7 @@ class Membership:
             )
         )
         contacts, final_refusals = self._contacts(), 0
+        waiting = pauses(JOIN_INTERVAL_S)
         while self._identity.node_id not in self._replica.ledger.members:
             self._require_not_evicted()
             replies = await ask_to_join(contacts, operation, self._links.proxy)
@@ -196,15 +201,24 @@ class Membership:
                 self._links.hurry()
             # A member that is behind may not know the inviter yet, so one refusal is not final.
             final_refusals = final_refusals + 1 if replies and set(replies) <= set(REFUSALS) else 0
-            if final_refusals >= HOPELESS_ROUNDS:
+            is_doubtful = len(replies) < len(contacts) and "inviter-not-a-member" in replies
+            if final_refusals >= (DOUBTFUL_ROUNDS if is_doubtful else HOPELESS_ROUNDS):
                 raise NotAdmittedError(REFUSALS[replies[0]])
             if "" not in replies:
                 # Without a reply it is unknown whether the invitation was used in time.
                 require_current(invitation, now_ms())
-            # The member that accepted may not have forwarded it, so ask another one first next
-            # time.
-            contacts = contacts[1:] + contacts[:1]
-            await asyncio.sleep(JOIN_INTERVAL_S)
+            # The member that accepted may not have forwarded it, or its queue may have been full.
+            # A random order also spreads many newcomers over the contacts.
+            random.shuffle(contacts)
+            await self._await_membership(next(waiting))
+
+    async def _await_membership(self, seconds: float) -> None:
+        me, loop = self._identity.node_id, asyncio.get_running_loop()
+        deadline = loop.time() + seconds
+        while (left := deadline - loop.time()) > 0:
+            if me in self._replica.ledger.members:
+                return
+            await asyncio.sleep(min(left, LOOK_INTERVAL_S))
 
     def _report_evictions(self) -> None:
         evictions = self._replica.ledger.evictions()

@@ -11,7 +11,7 @@ import ssl
 from enum import StrEnum
 
 from shoal.node.common.addresses import split_address
-from shoal.node.common.errors import UNREACHABLE, PeerError, UnreachableError, UserError
+from shoal.node.common.errors import UNREACHABLE, BusyError, PeerError, UnreachableError, UserError
 from shoal.node.common.proxy import Proxy
 from shoal.node.identity.certificates import Presented, read_leaf
 from shoal.node.network.proxy_connect import ProxyError, connect_through
@@ -134,6 +134,7 @@ def who_answers(address: str, timeout_s: float) -> bytes:
 
     Blocks for up to `timeout_s`, so call it from a thread.
     """
+    connection = None
     try:
         with (
             socket.create_connection(split_address(address), timeout=timeout_s) as connection,
@@ -141,6 +142,10 @@ def who_answers(address: str, timeout_s: float) -> bytes:
         ):
             der = secured.getpeercert(binary_form=True)
     except OSError as error:
+        if connection is not None and isinstance(error, TimeoutError):
+            raise BusyError(
+                f"{address} accepted the connection, but did not answer within {timeout_s:g} s"
+            ) from None
         # SSLError is an OSError too: something answers, but not a node.
         kind = "not a join port" if isinstance(error, ssl.SSLError) else str(error)
         raise UnreachableError(

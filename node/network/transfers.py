@@ -63,6 +63,10 @@ class NotHeld(FetchFailed):
     """The holder does not have the data."""
 
 
+class TooOld(FetchFailed):
+    """The holder's version cannot send the data."""
+
+
 class _TooMuch(FetchFailed):
     """The reply does not fit into a message, or the holder is overloaded."""
 
@@ -302,7 +306,7 @@ async def fetch_genesis(
     try:
         return await _fetch_genesis(stub, with_pieces, check, with_anchor)
     except _NotUnderstood:
-        raise FetchFailed(
+        raise TooOld(
             "this member's version of Shoal is too old to send a tokenizer of this size; ask "
             "its operator to update, or join through another member: shoal join ADDRESS "
             "--trust-id ID --token TOKEN"

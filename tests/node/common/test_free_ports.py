@@ -16,6 +16,10 @@ def test_ports_are_consecutive_and_can_be_used():
     assert free_address().startswith("127.0.0.1:74")
 
 
+def test_nodes_that_join_together_choose_different_addresses():
+    assert free_address() != free_address()
+
+
 def test_no_two_nodes_get_a_port_in_common_before_they_listen():
     given = [port for count in (1, 4, 2, 7) * 25 for port in free_ports(count)]
     assert len({port + above for port in given for above in (0, 100, 200, 300)}) == 4 * len(given)
