@@ -64,6 +64,7 @@ class Hostile:
             address=self.settings.node.listen,
             meters=self.meters,
             on_message=self._note,
+            load_delta=self.delta_blob,
         )
 
     def _note(self, peer: bytes, message: LinkMessage) -> None:
