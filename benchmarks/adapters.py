@@ -25,7 +25,8 @@ from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.plan import plan_adapters, with_tokenizer
 from shoal.training.models.config import as_trained
 from shoal.training.models.inspection import layers_of
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.workload import ModelRequest
 

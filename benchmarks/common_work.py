@@ -35,7 +35,8 @@ from shoal.training.lm.evaluation import validation_batches
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import SEPARATOR, ByteTokenizer
 from shoal.training.models.weights_file import read_weights, write_weights
-from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.local_steps import LocalTrainer
+from shoal.training.optim.schedule import Schedule
 
 WORKERS = 4
 BATCH = 8

@@ -30,7 +30,8 @@ from shoal.training.lm.corpus import load
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.models.config import IGNORE_INDEX, default_config
-from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.local_steps import LocalTrainer
+from shoal.training.optim.schedule import Schedule
 
 NODES, NOTES, LOT, STEPS, ROUND = 4, 4000, 64, 24, 4
 DELTA = 1e-5

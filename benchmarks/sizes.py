@@ -213,7 +213,7 @@ def own_round(size: str, place: Path) -> dict[str, Any]:
         delta = signed(key, number, encode(sparse))
         opened = weigh(delta, index, schema, sparse)
         anchor.apply(opened.sparse, opened.increments)
-        anchor.starting_point(residual.error, MeshParameters().start_share, out=start)
+        anchor.write_start(start, residual.error, MeshParameters().start_share)
         seconds.append(time.process_time() - began)
     return {"own_round_s": round(min(seconds), 2)}
 

@@ -42,7 +42,8 @@ from shoal.training.lm.packing import Packed
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import last_layers
 from shoal.training.models.config import IGNORE_INDEX, default_config
-from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.local_steps import LocalTrainer
+from shoal.training.optim.schedule import Schedule
 from shoal.training.task import Cursor
 
 DEMO = "demo"

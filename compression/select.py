@@ -16,9 +16,9 @@ magnitude as in EF-signSGD (Karimireddy et al., 2019, arXiv:1901.09847).
 """
 
 import math
+from typing import Any
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
 from shoal.compression.codec import SparseDelta, count_codes
@@ -32,6 +32,7 @@ from shoal.compression.layout import (
     position_type,
     spans,
 )
+from shoal.compression.vectors import Vector
 
 POSITION_BITS = CHUNK - 1
 MAGNITUDE_BITS = 0x7FFF_FFFF ^ POSITION_BITS
@@ -46,18 +47,21 @@ class NonFiniteError(ArithmeticError):
     """The error vector holds NaN or infinity: the caller skips the round and clears it."""
 
 
-def select(error: torch.Tensor, layout: Layout, kept_per_chunk: int) -> SparseDelta:
+def select(error: Vector, layout: Layout, kept_per_chunk: int) -> SparseDelta:
     """The delta to send for `error`, float32 [P] on any device, which is left unchanged.
 
     Exactly `layout.kept(kept_per_chunk)` values of each chunk are chosen, largest magnitudes
     first. Raises NonFiniteError on NaN or infinity.
     """
-    assert error.dtype == torch.float32, "the error vector is float32"
+    assert str(error.dtype).endswith("float32"), "the error vector is float32"
     assert error.shape == (layout.total,), "the error vector is one flat vector of P values"
-    flat = error.detach().contiguous()
+    flat: Any = error
+    if not isinstance(flat, np.ndarray):
+        flat = flat.detach().contiguous()
+        flat = flat.cpu().numpy() if flat.device.type == "cpu" or kept_per_chunk == CHUNK else flat
     kept_per_tensor = layout.kept_per_tensor(kept_per_chunk)
     if kept_per_chunk == CHUNK:
-        indices, values = layout.positions, flat.cpu().numpy()
+        indices, values = layout.positions, flat
     else:
         indices, values = _top_k(flat, layout, kept_per_chunk)
     split = kept_per_chunk > ONE_MAGNITUDE_MAX
@@ -66,14 +70,14 @@ def select(error: torch.Tensor, layout: Layout, kept_per_chunk: int) -> SparseDe
 
 
 def _top_k(
-    flat: torch.Tensor, layout: Layout, kept_per_chunk: int
+    flat: Vector, layout: Layout, kept_per_chunk: int
 ) -> tuple[Positions, NDArray[np.float32]]:
     """Return the ascending positions and the values of each chunk's largest magnitudes."""
     kept = int(layout.kept(kept_per_chunk).sum())
     indices = np.empty(kept, dtype=position_type(layout.total))
     values = np.empty(kept, dtype=np.float32)
     filled = 0
-    pick = _OnCpu(flat) if flat.device.type == "cpu" else _OnDevice(flat)
+    pick = _OnCpu(flat) if isinstance(flat, np.ndarray) else _OnDevice(flat)
     for run in layout.runs:
         row_kept = kept_of_chunk(run.size, kept_per_chunk)
         rows_per_block = max(1, pick.block // run.size)
@@ -92,8 +96,8 @@ class _OnCpu:
 
     block = CPU_BLOCK
 
-    def __init__(self, flat: torch.Tensor) -> None:
-        self._flat = flat.numpy()
+    def __init__(self, flat: NDArray[np.float32]) -> None:
+        self._flat = flat
         self._keys = np.empty(max(CHUNK, min(self.block, self._flat.size)), dtype=np.int32)
         # Inverted, so that among equals the lower position has the larger key.
         self._places = ~np.arange(CHUNK, dtype=np.int32) & POSITION_BITS
@@ -121,10 +125,12 @@ class _OnDevice:
 
     block = DEVICE_BLOCK
 
-    def __init__(self, flat: torch.Tensor) -> None:
+    def __init__(self, flat: Any) -> None:
         self._flat = flat
 
     def __call__(self, rows: Run, indices: Positions, values: NDArray[np.float32]) -> None:
+        import torch
+
         end = rows.start + rows.rows * rows.size
         bits = self._flat[rows.start : end].view(torch.int32).view(rows.rows, rows.size)
         places = ~torch.arange(rows.size, dtype=torch.int32, device=bits.device) & POSITION_BITS

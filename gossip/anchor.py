@@ -14,13 +14,14 @@ momentum, so it is linear in the deltas and can be written as a sum.
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import Frame
+from shoal.compression.vectors import Vector, blocks
 from shoal.gossip.chunks.tree import bind_root, leaves_of
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.schema import ModelSchema
@@ -64,7 +65,7 @@ class Anchor:
     """The parameters as fixed-point integers: int32 [P], changed in place.
 
     They are an array in memory or in a mapped file, or a tensor on any device. Only tensors need
-    torch, so followers run without it.
+    torch, so nodes and followers run without it.
     """
 
     def __init__(self, schema: ModelSchema, values: "NDArray[np.int32] | torch.Tensor") -> None:
@@ -123,29 +124,36 @@ class Anchor:
             )
         return cls(schema, scaled.int())
 
-    def to_weights(self, out: "torch.Tensor | None" = None) -> "torch.Tensor":
-        """The model: float32 [P] on the anchor's device, or written into `out` on any device."""
-        weights = self.values.float() if out is None else out.copy_(self.values)
+    def to_weights(self) -> "torch.Tensor":
+        """The model as a tensor: float32 [P] on the anchor's device."""
+        weights = self.values.float()
         for run in self.schema.scale_runs:
             weights[run.start : run.end].mul_(2.0**-run.fraction_bits)
         return weights
 
-    def starting_point(
-        self, residual: "torch.Tensor", share: float, out: "torch.Tensor | None" = None
-    ) -> "torch.Tensor":
-        """The trainable weights minus `share` of a node's residual, where its next round starts.
+    def write_weights(self, out: Vector) -> None:
+        """Write the model to `out`, float32 [P] on any device."""
+        for _ in self._convert(out):
+            pass
 
-        residual: float32, of the trainable tensors. The result is as in `to_weights`, except that
-        the frozen part of `out` is not written.
+    def write_start(self, out: Vector, residual: Any, share: float) -> None:
+        """Write the trainable weights minus `share` of a residual, where a node's round starts.
+
+        residual: float32, of the trainable tensors and of the same type as `out`. The frozen part
+        of `out` is not written.
         """
-        weights = residual.new_empty(residual.shape) if out is None else out
-        values = self.values
-        for run in self.schema.trainable.scale_runs:
-            for start in range(run.start, run.end, PIECE):
-                part = slice(start, min(start + PIECE, run.end))
-                piece = weights[part].copy_(values[part]).mul_(2.0**-run.fraction_bits)
-                piece.sub_(residual[part], alpha=share)
-        return weights
+        for block, weights in self.trainable._convert(out):
+            weights -= share * residual[block]
+
+    def _convert(self, out: Any) -> Iterator[tuple[slice, Any]]:
+        """Write the weights block by block, and yield each block while it is in the CPU cache."""
+        values = self.array if isinstance(out, np.ndarray) else self.values
+        for run in self.schema.scale_runs:
+            for block in blocks(out, run.start, run.end):
+                weights = out[block]
+                weights[...] = values[block]
+                weights *= 2.0**-run.fraction_bits
+                yield block, weights
 
     def pieces(self, length: int) -> Iterator[NDArray[np.float32]]:
         """The model in order, as float32 pieces of at most `length` values."""

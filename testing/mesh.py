@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from shoal.compression.vectors import Array
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.density import budget_for
 from shoal.node.common import free_ports as free_ports_module
@@ -28,7 +29,7 @@ from shoal.node.network.server import Server
 from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.settings.presets import Preset
 from shoal.node.storage.database import Database
-from shoal.training.models.weights_file import read_checkpoint
+from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score
 
@@ -159,7 +160,7 @@ class MadeUpTraining:
         del tokens_done, step_tokens
         self.schedule = schedule
         self.numbers.append(number)
-        slot = self.delta_slot(number)
+        slot = self.delta_tensor(number)
         slot.copy_(torch.randn(slot.shape, generator=self._random) * 1e-3)
         if self.course:
             common = torch.Generator().manual_seed(number)
@@ -181,20 +182,23 @@ class MadeUpTraining:
     async def next_result(self) -> RoundResult:
         return await self._rounds.get()
 
-    def delta_slot(self, number: int) -> torch.Tensor:
+    def delta_tensor(self, number: int) -> torch.Tensor:
         return self._slots[1 + number % 2]
 
-    async def weights_slot(self, used: int | None = None) -> torch.Tensor:
-        self._start_in = self._slots[0] if used is None else self.delta_slot(used)
-        return self._start_in
+    def delta_slot(self, number: int) -> Array:
+        return self.delta_tensor(number).numpy()
+
+    async def weights_slot(self, used: int | None = None) -> Array:
+        self._start_in = self._slots[0] if used is None else self.delta_tensor(used)
+        return self._start_in.numpy()
 
     def rebase(self, number: int, *, keep: bool = False) -> None:
         del number, keep
         self.starts += 1
         self.start = self._start_in.clone()
 
-    def evaluation_slot(self) -> torch.Tensor:
-        return self._slots[3]
+    def evaluation_slot(self) -> Array:
+        return self._slots[3].numpy()
 
     async def evaluate(self, tag: str, weights: Path | None, *, full: bool = False) -> Evaluated:
         if weights is None:

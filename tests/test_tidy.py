@@ -57,7 +57,7 @@ CORE_FLOORS = {
         {"models"},
         {"optim", "client"},
         {"privacy"},
-        {"settings"},
+        {"settings", "rounds"},
         {"workload"},
         {"lm", "tasks", "user"},
         {"workloads", "compress"},

@@ -19,7 +19,8 @@ from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import base_files
 from shoal.training.models.config import MODEL_WEIGHTS
 from shoal.training.models.weights_file import write_weights
-from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import SessionConfig, TrainingSession
 
 Settings = dict[str, Any]
 STEPS = 8

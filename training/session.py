@@ -6,9 +6,9 @@ rounds.
 
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -20,51 +20,22 @@ from shoal.training.device import device_of_rank, make_current, pick_device
 from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
 from shoal.training.models.build import set_attention
+from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.models.config import is_by_epochs
 from shoal.training.models.inspection import layers_of
-from shoal.training.models.weights_file import read_checkpoint
 from shoal.training.optim.group import Leader, shared_loss
-from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.local_steps import LocalTrainer
 from shoal.training.optim.optimiser import FINE_TUNING_MOMENTUM_STEPS
 from shoal.training.optim.progress import Progress
-from shoal.training.privacy.budget import Spent, Steps
+from shoal.training.optim.schedule import Schedule
+from shoal.training.privacy.budget import Steps
 from shoal.training.privacy.private_steps import PrivateTrainer
 from shoal.training.process import transformers_lock
+from shoal.training.rounds import RoundOrder, RoundReport
 from shoal.training.scores import MASK_SEED, Score
 from shoal.training.settings import SessionConfig as SessionConfig
 from shoal.training.workload import Data, Workload
 from shoal.training.workloads import workload_of
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoundOrder:
-    """An order to train for `steps` steps.
-
-    `tokens_done` and `tokens_per_step` count tokens (a task's examples) of the whole mesh.
-    `schedule` replaces the learning rate schedule from this round on; None keeps the current one.
-    """
-
-    round: int
-    steps: int
-    tokens_done: int
-    tokens_per_step: int
-    schedule: Schedule | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoundReport:
-    """The result of a round, besides its delta."""
-
-    round: int
-    # Mean over the steps of the batch's loss before the step.
-    loss: float
-    steps: int
-    tokens: int
-    seconds: float
-    # With differential privacy, the budget spent by all rounds so far.
-    spent: Spent | None = None
-    # Further metrics that a user program reported, by name.
-    metrics: Mapping[str, float] | None = None
 
 
 def read_data(config: SessionConfig, progress: ReadProgress | None = None) -> tuple[Workload, Data]:

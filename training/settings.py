@@ -6,7 +6,7 @@ worker receives. The string below a field is its description in node.toml.
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
@@ -14,7 +14,9 @@ from shoal.training.errors import TrainingError, validated
 from shoal.training.lora import Lora
 from shoal.training.privacy.settings import Privacy
 
-Count = Annotated[int, Field(ge=1, le=65536)]
+COUNT_MAX = 65536
+Count = Annotated[int, Field(ge=1, le=COUNT_MAX)]
+THREADS_MAX = 32
 
 
 def _number(value: object) -> object:
@@ -96,6 +98,29 @@ class WorkloadSettings(TrainingOptions):
     def cache(self) -> Path | None:
         """`token_cache` as a path, or None to keep all tokens in memory."""
         return Path(self.token_cache) if self.token_cache else None
+
+
+class Machine(NamedTuple):
+    """The main memory and the CPU cores that `nodes` nodes share."""
+
+    memory_bytes: int
+    cores: int
+    nodes: int = 1
+
+    @property
+    def threads(self) -> int:
+        """The CPU threads for each node of a large model."""
+        return max(1, min(self.cores // self.nodes, THREADS_MAX))
+
+
+class Defaults(NamedTuple):
+    """Values for [train] that suit the model, the data and the machine."""
+
+    settings: Mapping[str, object]
+    # Further values, without which a step would not fit in memory.
+    savings: Mapping[str, object] = {}
+    # The estimated memory of a step; 0 if it is unknown.
+    step_bytes: int = 0
 
 
 class SessionConfig(WorkloadSettings):

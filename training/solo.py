@@ -27,7 +27,8 @@ from pydantic import Field
 from shoal.training.errors import TrainingError
 from shoal.training.models.weights_file import read_weights, write_weights
 from shoal.training.process import limit_threads
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 
 PROGRESS_ROUNDS = 8

@@ -21,9 +21,7 @@ from shoal.training.optim.local_steps import Sampler
 from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score
-from shoal.training.settings import TrainingOptions, WorkloadSettings
-
-THREADS_MAX = 32
+from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
 
 
 class Data(Protocol):
@@ -85,29 +83,6 @@ class Proposal(NamedTuple):
     parameters: int = 0
     # A sentence on which layers are trained.
     layers: str = ""
-
-
-class Machine(NamedTuple):
-    """The main memory and the CPU cores that `nodes` nodes share."""
-
-    memory_bytes: int
-    cores: int
-    nodes: int = 1
-
-    @property
-    def threads(self) -> int:
-        """The CPU threads for each node of a large model."""
-        return max(1, min(self.cores // self.nodes, THREADS_MAX))
-
-
-class Defaults(NamedTuple):
-    """Values for [train] that suit the model, the data and the machine."""
-
-    settings: Mapping[str, object]
-    # Further values, without which a step would not fit in memory.
-    savings: Mapping[str, object] = {}
-    # The estimated memory of a step; 0 if it is unknown.
-    step_bytes: int = 0
 
 
 class Feed(NamedTuple):

@@ -1,12 +1,13 @@
 """Choose the workload of a mesh. No other file tests which one it is. Does not import torch."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import (
+    BATCH,
     BUILTIN_TASK,
     BY_PROGRAMS,
     DATA_RULES,
@@ -14,12 +15,12 @@ from shoal.training.models.config import (
     is_masked_lm,
     labels_of,
 )
-from shoal.training.settings import WorkloadSettings
+from shoal.training.settings import COUNT_MAX, Defaults, Machine, TrainingOptions, WorkloadSettings
 from shoal.training.task_name import TaskName
 from shoal.training.tasks.registry import TASKS, pipeline_of
 
 if TYPE_CHECKING:
-    from shoal.training.workload import ModelRequest, Workload
+    from shoal.training.workload import Data, ModelRequest, Workload
 
 # They are imported on first use, because most commands need only `describe`.
 _LANGUAGE_MODEL = "shoal.training.lm.workload:LanguageWorkload"
@@ -57,6 +58,8 @@ class Description:
     reads_data: bool = False
     # Whether loading the workload imports a user's code.
     runs_user_code: bool = False
+    # Whether only user programs can train it.
+    needs_program: bool = False
     generates_text: bool = False
     # Whether `shoal serve` offers the prediction API instead of the text generation API.
     predicts: bool = False
@@ -82,7 +85,7 @@ def describe(config: Mapping[str, Any]) -> Description:
             has_dense_deltas=is_by_epochs(config),
         )
     if config.get(BY_PROGRAMS) is True:
-        return Description(_PROGRAM)
+        return Description(_PROGRAM, needs_program=True)
     is_causal = not is_masked_lm(config)
     return Description(
         _LANGUAGE_MODEL,
@@ -97,6 +100,62 @@ def workload_of(settings: WorkloadSettings) -> "Workload":
     """Return the workload of an existing mesh or checkpoint; raises TrainingError."""
     workload: Workload = resolve_name(describe(settings.model).implementation)(settings)
     return workload
+
+
+def own_defaults(
+    workload: "Workload", data: Sequence["Data"], machine: Machine, *, ends: bool
+) -> Defaults:
+    """Return the [train] values that the operator has not set and that differ from the general
+    defaults. Raises TrainingError."""
+    defaults, settings = workload.defaults(data, machine, ends=ends), workload.settings
+    # These are not in the genesis, because each member has its own.
+    own = {name: value for name in ("base", "task") if (value := getattr(settings, name))}
+    return defaults._replace(settings=_changes(defaults.settings, settings) | own)
+
+
+def _changes(values: Mapping[str, object], options: TrainingOptions) -> dict[str, object]:
+    return {
+        name: value
+        for name, value in values.items()
+        if name not in options.model_fields_set and value != getattr(options, name, None)
+    }
+
+
+class Suggestion(NamedTuple):
+    """The fields of `Defaults` for a joining node, and a summary of its data."""
+
+    settings: Mapping[str, object]
+    savings: Mapping[str, object] = {}
+    step_bytes: int = 0
+    summary: Sequence[str] = ()
+
+
+def suggest(request: Mapping[str, Any], progress: Callable[[int, int], None]) -> Suggestion:
+    """Load a workload and choose a joining node's settings. Raises TrainingError.
+
+    `request` is JSON, because it usually goes to the training process: the fields of the workload's
+    `settings` that are set, those of the `machine`, the data `source` or None, and `ends`.
+    """
+    workload = workload_of(WorkloadSettings(**request["settings"]))
+    data = [] if request["source"] is None else [workload.read(request["source"], progress)]
+    defaults = own_defaults(workload, data, Machine(*request["machine"]), ends=request["ends"])
+    workload.settings = workload.settings.model_copy(update=defaults.settings)
+    return Suggestion(*defaults, workload.describe(data) if data else ())
+
+
+def suggest_for_program(config: Mapping[str, Any], options: TrainingOptions) -> Suggestion:
+    """Choose the settings of a joining node that a user program trains, from the configuration.
+
+    They only determine how the program's steps are counted.
+    """
+    context = config.get("max_position_embeddings", config.get("n_positions"))
+    values: dict[str, object] = {"program": True}
+    # The configuration comes from another member, so its values are checked.
+    if describe(config).unit == "tokens" and isinstance(context, int) and context >= 2:
+        values["sequence"] = min(context, options.sequence)
+    if isinstance(batch := config.get(BATCH), int) and 1 <= batch <= COUNT_MAX:
+        values["batch"] = batch
+    return Suggestion(_changes(values, options))
 
 
 def require_compatible(task: str | None, *, has_model: bool) -> None:

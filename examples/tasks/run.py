@@ -31,7 +31,8 @@ from shoal.node.storage.genesis import load_genesis
 from shoal.node.telemetry.run_store import read_run, runs_of
 from shoal.training.data.media import sound
 from shoal.training.models.weights_file import read_weights
-from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.local_steps import LocalTrainer
+from shoal.training.optim.schedule import Schedule
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 

@@ -13,11 +13,11 @@ is computed in integers or element by element in fp64, so all members get the sa
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.masking.ring import LEVEL_MAX, Levels, QuantizedUpdate
@@ -25,9 +25,6 @@ from shoal.gossip.masking.round import Sum
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
 from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms
-
-if TYPE_CHECKING:
-    import torch
 
 # Magnitudes are sent in units of the anchor's integers, with this many extra bits.
 MORE_BITS = 4
@@ -49,13 +46,12 @@ class Step:
     magnitudes: tuple[float, ...]
 
 
-def quantize(error: "torch.Tensor", schema: ModelSchema) -> QuantizedUpdate:
+def quantize(error: Array, schema: ModelSchema) -> QuantizedUpdate:
     """Quantize a member's residual, float32 [P], before it is masked."""
-    values = error.numpy()
     magnitudes = []
-    levels = np.empty(len(values), dtype=np.uint8)
+    levels = np.empty(len(error), dtype=np.uint8)
     for start, tensor in zip(schema.layout.offsets.tolist(), schema.tensors, strict=False):
-        part = values[start : start + tensor.size]
+        part = error[start : start + tensor.size]
         mean = float(np.abs(part).mean(dtype=np.float64))
         border = 2 * HALF_LEVEL * mean
         # There is no level for 0, so an all-zero tensor alternates between the two nearest levels.
@@ -107,16 +103,14 @@ def apply(anchor: Anchor, step: Step) -> None:
         anchor.array[places] -= table[step.votes[places] + most]
 
 
-def take_out(
-    error: "torch.Tensor", levels: Levels, step: Step, schema: ModelSchema, sign: int
-) -> None:
+def take_out(error: Array, levels: Levels, step: Step, schema: ModelSchema, sign: int) -> None:
     """Subtract a member's update from its residual, in place; with sign -1, add it back."""
     for start, tensor, magnitude in zip(
         schema.layout.offsets.tolist(), schema.tensors, step.magnitudes, strict=False
     ):
         places = slice(start, start + tensor.size)
-        signs = error.new_tensor(levels[places]).mul_(2.0).sub_(LEVEL_MAX)
-        error[places].sub_(signs, alpha=sign * magnitude)
+        amounts = sign * magnitude * (2.0 * np.arange(LEVEL_MAX + 1) - LEVEL_MAX)
+        error[places] -= amounts.astype(np.float32)[levels[places]]
 
 
 def terms_after(

@@ -3,18 +3,18 @@
 Each round's update is added to the residual. Without secure aggregation, the largest values are
 sent at once and return to the residual if no cut includes them. With secure aggregation, the whole
 residual is quantized and sent after the first round that follows a checkpoint, and is subtracted
-once the sum that contains it is known. This is the only file in rule/ that needs torch.
+once the sum that contains it is known.
 """
 
 from typing import NamedTuple, Protocol
 
 import numpy as np
-import torch
 
 from shoal.compression.codec import SparseDelta, encode
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import select
+from shoal.compression.vectors import Array
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.masking import step as sums
 from shoal.gossip.masking.member import Masker
@@ -57,13 +57,13 @@ class Sender(Protocol):
 
     residual: Residual
     # The sum of the member's updates since its last starting point.
-    local_update: torch.Tensor
+    local_update: Array
     # Whether every round gets a new starting point, even if no other member's delta has arrived.
     starts_each_round: bool
     # How many of its deltas were key messages; the caller that numbers deltas counts them.
     keys_made: int
 
-    def absorb(self, delta: torch.Tensor, steps: int, tokens: int) -> None:
+    def absorb(self, delta: Array, steps: int, tokens: int) -> None:
         """Add a round's update to the residual."""
 
     def next_delta(self, terms: DeltaTerms) -> Draft | None:
@@ -75,7 +75,7 @@ class Sender(Protocol):
     def on_change(self, change: Change) -> bool:
         """Handle a change of the live anchor; returns whether training should restart from it."""
 
-    def start(self, share: float, out: torch.Tensor) -> None:
+    def start(self, share: float, out: Array) -> None:
         """Write a starting point: the live anchor with a share of the residual."""
 
     def owes_keys(self) -> bool:
@@ -92,9 +92,9 @@ def sender_of(tally: Tally, member: Masker, made: int) -> Sender:
     return ClearSender(tally, member.me)
 
 
-def _zeros(tally: Tally) -> torch.Tensor:
+def _zeros(tally: Tally) -> Array:
     """A zero vector whose memory is allocated lazily, where it is first written."""
-    return torch.from_numpy(np.zeros(tally.live.schema.trainable.layout.total, dtype=np.float32))
+    return np.zeros(tally.live.schema.trainable.layout.total, dtype=np.float32)
 
 
 class ClearSender:
@@ -104,9 +104,9 @@ class ClearSender:
 
     def __init__(self, tally: Tally, me: bytes) -> None:
         self._tally, self._me = tally, me
-        self.residual, self.local_update = Residual(_zeros(tally), 1.0), torch.empty(0)
+        self.residual, self.local_update = Residual(_zeros(tally), 1.0), np.empty(0, np.float32)
 
-    def absorb(self, delta: torch.Tensor, steps: int, tokens: int) -> None:
+    def absorb(self, delta: Array, steps: int, tokens: int) -> None:
         self.residual.absorb(delta)
         self.local_update, self._steps, self._tokens = delta, steps, tokens
 
@@ -122,8 +122,8 @@ class ClearSender:
             self.residual.restore(change.sparse, change.scales)
         return isinstance(change, DeltaHeader) and change.sender != self._me
 
-    def start(self, share: float, out: torch.Tensor) -> None:
-        self._tally.live.starting_point(self.residual.error, share, out=out)
+    def start(self, share: float, out: Array) -> None:
+        self._tally.live.write_start(out, self.residual.error, share)
 
     def owes_keys(self) -> bool:
         return False
@@ -147,9 +147,9 @@ class MaskedSender:
         self._sent_levels: dict[int, Levels] = {}
         self._steps = self._tokens = 0
 
-    def absorb(self, delta: torch.Tensor, steps: int, tokens: int) -> None:
+    def absorb(self, delta: Array, steps: int, tokens: int) -> None:
         self.residual.absorb(delta)
-        self.local_update.add_(delta)
+        self.local_update += delta
         self._steps, self._tokens = self._steps + steps, self._tokens + tokens
 
     def _open_round(self, terms: DeltaTerms) -> Round | None:
@@ -181,9 +181,9 @@ class MaskedSender:
             sums.take_out(self.residual.error, levels, change.step, schema, change.sign)
         return True
 
-    def start(self, share: float, out: torch.Tensor) -> None:
-        self.local_update.zero_()
-        self._tally.live.starting_point(self.residual.error, share, out=out)
+    def start(self, share: float, out: Array) -> None:
+        self.local_update.fill(0)
+        self._tally.live.write_start(out, self.residual.error, share)
 
     def owes_keys(self) -> bool:
         terms = self._tally.terms

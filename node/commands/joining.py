@@ -6,7 +6,7 @@ import re
 import shlex
 import sys
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -29,6 +29,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 from shoal.node.common.proxy import without_passwords
 from shoal.node.common.terminal import printable
+from shoal.training.process import loading
 
 if TYPE_CHECKING:
     from shoal.node.membership.join import MissingOptionsError
@@ -152,23 +153,24 @@ def join(
     """
     from shoal.node.membership.whom_to_ask import invited_to
 
-    # Check the invitation first, because loading torch takes seconds.
+    # Check the invitation first, so that a mistake in it is reported at once.
     asked = invited_to(
         address, directory, token=token, trust_id=trust_id, first_use=first_use, mesh_id=mesh
     )
-    from shoal.node.daemon.trainer_process import training_child
+    from shoal.node.daemon.trainer_process import TrainerChild
     from shoal.node.settings.hub import base_setting
     from shoal.node.settings.presets import planned_settings
 
     chosen = {"train.device": device, "train.base": base_setting(base), "train.task": task}
     flags = {**chosen, "node.proxy": proxy, **parse_overrides(settings)}
     train = planned_settings(preset, flags).train
-    # The training process starts now, because torch reads its thread settings only on import. It
-    # continues to load while the genesis is fetched.
-    with training_child(train) if start else nullcontext() as child:
-        with progress_bar("loading"):
+    # The training process must be forked before gRPC is used. It sleeps until the genesis shows
+    # whether Shoal trains a model here.
+    with closing(TrainerChild(train.threads)) if start else nullcontext() as child:
+        with progress_bar("loading"), loading():
             from shoal.node.membership.configure import join_and_configure
             from shoal.node.membership.join import MissingOptionsError
+            from shoal.training.workloads import suggest
 
         loaded = None
         while loaded is None:
@@ -182,6 +184,7 @@ def join(
                         advertise=advertise,
                         preset=preset,
                         flags=flags,
+                        suggest=child.suggest if child else suggest,
                     )
             except MissingOptionsError as missing:
                 flags |= _answers(missing, context.obj)
@@ -200,10 +203,12 @@ def join(
                 file=sys.stderr,
             )
         print(f"start it again later with: shoal run {directory}", flush=True)
-        if start:
-            from shoal.node.daemon.daemon import run as run_daemon
+        if child is not None:
+            trainer = child.prepare_for(loaded.train)
+            with loading():
+                from shoal.node.daemon.daemon import run as run_daemon
 
-            raise typer.Exit(run_daemon(loaded, child, until_done=until_done))
+            raise typer.Exit(run_daemon(loaded, trainer, until_done=until_done))
 
 
 def _answers(missing: "MissingOptionsError", arguments: Sequence[str]) -> dict[str, object]:

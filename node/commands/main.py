@@ -57,7 +57,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 from shoal.node.common.proxy import without_passwords
 from shoal.node.settings.node_settings import load_settings
-from shoal.training.process import avoid_spinning
+from shoal.training.process import avoid_spinning, loading
 
 # Newer versions of typer bundle their own click, so its usage errors have no stable import path.
 _USAGE_ERROR = cast(type[Exception], typer.BadParameter.__mro__[1])
@@ -306,8 +306,8 @@ def run(
         from shoal.node.daemon.trainer_process import training_child
 
         with training_child(loaded.train) as child:
-            # Loads torch, which takes seconds.
-            from shoal.node.daemon.daemon import run as run_daemon
+            with loading():
+                from shoal.node.daemon.daemon import run as run_daemon
 
             with _running_program(loaded.node.directory, program) as process:
                 code = run_daemon(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from shoal.node.common.errors import UserError
 
-# Two processes with torch loaded, without a model.
+# The node and a training process with torch loaded, without a model.
 PROCESSES_BYTES = 1 << 30
 # Bytes per parameter: live anchor, residual, and a cut while it is computed (12); memory shared
 # between the node's processes, of which a quarter is hardly ever in use (16); weights, gradients

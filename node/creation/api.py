@@ -18,7 +18,7 @@ from shoal.node.settings.presets import Preset
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import is_statistic
 from shoal.training.privacy.settings import SHARD_TOKENS
-from shoal.training.workload import Defaults
+from shoal.training.settings import Defaults
 
 # A model with up to SMALL parameters is sent in full (about a megabyte), so that nothing is held
 # back in residuals.

@@ -1,9 +1,9 @@
 """A node's default settings on this machine, for `shoal init` and `shoal join`."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from shoal.node.common.memory import PROCESSES_BYTES, memory_facts
 from shoal.node.common.progress import report_progress
@@ -11,8 +11,11 @@ from shoal.node.settings.data_sources import token_cache
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.storage.genesis import Genesis
-from shoal.training.workload import Data, Defaults, Machine, Workload
-from shoal.training.workloads import describe
+from shoal.training.settings import Defaults, Machine
+from shoal.training.workloads import describe, own_defaults
+
+if TYPE_CHECKING:
+    from shoal.training.workload import Data, Workload
 
 # "QUOTA PERIOD" of a container, in microseconds; the quota is "max" without a limit.
 _QUOTA = Path("/sys/fs/cgroup/cpu.max")
@@ -29,30 +32,28 @@ def workload_values(genesis: Genesis, train: TrainSettings, directory: Path) -> 
     }
 
 
-def read_source(workload: Workload, source: str) -> Data:
+def reading_progress(source: str) -> Callable[[int, int], None]:
+    """Return a function that reports how many bytes of a source have been read."""
+    return lambda done, of: report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
+
+
+def read_source(workload: "Workload", source: str) -> "Data":
     """Download and read a member's data; raises UserError or TrainingError."""
-
-    def on_progress(done: int, of: int) -> None:
-        report_progress(f"reading {source}, MB", done // 10**6, of // 10**6)
-
     is_ours = describe(workload.settings.model).reads_data
-    return workload.read(local_data(source) if is_ours else source, on_progress)
+    return workload.read(local_data(source) if is_ours else source, reading_progress(source))
 
 
-def node_defaults(workload: Workload, data: Sequence[Data], nodes: int, *, ends: bool) -> Defaults:
-    """Return the [train] values that the operator has not set and that differ from the general
-    defaults. `nodes` nodes share this machine. Raises TrainingError."""
+def this_machine(nodes: int) -> Machine:
+    """Return the memory and the cores that are available for training by `nodes` nodes."""
+    return Machine(memory_facts().usable - PROCESSES_BYTES, usable_cores(), nodes)
+
+
+def node_defaults(
+    workload: "Workload", data: Sequence["Data"], nodes: int, *, ends: bool
+) -> Defaults:
+    """Return `own_defaults` for `nodes` nodes that share this machine. Raises TrainingError."""
     report_progress("estimating the memory of a training step")
-    machine = Machine(memory_facts().usable - PROCESSES_BYTES, usable_cores(), nodes)
-    defaults, settings = workload.defaults(data, machine, ends=ends), workload.settings
-    values = {
-        name: value
-        for name, value in defaults.settings.items()
-        if name not in settings.model_fields_set and value != getattr(settings, name, None)
-    }
-    # These are not in the genesis, because each member has its own.
-    own = {name: value for name in ("base", "task") if (value := getattr(settings, name))}
-    return defaults._replace(settings=values | own)
+    return own_defaults(workload, data, this_machine(nodes), ends=ends)
 
 
 def usable_cores(quota: Path = _QUOTA) -> int:

@@ -20,10 +20,11 @@ from shoal.node.creation.plan import Measurements, mesh_parameters
 from shoal.node.creation.request import MeshRequest
 from shoal.serving.generation_settings import read_generation_settings
 from shoal.training.errors import TrainingError
-from shoal.training.lm.shared_corpus import PRIVATE
 from shoal.training.models.config import PARAMETERS_MAX
 from shoal.training.models.flat_model import FlatModel
-from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.local_steps import LocalTrainer
+from shoal.training.optim.schedule import Schedule
+from shoal.training.privacy.settings import SHARED_DATA_CONFLICT
 from shoal.training.task import Cursor
 from shoal.training.workload import Data, Workload
 from shoal.training.workloads import describe, for_new_mesh
@@ -42,7 +43,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     by_source = {source: read_source(workload, source) for source in dict.fromkeys(chosen.sources)}
     data = [by_source[source] for source in chosen.sources]
     if request.privacy is not None and any(each.is_shared for each in data):
-        raise TrainingError(PRIVATE)
+        raise TrainingError(SHARED_DATA_CONFLICT)
     report_progress("creating the initial weights")
     model: Any = workload.build(request.seed)
     require_memory(model.size)

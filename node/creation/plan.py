@@ -17,7 +17,7 @@ from shoal.training.lora import Lora
 from shoal.training.models.config import is_by_epochs
 from shoal.training.privacy.plan import plan_spending
 from shoal.training.privacy.settings import SHARD_TOKENS, Privacy
-from shoal.training.workload import Defaults
+from shoal.training.settings import Defaults
 
 # With secure aggregation, each checkpoint reveals one sum, and the features that inspect individual
 # deltas are off. Rounds are longer because each one needs consensus.

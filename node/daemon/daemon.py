@@ -11,7 +11,7 @@ import gc
 import json
 import signal
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,6 @@ from subprocess import Popen
 from typing import Any
 
 import structlog
-import torch
 import uvloop
 
 from shoal import __version__
@@ -42,7 +41,7 @@ from shoal.node.daemon.recorder import recording
 from shoal.node.daemon.round import SPENT, RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
-from shoal.node.daemon.trainer_process import TrainerChild
+from shoal.node.daemon.trainer_process import ProgramThread, Trainer, TrainerChild
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.key_backup import backup_warnings
 from shoal.node.member.member import restore_replica
@@ -64,6 +63,7 @@ from shoal.training.client.command import INTERRUPTED
 from shoal.training.models.config import is_by_epochs
 from shoal.training.process import return_large_blocks
 from shoal.training.settings import TrainingOptions
+from shoal.training.worker.program_session import serve_program
 
 log = structlog.get_logger()
 
@@ -87,7 +87,7 @@ def run(
     """Run a node until SIGINT or SIGTERM, and return the exit code. Raises UserError.
 
     Args:
-        child: The training process, or None for a node that does not train.
+        child: The training process, or None if a user program trains or nothing does.
         until_done: Also stop when the run has finished.
         epochs: Vote to change the length of the run to this many epochs.
         program: The process that runs a training command. The node stops if it fails.
@@ -96,14 +96,15 @@ def run(
         level=settings.log.level, output_format=settings.log.format, node=settings.node.name
     )
     return_large_blocks()
-    # The node's own tensor operations are short and memory-bound; more threads would only compete
-    # with the training process.
-    torch.set_num_threads(1)
     # Before the event loop runs, since these libraries load slowly.
     trackers = open_trackers(settings)
-    return uvloop.run(
-        run_node(settings, child, trackers, until_done=until_done, epochs=epochs, program=program)
-    )
+    has_program = settings.train.enabled and settings.train.program
+    with closing(ProgramThread(serve_program)) if has_program else nullcontext(child) as trainer:
+        return uvloop.run(
+            run_node(
+                settings, trainer, trackers, until_done=until_done, epochs=epochs, program=program
+            )
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +199,7 @@ def _keeping_whole(settings: Settings, least: int) -> Settings:
 
 async def run_node(
     settings: Settings,
-    child: TrainerChild | None,
+    child: Trainer | None,
     trackers: Mapping[str, Tracker] | None = None,
     *,
     until_done: bool = False,
@@ -221,7 +222,7 @@ async def run_node(
         )
         for warning in backup_warnings(settings.node.directory, opened.node.state.node_id):
             log.warning("identity.no-backup", why=warning)
-        # Exclude loaded modules from collection: scanning all of torch would block the loop.
+        # Exclude loaded modules from collection: scanning them would block the loop.
         gc.freeze()
         parameters = opened.model.schema.layout.total
         trainer = None
@@ -276,7 +277,7 @@ def worker_configuration(
     """
     train, mesh = settings.train, genesis.parameters
     if train.program:
-        return {"threads": train.threads, "program": _program(settings, genesis)}
+        return {"program": _program(settings, genesis)}
     sizes = [member.shard_tokens for member in genesis.initial_members]
     return {
         **train.model_dump(include=set(TrainingOptions.model_fields)),

@@ -69,7 +69,7 @@ from shoal.node.storage.database import Database
 from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.telemetry.run_events import Rows
-from shoal.training.lm.shared_corpus import PRIVATE
+from shoal.training.privacy.settings import SHARED_DATA_CONFLICT
 
 log = structlog.get_logger()
 
@@ -271,7 +271,7 @@ class Node:
                 self.state.shard_tokens = await trainer.shard_tokens()
                 if trainer.shares_text:
                     if self._genesis.privacy is not None:
-                        raise UserError(PRIVATE)
+                        raise UserError(SHARED_DATA_CONFLICT)
                     group.create_task(share_text(self.state, trainer))
                 group.create_task(self._train(trainer))
             membership = Membership(

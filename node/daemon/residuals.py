@@ -1,8 +1,7 @@
 """Where the error-feedback residual is kept: in the node's memory or on the trainer's GPU."""
 
-import torch
-
 from shoal.compression.codec import encode
+from shoal.compression.vectors import Array, norm
 from shoal.gossip.rule.rule import Change, Expired
 from shoal.gossip.rule.senders import Draft, Sender
 from shoal.gossip.weighting.delta_terms import DeltaTerms
@@ -35,12 +34,12 @@ class InNode:
                 sender.absorb(delta, result.steps, result.tokens)
             with stages("compress"):
                 draft = None if terms is None else sender.next_delta(terms)
-            self.norm = float(sender.residual.error.norm())
+            self.norm = norm(sender.residual.error)
             return draft
 
         return await self._model.compute(work)
 
-    def write_start(self, slot: torch.Tensor) -> None:
+    def write_start(self, slot: Array) -> None:
         """Write the next starting weights to `slot`. Runs on the model's thread."""
         self._sender.start(self._model.mesh_now.start_share, slot)
 
@@ -85,16 +84,15 @@ class InTrainer:
 
         return await self._model.compute(work)
 
-    def _write_expired(self, slot: torch.Tensor) -> None:
-        slot.zero_()
+    def _write_expired(self, slot: Array) -> None:
+        slot.fill(0)
         for _, sparse, scales in self._expired:
             sparse.add_to(slot, sparse.scaled(scales))
         self._expired.clear()
 
-    def write_start(self, slot: torch.Tensor) -> None:
+    def write_start(self, slot: Array) -> None:
         """Write only the live anchor. The trainer subtracts its share of the residual itself."""
-        trainable = self._model.live.trainable
-        trainable.to_weights(out=slot[: trainable.schema.layout.total])
+        self._model.live.trainable.write_weights(slot)
 
     async def clear(self) -> None:
         self._trainer.clear_residual()

@@ -20,11 +20,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import psutil
 import structlog
-import torch
 
 from shoal.compression.select import NonFiniteError
+from shoal.compression.vectors import Array
 from shoal.gossip.delta import DeltaHeader, make_delta
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.rule.rule import Change, Expired
@@ -53,6 +54,9 @@ OWN_PENDING_MAX = 256
 # After computing new starting weights for peers' deltas, pause for FOLD_REST times as long as that
 # took. This limits it to 5% of the time for a large model.
 FOLD_REST = 20
+# A user program takes new weights only between rounds, so they are prepared at most this many times
+# per round, however many deltas arrive. The length of the first round is assumed.
+PROGRAM_FOLDS, FIRST_ROUND_S = 10, 5.0
 ROUNDS_IN_FLIGHT = 2
 # How often to check whether a finished run has been extended.
 LOOK_FOR_TEXT_S = 1.0
@@ -369,11 +373,17 @@ class RoundLoop:
                 elif updates.done() and not result.done():
                     took_s = await self._start_from_anchor()
                     updates = asyncio.ensure_future(self._peer_updates.wait())
-                    await asyncio.wait((result,), timeout=FOLD_REST * took_s)
+                    await asyncio.wait((result,), timeout=self._rest_after(took_s))
             return result.result()
         finally:
             result.cancel()
             updates.cancel()
+
+    def _rest_after(self, fold_s: float) -> float:
+        """Return the pause in seconds after new starting weights that took `fold_s` to compute."""
+        if not self._trainer.ready.get("is_program"):
+            return FOLD_REST * fold_s
+        return max(FOLD_REST * fold_s, (self.facts.round_seconds or FIRST_ROUND_S) / PROGRAM_FOLDS)
 
     def _is_held_back(self) -> bool:
         if not self._publisher.certain.is_set():
@@ -394,18 +404,19 @@ class RoundLoop:
         # The weights from which the process started this round, or will start the next.
         start = await self._trainer.weights_slot()
 
-        def keep() -> torch.Tensor | None:
+        def keep() -> Array | None:
             delta = self._sender.local_update
             if len(delta) < len(start):
-                delta = torch.nn.functional.pad(delta, (0, len(start) - len(delta)))
+                delta = np.pad(delta, (0, len(start) - len(delta)))
             if self._own.wanted:
                 self._own.add(start, delta)
             if wants_snapshot:
-                kinds = {"own": start - delta, "live": self._model.live.to_weights()}
+                self._model.live.write_weights(live := np.empty_like(start))
+                kinds = {"own": start - delta, "live": live}
                 mean = {} if self._own.weights is None else {"mean": self._own.weights}
                 self._snapshots.keep(sequence, {**kinds, **mean})
             # Copied, since the next round changes it while this one is being written.
-            return self._own.weights.clone() if due and self._own.weights is not None else None
+            return self._own.weights.copy() if due and self._own.weights is not None else None
 
         mean = await self._model.compute(keep)
         if mean is not None:
@@ -434,7 +445,7 @@ class RoundLoop:
         def fill() -> float:
             began = time.perf_counter()
             if with_frozen and self._model.schema.frozen:
-                self._model.live.to_weights(out=slot)
+                self._model.live.write_weights(slot)
             self._residual.write_start(slot)
             return time.perf_counter() - began
 

@@ -1,7 +1,7 @@
 """The shared model on this node: the committed anchor, the live one, and the deltas between them.
 
 The mesh's aggregation rule (gossip/rule/) does the arithmetic; this module adds storage, threads
-and locking. The live anchor changes on one thread, so the event loop never waits for torch and
+and locking. The live anchor changes on one thread, so the event loop never waits for it and
 changes never overlap. Cuts are computed on another, so that they do not delay this node's own
 deltas. A lock serialises adding deltas and committing cuts.
 """

@@ -3,7 +3,8 @@
 Training runs in a child process at low priority, so that the event loop stays responsive while all
 cores train. Commands and events are JSON lines on its stdin and stdout. Tensors are in shared
 memory: an unlinked temporary file whose descriptor the child inherits. Nothing is pickled, and
-nothing is left behind when either process is killed.
+nothing is left behind when either process is killed. The rounds of a user program need no model, so
+a thread takes the place of the child.
 
 The child never waits for the parent: the next round is queued while the current one runs, and new
 starting weights are applied between two steps (`rebase`), keeping the steps made since.
@@ -21,15 +22,15 @@ from pathlib import Path
 from typing import Any
 
 import structlog
-import torch
 
 from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import Layout
 from shoal.compression.select import NonFiniteError
+from shoal.compression.vectors import Array
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import UserError
-from shoal.node.daemon.trainer_process import TrainerChild, command_line
+from shoal.node.daemon.trainer_process import LINE_BYTES_MAX, Trainer, command_line
 from shoal.training.scores import Score
 from shoal.training.worker.shared_vectors import (
     DELTA_OUT,
@@ -41,7 +42,6 @@ from shoal.training.worker.shared_vectors import (
 
 log = structlog.get_logger()
 
-LINE_BYTES_MAX = 1 << 20
 # The status shows this many, the newest ones.
 FALLBACKS_SHOWN = 8
 # Seconds between the log lines that say what the training process is busy with.
@@ -111,7 +111,7 @@ def _busy(what: str) -> Iterator[None]:
 class TrainerProcess:
     """Sends commands to the training process that trainer_process.py started, and stops it."""
 
-    def __init__(self, child: TrainerChild, size: int) -> None:
+    def __init__(self, child: Trainer, size: int) -> None:
         child.memory.truncate(file_bytes(size))
         self._vectors = SharedVectors(child.memory.fileno(), size)
         self.ready: dict[str, Any] = {}
@@ -236,11 +236,11 @@ class TrainerProcess:
             raise result
         return result
 
-    def delta_slot(self, number: int) -> torch.Tensor:
+    def delta_slot(self, number: int) -> Array:
         """Return the delta of round `number`, valid until round `number + 2` is ordered."""
         return self._vectors.delta_of(number)
 
-    async def weights_slot(self, used: int | None = None) -> torch.Tensor:
+    async def weights_slot(self, used: int | None = None) -> Array:
         """Wait until the child has read the last weights, then return the slot for new ones.
 
         `used` is the last round, if its delta is no longer needed; the weights then reuse its slot.
@@ -297,7 +297,7 @@ class TrainerProcess:
         if self.ready.get("is_program"):
             self._send({"cmd": "rest"})
 
-    def evaluation_slot(self) -> torch.Tensor:
+    def evaluation_slot(self) -> Array:
         """Return the slot for the weights that `batch_losses` evaluates."""
         return self._vectors[EVALUATE_IN]
 

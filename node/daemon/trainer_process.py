@@ -1,54 +1,96 @@
 """The training process, started before its configuration is known.
 
-Importing torch and transformers takes seconds, on top of fetching a mesh and opening a node. The
-command therefore imports torch once and forks, and the child loads what training needs while the
-node starts. The fork comes first, while there is only one thread and neither gRPC nor CUDA is in
-use, because they do not survive it. The system libraries of macOS are not safe to fork at all, so
-there the child is a new interpreter.
+Only this process loads torch and transformers. That takes seconds, during which the node starts.
+The fork comes first, while there is only one thread and gRPC is not in use, because it does not
+survive a fork. The system libraries of macOS are not safe to fork at all, so there the child is a
+new interpreter.
 """
 
 import json
 import multiprocessing
 import os
+import select
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import IO, Any, NoReturn
+from typing import IO, Any, NoReturn, Self
 
-from shoal.node.common.progress import progress_bar
 from shoal.node.settings.node_settings import TrainSettings
-from shoal.training.process import limit_threads, loading
+from shoal.training.errors import TrainingError
+from shoal.training.process import limit_threads
+from shoal.training.workloads import Suggestion
 
 END_S = 5.0
+LINE_BYTES_MAX = 1 << 20
 FORKS = sys.platform == "linux"
 # With -P, files in the current directory cannot hide installed modules.
 WORKER = (sys.executable, "-P", "-m", "shoal.training.worker")
 
 
-class TrainerChild:
-    """The process, its two pipes, and the memory that it shares with the node."""
+class Trainer(ABC):
+    """Whatever runs a node's rounds, with its two pipes and the memory that both share."""
 
-    def __init__(self, threads: int, *, has_model: bool = True) -> None:
-        """Start the training process.
-
-        `threads` is needed this early because torch reads it once, on import. `has_model` says
-        whether the process will build a model.
-        """
-        limit_threads(threads)
-        if FORKS:
-            # The progress display must not start a thread, because the process is forked below.
-            with progress_bar("loading", still=True), loading():
-                import torch  # noqa: F401 - for both of them
-
+    def __init__(self) -> None:
         # Unnamed, so nothing can be left behind; it gets its size when the model is known.
         self.memory = tempfile.TemporaryFile(  # noqa: SIM115
             prefix="shoal-", dir=_memory_directory()
         )
         commands, events = os.pipe(), os.pipe()
+        self._start(commands, events)
+        self.commands: IO[bytes] = os.fdopen(commands[1], "wb", buffering=0)
+        self.events: IO[bytes] = os.fdopen(events[0], "rb", buffering=0)
+
+    @abstractmethod
+    def _start(self, commands: tuple[int, int], events: tuple[int, int]) -> None:
+        """Start, and take over the reading end of `commands` and the writing end of `events`."""
+
+    @abstractmethod
+    def wait(self) -> None:
+        """Block until it ends after its input is closed, for at most END_S seconds."""
+
+    def close(self) -> None:
+        """End it if it is still running (blocks)."""
+        for pipe in (self.commands, self.events):
+            with suppress(OSError):
+                pipe.close()
+        self.wait()
+        self.memory.close()
+
+
+class ProgramThread(Trainer):
+    """Runs the rounds of a user program, which need too little to justify a process."""
+
+    def __init__(self, serve: Callable[[int, int], None]) -> None:
+        """`serve` is called on the thread with its ends of the pipes."""
+        self._serve = serve
+        super().__init__()
+
+    def _start(self, commands: tuple[int, int], events: tuple[int, int]) -> None:
+        self._thread = threading.Thread(
+            target=self._serve, args=(commands[0], events[1]), name="program", daemon=True
+        )
+        self._thread.start()
+
+    def wait(self) -> None:
+        self._thread.join(END_S)
+
+
+class TrainerChild(Trainer):
+    """The training process. It loads nothing until `prepare_for` or `suggest` is called."""
+
+    def __init__(self, threads: int) -> None:
+        """`threads` is needed this early because libraries read it once, on import."""
+        limit_threads(threads)
+        self._threads, self._is_prepared = threads, False
+        super().__init__()
+
+    def _start(self, commands: tuple[int, int], events: tuple[int, int]) -> None:
         self._process = (
             _forked(commands, events)
             if FORKS
@@ -56,26 +98,49 @@ class TrainerChild:
         )
         os.close(commands[0])
         os.close(events[1])
-        self.commands: IO[bytes] = os.fdopen(commands[1], "wb", buffering=0)
-        self.events: IO[bytes] = os.fdopen(events[0], "rb", buffering=0)
-        if has_model:
-            with suppress(BrokenPipeError):
-                self.commands.write(command_line({"cmd": "prepare", "threads": threads}))
+
+    def prepare_for(self, train: TrainSettings) -> Self | None:
+        """Start loading the libraries, or end the process and return None if it is not needed."""
+        if not has_model(train):
+            self.close()
+            return None
+        self._prepare()
+        return self
+
+    def _prepare(self) -> None:
+        if not self._is_prepared:
+            self._is_prepared = True
+            self._send({"cmd": "prepare", "threads": self._threads})
+
+    def suggest(
+        self, request: Mapping[str, Any], progress: Callable[[int, int], None]
+    ) -> Suggestion:
+        """Run `workloads.suggest` in the process (blocks). Raises TrainingError, and it ends."""
+        self._prepare()
+        self._send({"cmd": "suggest", "request": request})
+        while line := self.events.readline(LINE_BYTES_MAX):
+            event = json.loads(line)
+            match event.pop("event"):
+                case "reading":
+                    progress(event["done"], event["of"])
+                case "suggested":
+                    return Suggestion(**event)
+                case _:
+                    raise TrainingError(event["message"])
+        raise TrainingError("the training process ended unexpectedly")
+
+    def _send(self, command: Mapping[str, Any]) -> None:
+        line = command_line(command)
+        with suppress(BrokenPipeError):
+            while line:
+                line = line[self.commands.write(line) :]
 
     def wait(self) -> None:
-        """Block until the process exits after its input is closed; kill it after END_S seconds."""
-        self._process.join(END_S)
+        if self._is_prepared:
+            self._process.join(END_S)
         # This does nothing if it has exited.
         self._process.kill()
         self._process.join()
-
-    def end(self) -> None:
-        """End the process if it is still running (blocks)."""
-        for pipe in (self.commands, self.events):
-            with suppress(OSError):
-                pipe.close()
-        self.wait()
-        self.memory.close()
 
 
 class _Spawned(subprocess.Popen[bytes]):
@@ -111,20 +176,28 @@ def _become_trainer(commands: tuple[int, int], events: tuple[int, int]) -> NoRet
     os.setpgid(0, 0)
     with suppress(OSError):
         Path("/proc/self/comm").write_text("shoal-trainer")
+    # Import nothing before the first command, because a joining node may not need this process.
+    select.select([0], [], [])
     from shoal.training.worker.__main__ import main
 
     main()
 
 
+def has_model(train: TrainSettings) -> bool:
+    """Return whether a node with these settings needs a training process."""
+    return train.enabled and not train.program
+
+
 @contextmanager
 def training_child(train: TrainSettings) -> Iterator[TrainerChild | None]:
-    """Yield the training process for these settings, or None if the node does not train."""
-    child = TrainerChild(train.threads, has_model=not train.program) if train.enabled else None
-    try:
-        yield child
-    finally:
-        if child is not None:
-            child.end()
+    """Yield the training process for these settings, or None if the node needs none."""
+    if not has_model(train):
+        # For NumPy, and for a training command.
+        limit_threads(train.threads)
+        yield None
+        return
+    with closing(TrainerChild(train.threads)) as child:
+        yield child.prepare_for(train)
 
 
 def command_line(command: Mapping[str, Any]) -> bytes:

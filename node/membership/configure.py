@@ -10,13 +10,14 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_address
 from shoal.node.common.own_address import own_address
 from shoal.node.membership.invitations import keep_invitation
-from shoal.node.membership.join import join_mesh, require_options, training_settings
+from shoal.node.membership.join import Suggest, join_mesh, require_options, training_settings
 from shoal.node.membership.whom_to_ask import JoinTarget
 from shoal.node.settings.data_sources import absolute_source
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings
 from shoal.node.settings.presets import Preset, apply_preset, load_preset, with_preset
 from shoal.node.storage.genesis import load_genesis
+from shoal.training.workloads import suggest
 
 
 def join_and_configure(
@@ -28,6 +29,7 @@ def join_and_configure(
     advertise: str,
     preset: Path | None,
     flags: Mapping[str, object],
+    suggest: Suggest = suggest,
 ) -> tuple[Settings, tuple[str, ...]]:
     """Download a mesh's genesis into a directory, then write its node.toml.
 
@@ -44,7 +46,7 @@ def join_and_configure(
     chosen = load_preset(preset)
     if (directory / CONFIG_NAME).exists():
         overrides = {"train.data": data, "node.listen": listen, "node.advertise": advertise or None}
-        return _invited_again(directory, target.invitation, chosen, {**overrides, **flags})
+        return _invited_again(directory, target.invitation, chosen, {**overrides, **flags}, suggest)
     proxy = load_settings(None, with_preset(chosen, {}, flags)).node.http_proxy
     # Behind a proxy, this machine may neither resolve the contact's name nor have a route to it.
     contact = "" if proxy else split_address(target.address)[0]
@@ -64,6 +66,7 @@ def join_and_configure(
             preset=chosen,
             flags=flags,
             proxy=proxy,
+            suggest=suggest,
         )
     )
     return load_settings(directory), summary
@@ -85,7 +88,11 @@ def addresses_to_join(listen: str | None, advertise: str, contact: str) -> tuple
 
 
 def _invited_again(
-    directory: Path, invitation: Invitation, preset: Preset, flags: Mapping[str, object]
+    directory: Path,
+    invitation: Invitation,
+    preset: Preset,
+    flags: Mapping[str, object],
+    suggest: Suggest,
 ) -> tuple[Settings, tuple[str, ...]]:
     """Give an existing node a new invitation and other settings; raises UserError."""
     genesis, _, _ = load_genesis(directory / "genesis")
@@ -100,7 +107,7 @@ def _invited_again(
         # Unusable data must not replace the node's own.
         train = load_settings(directory).train.model_dump(exclude_unset=True)
         chosen = with_preset(preset, {f"train.{key}": each for key, each in train.items()}, flags)
-        _, summary = training_settings(genesis, chosen, directory, with_data=True)
+        _, summary = training_settings(genesis, chosen, directory, suggest, with_data=True)
     apply_preset(preset, directory, flags)
     settings = load_settings(directory)
     require_options(genesis, {f"train.{key}": value for key, value in settings.train})

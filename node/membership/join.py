@@ -7,7 +7,7 @@ and by the Merkle root of its anchor.
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,12 +19,12 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.memory import gib, require_memory
 from shoal.node.common.progress import report_progress
 from shoal.node.common.proxy import Proxy
-from shoal.node.creation.machine import node_defaults, read_source, workload_values
+from shoal.node.creation.machine import reading_progress, this_machine, workload_values
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.contact_mesh import FetchedMesh, fetch_mesh, write_mesh
 from shoal.node.membership.invitations import keep_invitation
 from shoal.node.membership.retries import from_any_contact
-from shoal.node.settings.hub import PREFIX
+from shoal.node.settings.hub import PREFIX, local_data
 from shoal.node.settings.node_settings import (
     load_settings,
     write_settings,
@@ -32,13 +32,15 @@ from shoal.node.settings.node_settings import (
 from shoal.node.settings.presets import Preset, with_preset
 from shoal.node.storage.genesis import Genesis
 from shoal.training.errors import TrainingError
-from shoal.training.settings import WorkloadSettings
-from shoal.training.workloads import workload_of
+from shoal.training.settings import TrainingOptions
+from shoal.training.workloads import Suggestion, suggest, suggest_for_program
 
 log = structlog.get_logger()
 
 NO_PRESET = Preset()
 BUILTIN_TEXT = "builtin:0/1"
+# `workloads.suggest`, which loads torch, or a function that runs it in the training process.
+Suggest = Callable[[Mapping[str, Any], Callable[[int, int], None]], Suggestion]
 
 
 class MissingOptionsError(UserError):
@@ -89,6 +91,7 @@ async def join_mesh(
     preset: Preset = NO_PRESET,
     flags: Mapping[str, object] | None = None,
     proxy: Proxy | None = None,
+    suggest: Suggest = suggest,
 ) -> tuple[str, ...]:
     """Fetch a mesh from `address` and write its genesis, newest checkpoint, a key and node.toml.
 
@@ -123,7 +126,7 @@ async def join_mesh(
             raise
 
     def check(genesis: Genesis) -> None:
-        training_settings(genesis, chosen, directory)
+        training_settings(genesis, chosen, directory, suggest)
 
     fetch = partial(
         fetch_mesh,
@@ -159,11 +162,17 @@ async def join_mesh(
             flags,
         ),
         chosen,
+        suggest,
     )
 
 
 def training_settings(
-    genesis: Genesis, chosen: Mapping[str, Any], directory: Path, *, with_data: bool = False
+    genesis: Genesis,
+    chosen: Mapping[str, Any],
+    directory: Path,
+    suggest: Suggest = suggest,
+    *,
+    with_data: bool = False,
 ) -> tuple[dict[str, object], tuple[str, ...]]:
     """Return settings that suit the mesh's model, this machine and this node's data.
 
@@ -175,24 +184,27 @@ def training_settings(
     # The code of a custom task first runs in the training process.
     if not train.enabled or genesis.workload.runs_user_code:
         return {}, ()
-    has_data = with_data and not train.program and not train.data.startswith("builtin")
-    try:
-        workload = workload_of(
-            WorkloadSettings.of(train, **workload_values(genesis, train, directory))
-        )
-        data = (
-            [read_source(workload, train.data)] if has_data and genesis.workload.reads_data else []
-        )
-        defaults = node_defaults(workload, data, 1, ends=genesis.parameters.ends)
-    except TrainingError as error:
-        prefix = "" if has_data else "this mesh's model cannot be trained here: "
-        raise UserError(f"{prefix}{error}") from None
-    if defaults.savings and with_data:
-        log.info("training.memory", step=gib(defaults.step_bytes), **defaults.savings)
-    values = {**defaults.settings, **defaults.savings}
-    workload.settings = workload.settings.model_copy(update=defaults.settings)
-    summary = workload.describe(data) if data else ()
-    return {f"train.{name}": each for name, each in values.items()}, summary
+    has_data = with_data and genesis.workload.reads_data and not train.data.startswith("builtin")
+    if train.program or genesis.workload.needs_program:
+        found = suggest_for_program(genesis.model_config, train)
+    else:
+        options = train.model_dump(include={*TrainingOptions.model_fields}, exclude_unset=True)
+        request = {
+            "settings": options | workload_values(genesis, train, directory),
+            "source": local_data(train.data) if has_data else None,
+            "machine": this_machine(1),
+            "ends": genesis.parameters.ends,
+        }
+        report_progress("choosing the training settings")
+        try:
+            found = suggest(request, reading_progress(train.data))
+        except TrainingError as error:
+            prefix = "" if has_data else "this mesh's model cannot be trained here: "
+            raise UserError(f"{prefix}{error}") from None
+    if found.savings and with_data:
+        log.info("training.memory", step=gib(found.step_bytes), **found.savings)
+    values = {**found.settings, **found.savings}
+    return {f"train.{name}": each for name, each in values.items()}, tuple(found.summary)
 
 
 def _own_key(path: Path) -> Identity:
@@ -212,12 +224,15 @@ def _write_directory(
     fetched: FetchedMesh,
     values: Mapping[str, object],
     chosen: Mapping[str, Any],
+    suggest: Suggest,
 ) -> tuple[str, ...]:
     directory.mkdir(parents=True, exist_ok=True)
     keep_invitation(directory, invitation)
     identity = _own_key(directory / "identity.key")
     write_mesh(directory, fetched)
-    settings, summary = training_settings(fetched.genesis, chosen, directory, with_data=True)
+    settings, summary = training_settings(
+        fetched.genesis, chosen, directory, suggest, with_data=True
+    )
     write_settings(directory, {**values, **settings})
     log.info(
         "mesh.fetched",

@@ -14,9 +14,12 @@ the data.
 
 from pathlib import Path
 
+import numpy as np
 import structlog
-import torch
+from safetensors import SafetensorError
+from safetensors.numpy import save_file
 
+from shoal.compression.vectors import Array, blocks
 from shoal.gossip.schema import ModelSchema
 
 log = structlog.get_logger()
@@ -35,14 +38,14 @@ class OwnMean:
         self._schema = schema
         self._rounds = rounds
         self._seen = 0
-        self.weights: torch.Tensor | None = None
+        self.weights: Array | None = None
 
     @property
     def wanted(self) -> bool:
         """Whether a mean is kept at all."""
         return self._rounds > 0
 
-    def add(self, start: torch.Tensor, delta: torch.Tensor) -> None:
+    def add(self, start: Array, delta: Array) -> None:
         """Add the weights after one more round, start - delta, each [P]."""
         self._seen += 1
         if self.weights is None:
@@ -50,16 +53,14 @@ class OwnMean:
         else:
             # In place: for a large model, allocating another vector takes as long as the rest.
             share = 1 / min(self._seen, self._rounds)
-            self.weights.lerp_(start, share).sub_(delta, alpha=share)
+            for block in blocks(start):
+                self.weights[block] += share * (start[block] - delta[block] - self.weights[block])
 
-    def write(self, round: int, weights: torch.Tensor) -> None:
+    def write(self, round: int, weights: Array) -> None:
         """Replace the file with `weights`, the mean after that round (any thread)."""
-        from safetensors import SafetensorError
-        from safetensors.torch import save_file
-
-        parts = torch.split(weights, [tensor.size for tensor in self._schema.tensors])
+        parts = np.split(weights, self._schema.layout.offsets[1:-1])
         named = {
-            tensor.name: part.view(tensor.shape)
+            tensor.name: part.reshape(tensor.shape)
             for tensor, part in zip(self._schema.tensors, parts, strict=True)
         }
         metadata = {"format": "pt", ROUND: str(round), ROUNDS: str(self._rounds)}

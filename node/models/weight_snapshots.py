@@ -8,7 +8,7 @@ training/models/weights_file.py reads them.
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-import torch
+from shoal.compression.vectors import Array
 
 SNAPSHOTS = "snapshots"
 
@@ -20,11 +20,11 @@ class WeightSnapshots:
         self.rounds = frozenset(rounds)
         self._directory = directory / SNAPSHOTS
 
-    def keep(self, round: int, kinds: Mapping[str, torch.Tensor]) -> None:
+    def keep(self, round: int, kinds: Mapping[str, Array]) -> None:
         """Write weights by kind, float32 [P]; a file gets its name when it is complete."""
         self._directory.mkdir(exist_ok=True)
         for name, weights in kinds.items():
             path = self._directory / f"{round}-{name}.f32"
             partial = path.with_suffix(".partial")
-            weights.cpu().numpy().astype("<f4", copy=False).tofile(partial)
+            weights.astype("<f4", copy=False).tofile(partial)
             partial.rename(path)

@@ -28,7 +28,8 @@ from shoal.training import device_check
 from shoal.training.device import accelerator, pick_device
 from shoal.training.errors import FallbackWarning
 from shoal.training.optim import loss_scaling
-from shoal.training.session import RoundOrder, SessionConfig, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import SessionConfig, TrainingSession
 from shoal.training.user.installed_tasks import task_config
 from testing import emulated_gpu
 from testing.forks.python import PYTHON

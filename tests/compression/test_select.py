@@ -139,7 +139,8 @@ def test_the_accelerator_path_makes_the_same_choice(
     layout = Layout((3 * CHUNK, 5000, 1, 128))
     error = random_error(layout, 9, levels)
     expected = encode(select(error, layout, 64))
-    monkeypatch.setattr(select_module, "_OnCpu", select_module._OnDevice)
+    on_device = select_module._OnDevice
+    monkeypatch.setattr(select_module, "_OnCpu", lambda flat: on_device(torch.from_numpy(flat)))
     assert encode(select(error, layout, 64)) == expected
 
 

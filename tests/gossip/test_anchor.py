@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.compression.codec import SparseDelta
-from shoal.gossip import anchor as anchor_module
 from shoal.gossip.anchor import MAGNITUDE_MAX, Anchor, increments
 from shoal.gossip.chunks.tree import LEAF_BYTES, LEAVES_PER_CHUNK, chunk_addresses, merkle_root
 from shoal.gossip.errors import DeltaError
@@ -191,18 +190,17 @@ def test_weights_come_back_as_near_as_the_scale_allows() -> None:
     for tensor, schema in enumerate(SCHEMA.tensors):
         part = slice(offsets[tensor], offsets[tensor + 1])
         assert (back[part] - weights[part]).abs().max() <= 2.0 ** -(schema.fraction_bits + 1)
-    out = torch.full_like(back, torch.nan)
-    assert hashed_anchor("start").to_weights(out) is out
-    assert torch.equal(out, back)
+    for kind in (torch.as_tensor, np.asarray):
+        hashed_anchor("start").write_weights(kind(out := torch.full_like(back, torch.nan)))
+        assert torch.equal(out, back)
 
 
-def test_a_round_starts_a_share_of_the_residual_away_from_the_model(monkeypatch):
-    monkeypatch.setattr(anchor_module, "PIECE", 1000)
+@pytest.mark.parametrize("kind", [torch.as_tensor, np.asarray])
+def test_a_round_starts_a_share_of_the_residual_away_from_the_model(monkeypatch, kind):
+    monkeypatch.setattr("shoal.compression.vectors.BLOCK", 1000)
     anchor, residual = hashed_anchor("start"), hashed_weights("residual")
-    expected = anchor.to_weights().sub_(residual, alpha=0.3)
-    assert torch.equal(anchor.starting_point(residual, 0.3), expected)
-    out = torch.full_like(expected, torch.nan)
-    assert anchor.starting_point(residual, 0.3, out=out) is out
+    expected = anchor.to_weights() - 0.3 * residual
+    anchor.write_start(kind(out := torch.full_like(expected, torch.nan)), kind(residual), 0.3)
     assert torch.equal(out, expected)
 
 

@@ -48,12 +48,12 @@ def test_the_spawned_worker_ignores_modules_in_the_current_directory(tmp_path, m
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(trainer_process, "FORKS", False)
     monkeypatch.setattr(trainer_process, "limit_threads", lambda _: None)
-    child = trainer_process.TrainerChild(1, has_model=False)
+    child = trainer_process.TrainerChild(1)
     try:
         child.commands.write(b'{"cmd": "clear"}\n')
         assert b"the first command must be configure" in child.events.readline()
     finally:
-        child.end()
+        child.close()
 
 
 @pytest.mark.parametrize(

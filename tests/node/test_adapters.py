@@ -22,7 +22,8 @@ from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.lora import Lora
 from shoal.training.models.config import default_config
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from tests.node.certified import CertifiedMesh, refusal
 from tests.node.creation.test_create_mesh import make

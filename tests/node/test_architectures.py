@@ -19,7 +19,8 @@ from shoal.node.creation.create import create_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import anchor_to_bytes, load_genesis
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from tests.node.architectures import CAUSAL, MASKED, TINY
 

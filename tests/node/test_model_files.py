@@ -64,7 +64,7 @@ def test_a_mean_and_a_nodes_own_model_hold_all_that_a_checkpoint_does(tmp_path: 
     for height in (5, 6):
         certify(tmp_path / "node", height, tokenizer=files, model=config)
     own = LanguageModel(build_model(MODEL, seed=7))
-    OwnMean(tmp_path / "node", first_anchor(own).schema, 1).write(1, own.flat.detach())
+    OwnMean(tmp_path / "node", first_anchor(own).schema, 1).write(1, own.flat.detach().numpy())
     average(tmp_path / "node", tmp_path / "mean", last=2)
     own_model(tmp_path / "node", tmp_path / "own")
     for made in (tmp_path / "mean", tmp_path / "own"):

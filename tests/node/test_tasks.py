@@ -24,7 +24,8 @@ from shoal.node.models.generate import continue_text
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import Genesis, load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task_name import TaskName
 from shoal.training.user.installed_tasks import installed_task
@@ -75,11 +76,11 @@ class OwnSteps(MadeUpTraining):
     def order_round(self, number: int, *, steps: int, **further: Any) -> None:
         super().order_round(number, steps=steps, **further)
         order = RoundOrder(round=number, steps=steps, tokens_done=0, tokens_per_step=128)
-        self.session.run_round(order, self.delta_slot(number), before_step=lambda: None)
+        self.session.run_round(order, self.delta_tensor(number), before_step=lambda: None)
         self._done.append(number)
 
     def rebase(self, number: int, *, keep: bool = False) -> None:
-        newer = [self.delta_slot(done) for done in self._done if done > number]
+        newer = [self.delta_tensor(done) for done in self._done if done > number]
         self.session.rebase(self._start_in, newer)
 
     async def evaluate(self, tag: str, weights: Path) -> Evaluated:

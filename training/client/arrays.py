@@ -25,12 +25,14 @@ from weakref import WeakSet, WeakValueDictionary
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from shoal.training.client.ipc import POLL_S, Channel, socket_path
+from shoal.training.client.ipc import Channel, socket_path
 
 log = logging.getLogger("shoal")
 
 # Seconds to wait for a connection, and for weights, before logging a warning.
 WARN_AFTER_S, WARN_IDLE_AFTER_S = 3.0, 30.0
+# Seconds between attempts to connect to a node that is not running.
+RETRY_S = 0.2
 MeasureArrays = Callable[[dict[str, NDArray[np.float32]]], float | Mapping[str, float]]
 
 _channels: WeakSet[Channel] = WeakSet()
@@ -223,7 +225,7 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
                     self._directory,
                     self._directory,
                 )
-            time.sleep(POLL_S)
+            time.sleep(RETRY_S)
         with open(channel.descriptors.pop(), "r+b") as file:
             vector = np.frombuffer(mmap.mmap(file.fileno(), 0), np.float32)
         self.has_weights, self.shared = False, {}

@@ -5,6 +5,7 @@ COMMAND...`, which runs the command once per round. In the command, {weights} an
 the two safetensors files, and {steps} for the number of steps that the mesh expects.
 """
 
+import re
 import signal
 import subprocess
 import sys
@@ -12,10 +13,12 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
-import torch
-from safetensors import SafetensorError
-from safetensors.torch import load_file, save_file
+import numpy as np
+from numpy.typing import NDArray
+from safetensors import SafetensorError, deserialize
+from safetensors.numpy import save_file
 
 from shoal.training.client.arrays import ArrayTraining
 from shoal.training.errors import TrainingError
@@ -44,7 +47,7 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
     weights, result = scratch / "weights.safetensors", scratch / "result.safetensors"
     start = mesh.receive()
     while not mesh.done:
-        save_file({name: torch.from_numpy(each) for name, each in start.items()}, weights)
+        save_file(start, weights)
         placeholders = {
             "{weights}": str(weights),
             "{result}": str(result),
@@ -59,7 +62,7 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
                 else f"the training command {argv[0]} did not write the file {{result}}"
             )
         try:
-            trained = load_file(result)
+            trained = dict(deserialize(result.read_bytes()))
         except SafetensorError as error:
             raise TrainingError(
                 f"the file {{result}} is not in safetensors format: {error}"
@@ -70,8 +73,20 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
                 f"the file {{result}} lacks the tensor {missing[0]}; save every tensor of "
                 f"{{weights}}"
             )
-        mesh.send({name: trained[name].float().numpy() for name in start}, steps=mesh.steps)
+        mesh.send({name: _as_array(name, trained[name]) for name in start}, steps=mesh.steps)
         start = mesh.receive()
+
+
+def _as_array(name: str, tensor: dict[str, Any]) -> NDArray[Any]:
+    """Convert a tensor of a safetensors file. `safetensors.numpy` cannot read bfloat16."""
+    kind = tensor["dtype"]
+    if kind == "BF16":
+        values = (np.frombuffer(tensor["data"], "<u2").astype(np.uint32) << 16).view(np.float32)
+    elif match := re.fullmatch(r"([FIU])(8|16|32|64)", kind):
+        values = np.frombuffer(tensor["data"], f"<{match[1].lower()}{int(match[2]) // 8}")
+    else:
+        raise TrainingError(f"the file {{result}} has {name} as {kind}; save it as float32")
+    return values.reshape(tensor["shape"])
 
 
 @contextmanager

@@ -23,14 +23,13 @@ import select
 import socket
 import tempfile
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 SOCKET = "program.sock"
 LINE_BYTES_MAX = 1 << 20
-POLL_S = 0.2
 # Only Linux has this directory.
 DESCRIPTORS = "/proc/self/fd"
 
@@ -114,23 +113,50 @@ class ProgramServer:
         self._listener = _listen(directory)
         self._changed = threading.Condition()
         self._program: Channel | None = None
-        self._is_done = False
-        threading.Thread(target=self._accept, name="program-server", daemon=True).start()
+        # The last reply, with its sender, until it is taken.
+        self._reply: tuple[Channel, dict[str, Any]] | None = None
+        self._is_done = self._is_woken = False
+        threading.Thread(target=self._serve, name="program-server", daemon=True).start()
 
-    def program(self, timeout_s: float = 0) -> Channel | None:
-        """Return the program that is waiting for a message, if there is one within the timeout.
+    def program(self) -> Channel | None:
+        """Return the program that is waiting for a message, if there is one.
 
         After `done` a program is not waiting, and has exclusive use of the file.
         """
         with self._changed:
-            self._changed.wait_for(lambda: self._program, timeout_s)
             return None if self._is_done else self._program
 
-    def reply(self, program: Channel) -> dict[str, Any] | None:
-        """Wait for a program's reply; returns None if it has disconnected."""
-        if (message := program.receive()) is None:
-            self._drop(program)
-        return message
+    def await_program(self, meanwhile: Callable[[], None]) -> None:
+        """Wait until there is a `program`. Calls `meanwhile` first, and after each `wake`."""
+        self._wait(self.program, meanwhile)
+
+    def reply(
+        self, program: Channel, meanwhile: Callable[[], None] = lambda: None
+    ) -> dict[str, Any] | None:
+        """Wait for a program's reply, as in `await_program`; None if it has disconnected."""
+        self._wait(lambda: self._has_replied(program) or self._program is not program, meanwhile)
+        with self._changed:
+            reply = self._reply if self._has_replied(program) else None
+            self._reply = None
+            return None if reply is None else reply[1]
+
+    def _has_replied(self, program: Channel) -> bool:
+        return self._reply is not None and self._reply[0] is program
+
+    def wake(self) -> None:
+        """Make a waiting thread call its `meanwhile`."""
+        with self._changed:
+            self._is_woken = True
+            self._changed.notify_all()
+
+    def _wait(self, is_ready: Callable[[], object], meanwhile: Callable[[], None]) -> None:
+        while True:
+            meanwhile()
+            with self._changed:
+                self._changed.wait_for(lambda: is_ready() or self._is_woken)
+                if is_ready():
+                    return
+                self._is_woken = False
 
     def set_done(self, is_done: bool) -> None:
         """Set whether the run is at its end, and tell the current and any later program."""
@@ -146,32 +172,34 @@ class ProgramServer:
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
         with self._changed:
-            self._drop(self._program)
+            self._drop()
             self._file.close()
+        self.wake()
 
-    def _accept(self) -> None:
+    def _serve(self) -> None:
+        """Accept a program, receive its replies until it disconnects, and accept the next."""
         # `accept` fails once the listener is closed.
         with suppress(OSError):
             while True:
                 program = Channel(self._listener.accept()[0])
                 with self._changed:
-                    while self._program is not None and self._program.peek() != b"":
-                        self._changed.wait(POLL_S)
-                    self._drop(self._program)
                     self._program = program
                     if self._file.closed:
-                        return self._drop(program)
+                        return self._drop()
                     program.send("hello", self._file.fileno(), **self._hello)
                     self.set_done(self._is_done)
                     self._changed.notify_all()
+                while (message := program.receive()) is not None:
+                    with self._changed:
+                        self._reply = program, message
+                        self._changed.notify_all()
+                self._drop()
 
-    def _drop(self, program: Channel | None) -> None:
-        """Close a program's connection. The next program may already be connected."""
+    def _drop(self) -> None:
         with self._changed:
-            if program is not None:
-                program.close()
-            if self._program is program:
-                self._program = None
+            if self._program is not None:
+                self._program.close()
+            self._program = None
             self._changed.notify_all()
 
 

@@ -18,7 +18,8 @@ from torch.nn import functional
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.packing import Packed
-from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.local_steps import LocalTrainer
+from shoal.training.optim.schedule import Schedule
 
 # The learning rate at this hidden size; twice the width gets a quarter of the rate.
 LEARNING_RATE, WIDTH = 1e-3, 128

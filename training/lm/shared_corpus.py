@@ -19,10 +19,6 @@ from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.packing import document_begins
 from shoal.training.lm.token_files import MEMORY_BYTES, Owners
 
-PRIVATE = (
-    "?split=members cannot be combined with [privacy], because members then do not disclose the "
-    "size of their data; remove ?split=members"
-)
 # Steps of a mixing function for 64 bits: a right shift, then a factor.
 # Source: SplitMix64 (Steele et al., 2014, doi:10.1145/2660193.2660195), in Stafford's variant 13.
 _MIX = ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1))

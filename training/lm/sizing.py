@@ -10,8 +10,7 @@ from shoal.training.lm.shuffled_epochs import default_step_tokens
 from shoal.training.lm.step_memory import step_bytes
 from shoal.training.lm.summary import Summary
 from shoal.training.models.config import is_by_epochs
-from shoal.training.settings import TrainingOptions, WorkloadSettings
-from shoal.training.workload import Defaults, Machine
+from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
 
 USUAL = TrainingOptions().sequence
 # The longest default. Longer sequences make steps much slower, so the user has to ask for them.

@@ -48,17 +48,8 @@ from shoal.training.models.inspection import context_length, layers_of, output_l
 from shoal.training.models.sharded_base import shard_base
 from shoal.training.models.weights_file import load_weights
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
-from shoal.training.settings import WorkloadSettings
-from shoal.training.workload import (
-    Defaults,
-    Evaluation,
-    Feed,
-    Machine,
-    ModelRequest,
-    Preview,
-    Proposal,
-    Workload,
-)
+from shoal.training.settings import Defaults, Machine, WorkloadSettings
+from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
 
 # With `fit_batch`, an epoch has at least this many steps. With larger batches, a small dataset
 # would be repeated many times for only a few optimiser steps.

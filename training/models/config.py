@@ -26,6 +26,8 @@ BUILTIN_TASK = "shoal_kind"
 # tasks/shuffled_examples.py), with the run length and the defaults that go with them. Older meshes
 # lack it and keep their rules.
 BY_EPOCHS = "shoal_by_epochs"
+# The configuration key with the default batch size, so that members who join use the same one.
+BATCH = "shoal_batch"
 # The only files of a checkpoint's model that are in a folder: those of sentence-transformers.
 MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safetensors)")
 # Marks a mesh that respects a publisher's splits, detects formats and headers by their content,

@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import name_in_files
-from shoal.training.models.flat_model import PIECE_VALUES, FlatModel
+from shoal.training.models.flat_model import FlatModel
 
 SAFETENSORS = ".safetensors"
 # Twice the size of 2048 tensors with the longest names. Two hundred thousand empty tensors would
@@ -41,20 +41,6 @@ def load_weights(path: Path, tensors: Mapping[str, torch.Tensor]) -> None:
     """Copy a safetensors file into the tensors of the same names; raises TrainingError."""
     for tensor, values in zip(tensors.values(), _read_tensors(path, tensors), strict=True):
         tensor.data.copy_(values)
-
-
-def read_checkpoint(path: Path, out: torch.Tensor) -> None:
-    """Read a checkpoint, whose tensors are in the model's order, directly into `out` [P].
-
-    No second copy is allocated. Raises FileNotFoundError.
-    """
-    values = out.numpy()
-    with path.open("rb") as file:
-        # A safetensors file: the length of its header, the header, the values.
-        file.seek(8 + int.from_bytes(file.read(8), "little"))
-        for start in range(0, len(values), PIECE_VALUES):
-            piece = values[start : start + PIECE_VALUES]
-            piece[:] = np.fromfile(file, "<f4", len(piece))
 
 
 def write_weights(path: Path, model: FlatModel, weights: torch.Tensor) -> None:

@@ -1,16 +1,9 @@
 """Local training steps.
 
 For tasks, every count of tokens is a count of examples.
-
-The learning rate depends on the number of tokens that the whole mesh has trained on, not on this
-node's steps, so slow, fast and late nodes are at the same point of the schedule. A node that joins
-a running mesh warms up its new optimiser first, since AdamW's first steps have full length whatever
-the gradient.
 """
 
-import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,37 +12,12 @@ import torch
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.loss_scaling import LossScaler
 from shoal.training.optim.optimiser import Optimiser
+from shoal.training.optim.schedule import Schedule
 from shoal.training.task import Cursor
 
 GRADIENT_NORM_MAX = 1.0
-# The learning rate starts at this fraction of its peak. In an open-ended run it also decays to it.
-FLOOR_SHARE = 0.1
-# Steps over which a new optimiser reaches the learning rate of a running mesh, while its moments
-# adapt to the gradients.
-LATE_WARMUP_STEPS = 50
 # Separates the random numbers for masks from those for batches.
 MASK_STREAM = 1
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Schedule:
-    """Linear warm-up, then cosine decay to a fraction of the peak, by the mesh's total tokens."""
-
-    learning_rate: float
-    warmup_tokens: int
-    schedule_tokens: int
-    last_share: float = FLOOR_SHARE
-    late_warmup_steps: int = LATE_WARMUP_STEPS
-
-    def at(self, tokens: int) -> float:
-        """Return the learning rate after `tokens` tokens."""
-        if tokens < self.warmup_tokens:
-            share = FLOOR_SHARE + (1 - FLOOR_SHARE) * tokens / self.warmup_tokens
-        else:
-            length = max(1, self.schedule_tokens - self.warmup_tokens)
-            done = min(1.0, (tokens - self.warmup_tokens) / length)
-            share = self.last_share + (1 - self.last_share) * (1 + math.cos(math.pi * done)) / 2
-        return self.learning_rate * share
 
 
 class Sampler(NamedTuple):

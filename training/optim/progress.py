@@ -1,4 +1,4 @@
-"""The three vectors of a member's training, whether Shoal or a user program takes the steps.
+"""The three vectors of a member's training.
 
 `x`, the model's parameters, changes with every step. `base` is this node's position as the other
 members know it. A round ends with the delta `base - x` (positive is downhill), which the node
@@ -54,18 +54,6 @@ class Progress:
         if base is not delta:
             delta.copy_(base)
         return _is_finite(base)
-
-    def take(self, trained: torch.Tensor, delta: torch.Tensor) -> bool:
-        """Apply a round that was trained on a copy of x. Return False, without applying it, if it
-        is not finite.
-
-        `delta` holds the round's initial weights on entry and its delta on return. x may have moved
-        in the meantime.
-        """
-        if not _is_finite(delta.sub_(trained)):
-            return False
-        self.x.sub_(delta)
-        return True
 
 
 def _is_finite(values: torch.Tensor) -> bool:

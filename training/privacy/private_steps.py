@@ -10,7 +10,8 @@ import torch
 
 from shoal.training.device import to_device
 from shoal.training.models.flat_model import FlatModel
-from shoal.training.optim.local_steps import LocalTrainer, Sampler, Schedule
+from shoal.training.optim.local_steps import LocalTrainer, Sampler
+from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.budget import Budget, Spent, Steps
 from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.secure_random import SecureRandom

@@ -16,6 +16,10 @@ CHOICES = {"mode": (EXAMPLES, NONE), "aggregation": (CLEAR, MASKED)}
 # The data size that every member reports, because the real size depends on its records. All members
 # therefore have the same weight.
 SHARD_TOKENS = 1 << 20
+SHARED_DATA_CONFLICT = (
+    "?split=members cannot be combined with [privacy], because members then do not disclose the "
+    "size of their data; remove ?split=members"
+)
 # Inclusive ranges. A setting is an integer if both bounds are.
 RANGES: dict[str, tuple[float, float]] = {
     "epsilon": (0.01, 100.0),

@@ -8,6 +8,7 @@ from typing import Any
 from shoal.training.errors import TrainingError
 from shoal.training.lora import USUAL_ADAPTERS, Lora
 from shoal.training.models.config import (
+    BATCH,
     BUILTIN_TASK,
     BY_EPOCHS,
     BY_PROGRAMS,
@@ -25,8 +26,6 @@ from shoal.training.tasks.registry import task_of
 from shoal.training.workload import ModelRequest
 
 LABELS_MAX = 4096
-# The configuration key with the default batch size, so that members who join use the same one.
-BATCH = "shoal_batch"
 # Configuration keys that describe the model's previous task.
 _PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
 _PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH}

@@ -15,6 +15,7 @@ from shoal.training.models.build import seeded
 from shoal.training.models.config import (
     ADAPTER_PREFIX,
     ADAPTER_WEIGHTS,
+    BATCH,
     BY_EPOCHS,
     KEPT_TENSORS,
     is_by_epochs,
@@ -25,7 +26,7 @@ from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, in_sequence
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
-from shoal.training.settings import WorkloadSettings
+from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
@@ -36,16 +37,7 @@ from shoal.training.tasks.recipe import Trains, task_recipe
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.shuffled_examples import shuffled_batches
-from shoal.training.workload import (
-    Defaults,
-    Evaluation,
-    Feed,
-    Machine,
-    ModelRequest,
-    Preview,
-    Proposal,
-    Workload,
-)
+from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
 
 # Generation is slow, so a full evaluation generates only this many times the usual number of texts.
 FULL_PREDICTED_TIMES = 4
@@ -111,7 +103,7 @@ class BuiltinWorkload(Workload):
         recipe = task_recipe(task, members, width=width, trains=trains)
         # DP-SGD samples its own batches, but the mark also leaves frozen tensors out of the deltas.
         config |= {} if is_private and lora else {BY_EPOCHS: True}
-        config |= {} if is_private else {plan.BATCH: recipe.batch}
+        config |= {} if is_private else {BATCH: recipe.batch}
         config = {**task.config, **config, "architectures": [type(module).__name__]}
         base = str(task.files)
         self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))
@@ -146,7 +138,7 @@ class BuiltinWorkload(Workload):
 
     def defaults(self, data: Sequence[Dataset], machine: Machine, *, ends: bool) -> Defaults:
         # The configuration may come from another member, so its value is bounded.
-        batch = self.task.config.get(plan.BATCH)
+        batch = self.task.config.get(BATCH)
         is_valid = isinstance(batch, int) and 1 <= batch <= self.task.batch_range[1]
         return Defaults(
             {"batch": batch if is_valid else self.task.batch, "threads": machine.threads}

@@ -18,7 +18,8 @@ from shoal.training.models.config import (
     name_in_files,
 )
 from shoal.training.models.weights_file import load_weights
-from shoal.training.workload import Defaults, Machine, Workload
+from shoal.training.settings import Defaults, Machine
+from shoal.training.workload import Workload
 
 
 def _unknown(*_: Any, **__: Any) -> NoReturn:

@@ -11,8 +11,9 @@ loaded, which takes seconds.
 import os
 import signal
 import threading
+from collections.abc import Mapping
 from functools import cache, partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from shoal.training.errors import TrainingError
 from shoal.training.process import (
@@ -31,8 +32,7 @@ def main() -> NoReturn:
     # On Ctrl-C the node closes our stdin.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     keep_memory()
-    outbox, inbox = Outbox(), Inbox()
-    outbox.forward_fallbacks()
+    outbox, inbox = Outbox.on_stdout(), Inbox()
     threading.Thread(target=read_commands, args=(inbox,), name="commands", daemon=True).start()
     try:
         _serve(inbox, outbox)
@@ -48,21 +48,19 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
         importing = threading.Thread(target=_load, name="loading", daemon=True)
         importing.start()
         configuration = inbox.next()
+    while configuration.get("cmd") == "suggest":
+        _suggest(configuration["request"], outbox)
+        configuration = inbox.next()
+    outbox.forward_fallbacks()
     if configuration.pop("cmd", None) != "configure" or "memory_fd" not in configuration:
         raise AssertionError("the first command must be configure, with a memory_fd")
     memory = int(configuration.pop("memory_fd"))
     limit_threads(configuration.get("threads", 1))
 
-    # Imported here, since OpenMP reads its number of threads when torch is loaded. A forked process
-    # may already have loaded it.
+    # Imported here, since OpenMP reads its number of threads when torch is loaded.
     import torch
 
     torch.set_num_threads(int(configuration.get("threads", 1)))
-    if "program" in configuration:
-        from shoal.training.worker.program_session import serve_program
-
-        serve_program(configuration["program"], memory, inbox, outbox)
-
     from shoal.training.device import keeps_residual
     from shoal.training.session import TrainingSession, read_data
     from shoal.training.settings import SessionConfig
@@ -95,7 +93,7 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
     release_memory()
     if leader is not None:
         session.lead(leader)
-    vectors = SharedVectors(memory, session.parameters)
+    vectors = SharedVectors(memory, session.parameters, torch.from_numpy)
     os.close(memory)
     loop = CommandLoop(session, vectors, inbox, outbox)
     if config.residual == "trainer" or (
@@ -115,6 +113,15 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
         torch=torch.__version__,
     )
     loop.run()
+
+
+def _suggest(request: Mapping[str, Any], outbox: Outbox) -> None:
+    """Choose the settings of a joining node, which has neither torch nor transformers loaded."""
+    from shoal.training.workloads import suggest
+
+    with transformers_lock:
+        found = suggest(request, lambda done, of: outbox.send("reading", done=done, of=of))
+    outbox.send("suggested", **found._asdict())
 
 
 def _load() -> None:

@@ -17,22 +17,19 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol, Self, TypeVar
 
 from shoal.training.errors import FallbackWarning, TrainingError, is_out_of_memory
+from shoal.training.optim.schedule import Schedule
+from shoal.training.rounds import RoundOrder, RoundReport
 from shoal.training.scores import Score
 from shoal.training.worker.shared_vectors import DELTA_OUT, EVALUATE_IN, WEIGHTS_IN, SharedVectors
-
-if TYPE_CHECKING:
-    import torch
-
-    from shoal.training.session import RoundOrder, RoundReport
 
 T = TypeVar("T")
 
 
 class Session(Protocol):
-    """Runs training rounds; implemented in session.py and program_session.py."""
+    """Runs training rounds: session.py on tensors, and program_session.py on arrays."""
 
     def allows(self, steps: int) -> bool:
         """Return whether the privacy budget allows this many more steps."""
@@ -40,12 +37,12 @@ class Session(Protocol):
     def share_data(self, members: Sequence[str]) -> None:
         """Train on the first member's shard of a dataset that these members share."""
 
-    def rebase(self, weights: "torch.Tensor", newer: Sequence["torch.Tensor"] = ()) -> None:
+    def rebase(self, weights: Any, newer: Sequence[Any] = ()) -> None:
         """Continue from new starting weights."""
 
     def run_round(
-        self, order: "RoundOrder", delta: "torch.Tensor", before_step: Callable[[], None]
-    ) -> "RoundReport":
+        self, order: RoundOrder, delta: Any, before_step: Callable[[], None]
+    ) -> RoundReport:
         """Train for one round and write the resulting update to `delta`."""
 
     def evaluate_file(self, path: Path | None, *, full: bool = False) -> Score:
@@ -54,7 +51,7 @@ class Session(Protocol):
     def answers(self, path: Path | None) -> list[str]:
         """Generate answers to the sample questions."""
 
-    def batch_losses(self, weights: "torch.Tensor") -> list[float]:
+    def batch_losses(self, weights: Any) -> list[float]:
         """Return the loss of these weights on each held-out batch."""
 
 
@@ -70,6 +67,8 @@ class Inbox:
         self._changed = threading.Condition()
         self._rounds: deque[dict[str, Any]] = deque()
         self._others: deque[dict[str, Any]] = deque()
+        # Called on the reader's thread with each command, once it is queued.
+        self.on_put: Callable[[dict[str, Any]], None] = lambda command: None
 
     def put(self, command: dict[str, Any]) -> None:
         """Add a command (called by the reader's thread)."""
@@ -77,6 +76,7 @@ class Inbox:
             is_round = command.get("cmd") == "round"
             (self._rounds if is_round else self._others).append(command)
             self._changed.notify()
+        self.on_put(command)
 
     def next(self) -> dict[str, Any]:
         """Wait for the next command; rounds come last."""
@@ -95,22 +95,25 @@ class Inbox:
 
 
 class Outbox:
-    """Sends events to the parent on the original stdout; other output goes to stderr."""
+    """Sends events to the node, from any thread."""
 
-    def __init__(self) -> None:
-        self._descriptor = os.dup(1)
-        os.dup2(2, 1)
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
         self._lock = threading.Lock()
 
+    @classmethod
+    def on_stdout(cls) -> Self:
+        """Take over this process's stdout; other output goes to stderr."""
+        outbox = cls(os.dup(1))
+        os.dup2(2, 1)
+        return outbox
+
     def send(self, event: str, **values: Any) -> None:
-        """Send one event; ends this process if the parent is gone."""
+        """Send one event. If the node is gone, the end of its commands stops the sender."""
         line = json.dumps({"event": event, **values}, allow_nan=False).encode() + b"\n"
-        try:
-            with self._lock:
-                while line:
-                    line = line[os.write(self._descriptor, line) :]
-        except OSError:
-            os._exit(0)
+        with suppress(OSError), self._lock:
+            while line:
+                line = line[os.write(self._descriptor, line) :]
 
     def forward_fallbacks(self) -> None:
         """Send each FallbackWarning to the parent from now on, instead of printing it."""
@@ -128,6 +131,12 @@ class Outbox:
 
     def fail(self, error: Exception) -> NoReturn:
         """Report an error in one line, and end this process."""
+        self.report(error)
+        # Not sys.exit, which would wait for the reader's thread.
+        os._exit(1)
+
+    def report(self, error: Exception) -> None:
+        """Report an error in one line."""
         # The author of a task needs the traceback of its exception.
         if not isinstance(error, TrainingError) or error.__cause__ is not None:
             traceback.print_exception(error)
@@ -143,8 +152,6 @@ class Outbox:
                 + str(error).partition("\n")[0]
             )
         self.send("error", message=" ".join(message.split()))
-        # Not sys.exit, which would wait for the reader's thread.
-        os._exit(1)
 
 
 class CommandLoop:
@@ -161,7 +168,7 @@ class CommandLoop:
         self._inbox = inbox
         self._outbox = outbox
         # The deltas of finished rounds, by round number, kept while they are needed.
-        self._deltas: dict[int, torch.Tensor] = {}
+        self._deltas: dict[int, Any] = {}
         self._steps = self._steps_done = 0
         self._reported_s = 0.0
         # The time that evaluation has taken out of the current round.
@@ -186,7 +193,7 @@ class CommandLoop:
             self._vectors.forget(slot)
         self._outbox.send("rebased")
 
-    def _start_from(self, weights: "torch.Tensor", round: int | None) -> None:
+    def _start_from(self, weights: Any, round: int | None) -> None:
         """Continue from weights that include the deltas up to `round`, or all if it is None."""
         newer = {n: delta for n, delta in self._deltas.items() if round is not None and n > round}
         self._session.rebase(weights, list(newer.values()))
@@ -204,9 +211,6 @@ class CommandLoop:
         self._steps_done += 1
 
     def _round(self, *, schedule: dict[str, Any] | None = None, **values: int) -> None:
-        from shoal.training.optim.local_steps import Schedule
-        from shoal.training.session import RoundOrder
-
         # A new schedule keeps the optimiser's moments.
         order = RoundOrder(schedule=Schedule(**schedule) if schedule else None, **values)
         if not self._session.allows(order.steps):
@@ -233,7 +237,7 @@ class CommandLoop:
             **({"metrics": report.metrics} if report.metrics else {}),
         )
 
-    def _delta_buffer(self, number: int) -> "torch.Tensor":
+    def _delta_buffer(self, number: int) -> Any:
         """Return the buffer for a round's delta."""
         return self._vectors.delta_of(number)
 
@@ -278,7 +282,13 @@ class CommandLoop:
 
 def read_commands(inbox: Inbox) -> None:
     """Queue the commands from stdin; the end of input ends this process at any time."""
-    with suppress(OSError), os.fdopen(os.dup(0), "rb") as lines:
+    queue_commands(inbox, os.dup(0))
+    os._exit(0)
+
+
+def queue_commands(inbox: Inbox, descriptor: int) -> None:
+    """Queue the commands from a pipe until "stop" or its end, and close it."""
+    with suppress(OSError), os.fdopen(descriptor, "rb") as lines:
         while line := lines.readline(COMMAND_BYTES_MAX):
             try:
                 command = json.loads(line)
@@ -289,4 +299,3 @@ def read_commands(inbox: Inbox) -> None:
             if command.get("cmd") == "stop":
                 break
             inbox.put(command)
-    os._exit(0)

@@ -1,22 +1,27 @@
-"""Training rounds whose steps a user program runs: like session.py, but without a model."""
+"""Training rounds whose steps a user program runs: like session.py, but without a model.
+
+This needs only NumPy and computes little, so it runs on a thread of the node.
+"""
 
 import math
 import os
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
-import torch
+import numpy as np
 
-from shoal.training.client.ipc import POLL_S, ProgramServer
+from shoal.compression.vectors import Array
+from shoal.training.client.ipc import ProgramServer
+from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.models.config import is_statistic
-from shoal.training.models.weights_file import read_checkpoint
-from shoal.training.optim.progress import Progress
+from shoal.training.rounds import RoundOrder, RoundReport
 from shoal.training.scores import Score
-from shoal.training.session import RoundOrder, RoundReport
-from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox
+from shoal.training.worker.command_loop import CommandLoop, Inbox, Outbox, queue_commands
 from shoal.training.worker.shared_vectors import SharedVectors
 
 
@@ -54,8 +59,9 @@ class ProgramSession:
         self.parameters = sum(self._sizes)
         hello = {"tensors": config.tensors, "frozen": config.frozen}
         self._server = ProgramServer(config.directory, hello, self.parameters)
-        self._shared = torch.frombuffer(self._server.weights, dtype=torch.float32)
-        self._progress = Progress(torch.zeros(self.parameters))
+        self._shared = np.frombuffer(self._server.weights, np.float32)
+        # The weights from which the next round starts.
+        self._weights = np.zeros(self.parameters, np.float32)
         # Whether the program currently holds the weights and cannot answer requests.
         self.is_training = False
 
@@ -71,12 +77,18 @@ class ProgramSession:
     def share_data(self, members: Sequence[str]) -> None:
         """Do nothing, because the program has its own data."""
 
-    def rebase(self, weights: torch.Tensor, newer: Sequence[torch.Tensor] = ()) -> None:
-        """See `Progress.rebase`."""
-        self._progress.rebase(weights, newer)
+    def rebase(self, weights: Array, newer: Sequence[Array] = ()) -> None:
+        """Start the next round from `weights` minus the deltas that they do not include yet."""
+        self._weights[:] = weights
+        for delta in newer:
+            self._weights -= delta
+
+    def wake(self) -> None:
+        """Make `run_round` call its `before_step`, from any thread."""
+        self._server.wake()
 
     def run_round(
-        self, order: RoundOrder, delta: torch.Tensor, before_step: Callable[[], None]
+        self, order: RoundOrder, delta: Array, before_step: Callable[[], None]
     ) -> RoundReport:
         """Have the program train, and write its update to `delta`, like TrainingSession.
 
@@ -85,20 +97,19 @@ class ProgramSession:
         """
         self._server.set_done(False)
         while True:
-            if (program := self._server.program()) is None:
+            if self._server.program() is None:
                 self._on_status(False)
-                while (program := self._server.program(POLL_S)) is None:
-                    before_step()
+            self._server.await_program(before_step)
+            if (program := self._server.program()) is None:
+                continue
             self._on_status(True)
             before_step()
-            self._shared.copy_(self._progress.x)
+            self._shared[:] = self._weights
             start, self.is_training = time.perf_counter(), True
             program.send("train", steps=order.steps)
             # Copy the starting weights after sending, so that the program need not wait for it.
-            delta.copy_(self._progress.x)
-            while not program.poll(POLL_S):
-                before_step()
-            trained = self._server.reply(program)
+            delta[:] = self._weights
+            trained = self._server.reply(program, before_step)
             seconds, self.is_training = time.perf_counter() - start, False
             if trained is None:
                 continue
@@ -116,16 +127,22 @@ class ProgramSession:
             metrics=trained["metrics"],
         )
 
-    def _accept_update(self, delta: torch.Tensor) -> str | None:
+    def _accept_update(self, delta: Array) -> str | None:
         """Turn the starting weights in `delta` into the update, or return why it is rejected."""
-        pairs = zip(delta.split(self._sizes), self._shared.split(self._sizes), strict=True)  # type: ignore[no-untyped-call]
+        ends = np.cumsum(self._sizes)[:-1]
+        pairs = zip(np.split(delta, ends), np.split(self._shared, ends), strict=True)
         for (name, _), (before, after) in zip(self._config.tensors, pairs, strict=True):
-            if is_statistic(name) and not torch.equal(before, after):
+            if is_statistic(name) and not np.array_equal(before, after):
                 return (
                     f"training changed {name}, which this mesh keeps frozen; keep that layer in "
                     'evaluation mode, or create a mesh with statistics="local"'
                 )
-        if self._progress.take(self._shared, delta):
+        with np.errstate(all="ignore"):
+            delta -= self._shared
+        # `min` and `max` propagate NaN.
+        if math.isfinite(delta.min()) and math.isfinite(delta.max()):
+            # These may have been replaced during the round.
+            self._weights -= delta
             return None
         return (
             "the weights contain NaN or infinity; training diverged, so try a lower learning rate"
@@ -133,7 +150,7 @@ class ProgramSession:
 
     def rest(self) -> None:
         """Tell the program that the run has reached its end, and give it the final weights."""
-        self._shared.copy_(self._progress.x)
+        self._shared[:] = self._weights
         self._server.set_done(True)
 
     def close(self) -> None:
@@ -150,7 +167,7 @@ class ProgramSession:
         if (program := self._server.program()) is None:
             return Score()
         if path is None:
-            self._shared.copy_(self._progress.x)
+            self._shared[:] = self._weights
         else:
             read_checkpoint(path, self._shared)
         program.send("measure")
@@ -162,20 +179,29 @@ class ProgramSession:
         del path
         return []
 
-    def batch_losses(self, weights: torch.Tensor) -> list[float]:
+    def batch_losses(self, weights: Array) -> list[float]:
         """Return no losses, because a program does not report them per batch."""
         del weights
         return []
 
 
+class _Stopped(Exception):
+    """The node has closed its command pipe."""
+
+
 class ProgramLoop(CommandLoop):
-    """Adds the command `rest`, which is sent when the run has reached its end."""
+    """Adds the commands `rest`, which is sent when the run has reached its end, and `stop`."""
 
     def __init__(
         self, session: ProgramSession, vectors: SharedVectors, inbox: Inbox, outbox: Outbox
     ) -> None:
         super().__init__(session, vectors, inbox, outbox)
         self._program = session
+        # Closing the session ends every wait for the program.
+        inbox.on_put = lambda sent: session.close() if sent["cmd"] == "stop" else session.wake()
+
+    def _stop(self) -> NoReturn:
+        raise _Stopped
 
     def _rest(self) -> None:
         self._program.rest()
@@ -189,20 +215,40 @@ class ProgramLoop(CommandLoop):
         self._evaluating_s = 0.0
 
 
-def serve_program(
-    configuration: Mapping[str, Any], memory: int, inbox: Inbox, outbox: Outbox
-) -> NoReturn:
-    """Run the training process for a user program. For `memory`, see SharedVectors."""
+def serve_program(commands: int, events: int) -> None:
+    """Serve a node over these pipes, like `python -m shoal.training.worker`, and close them.
+
+    Returns when the node closes `commands`, or after an error that is sent as an event.
+    """
+    inbox, outbox = Inbox(), Outbox(events)
+
+    def read() -> None:
+        queue_commands(inbox, commands)
+        inbox.put({"cmd": "stop"})
+
+    threading.Thread(target=read, name="program-commands", daemon=True).start()
+    try:
+        if (configuration := inbox.next())["cmd"] == "configure":
+            _run(configuration["program"], configuration["memory_fd"], inbox, outbox)
+    except _Stopped:
+        pass
+    except Exception as error:
+        outbox.report(error)
+    finally:
+        os.close(events)
+
+
+def _run(configuration: Mapping[str, Any], memory: int, inbox: Inbox, outbox: Outbox) -> NoReturn:
     config = ProgramConfig.from_json(configuration)
     outbox.send("text", shard_tokens=config.shard_tokens, about=[], is_shared=False)
     session = ProgramSession(config, lambda connected: outbox.send("program", there=connected))
-    vectors = SharedVectors(memory, session.parameters)
-    os.close(memory)
-    outbox.send(
-        "ready",
-        params=session.parameters,
-        step_tokens=session.step_tokens,
-        device="your program",
-        is_program=True,
-    )
-    ProgramLoop(session, vectors, inbox, outbox).run()
+    with closing(session):
+        loop = ProgramLoop(session, SharedVectors(memory, session.parameters), inbox, outbox)
+        outbox.send(
+            "ready",
+            params=session.parameters,
+            step_tokens=session.step_tokens,
+            device="your program",
+            is_program=True,
+        )
+        loop.run()

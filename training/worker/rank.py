@@ -16,7 +16,7 @@ from shoal.training.worker.command_loop import Inbox, Outbox, read_commands
 def main() -> NoReturn:
     """Train as rank 0 commands; after an error, report it and end."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    outbox, inbox = Outbox(), Inbox()
+    outbox, inbox = Outbox.on_stdout(), Inbox()
     threading.Thread(target=read_commands, args=(inbox,), name="commands", daemon=True).start()
     try:
         _follow(inbox)
@@ -33,7 +33,7 @@ def _follow(inbox: Inbox) -> NoReturn:
 
     torch.set_num_threads(configuration["threads"])
     from shoal.training.optim.group import connect, shared_loss
-    from shoal.training.optim.local_steps import Schedule
+    from shoal.training.optim.schedule import Schedule
     from shoal.training.session import TrainingSession
     from shoal.training.settings import SessionConfig
 

@@ -16,6 +16,7 @@ import torch
 from shoal.compression.layout import Layout
 from shoal.compression.residual import Residual
 from shoal.compression.select import NonFiniteError
+from shoal.compression.vectors import blocks
 from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.training.session import TrainingSession
@@ -116,7 +117,8 @@ class ResidualLoop(CommandLoop):
         # Only the first starting point has the frozen tensors.
         size = self._layout.total if self._has_start else None
         weights = self._vectors[slot][:size].to(self._residual.error.device, copy=True)
-        weights[: self._layout.total].sub_(self._residual.error, alpha=self._start_share)
+        for block in blocks(self._residual.error):
+            weights[block].sub_(self._start_share * self._residual.error[block])
         if not keep:
             self._vectors.forget(slot)
 

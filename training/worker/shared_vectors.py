@@ -4,24 +4,29 @@ The file is sparse and lives in memory. A vector uses memory only between being 
 released.
 """
 
+import ctypes
 import mmap
 import os
-from collections.abc import Iterator
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
+from shoal.compression.codec import SparseDelta, count_codes
+from shoal.compression.layout import Layout, position_type
+from shoal.compression.vectors import Array
 from shoal.training.errors import TrainingError
-
-if TYPE_CHECKING:
-    import torch
-    from numpy.typing import NDArray
-
-    from shoal.compression.codec import SparseDelta
-    from shoal.compression.layout import Layout
 
 COUNT = 4
 # The slots: the next starting point, the deltas of odd and even rounds, and weights to evaluate.
 WEIGHTS_IN, DELTA_OUT, EVALUATE_IN = 0, (1, 2), 3
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
 
 
 def file_bytes(parameters: int) -> int:
@@ -32,10 +37,13 @@ def file_bytes(parameters: int) -> int:
 class SharedVectors:
     """The vectors, by number."""
 
-    def __init__(self, descriptor: int, parameters: int) -> None:
-        """Map the file with this descriptor. Raises TrainingError if its size is wrong."""
-        import torch
+    def __init__(
+        self, descriptor: int, parameters: int, view: Callable[[Array], Any] = np.asarray
+    ) -> None:
+        """Map the file with this descriptor. Raises TrainingError if its size is wrong.
 
+        The vectors are arrays, or what `view` makes of them, such as `torch.from_numpy`.
+        """
         size = os.fstat(descriptor).st_size
         if size != file_bytes(parameters):
             raise TrainingError(
@@ -44,36 +52,30 @@ class SharedVectors:
                 f"node provided {size}"
             )
         self._map = mmap.mmap(descriptor, size)
-        values = torch.frombuffer(self._map, dtype=torch.float32)
-        self._vectors = values.view(COUNT, parameters).unbind()
+        self._values = np.frombuffer(self._map, np.float32)
+        self._vectors = tuple(map(view, self._values.reshape(COUNT, parameters)))
 
-    def __getitem__(self, number: int) -> "torch.Tensor":
+    def __getitem__(self, number: int) -> Any:
         return self._vectors[number]
 
-    def delta_of(self, round: int) -> "torch.Tensor":
+    def delta_of(self, round: int) -> Any:
         """Return a round's slot. It holds the starting point, then the delta until round + 2."""
         return self._vectors[DELTA_OUT[round % 2]]
 
-    def write_delta(self, delta: "SparseDelta") -> None:
+    def write_delta(self, delta: SparseDelta) -> None:
         """Write a sparse delta into the slots that otherwise hold dense deltas."""
         parts = self._parts_of_delta(delta.layout, delta.kept_per_chunk)
         for part, values in zip(parts, (delta.centroids, delta.indices, delta.codes), strict=True):
             part[...] = values
 
-    def read_delta(self, layout: "Layout", kept_per_chunk: int) -> "SparseDelta":
+    def read_delta(self, layout: Layout, kept_per_chunk: int) -> SparseDelta:
         """Copy what `write_delta` wrote."""
-        from shoal.compression.codec import SparseDelta, count_codes
-
         parts = self._parts_of_delta(layout, kept_per_chunk)
         centroids, indices, codes = (part.copy() for part in parts)
         counts = count_codes(codes, layout.kept_per_tensor(kept_per_chunk))
         return SparseDelta(layout, kept_per_chunk, indices, codes, centroids, counts)
 
-    def _parts_of_delta(self, layout: "Layout", kept_per_chunk: int) -> "Iterator[NDArray[Any]]":
-        import numpy as np
-
-        from shoal.compression.layout import position_type
-
+    def _parts_of_delta(self, layout: Layout, kept_per_chunk: int) -> Iterator[NDArray[Any]]:
         kept = int(layout.kept_per_tensor(kept_per_chunk).sum())
         shapes = ((len(layout.sizes), 4), (kept,), (kept,))
         types = (np.float32, position_type(layout.total), np.uint8)
@@ -86,16 +88,17 @@ class SharedVectors:
     def forget(self, number: int) -> None:
         """Release a vector's memory until it is written again, if the system supports that.
 
-        Only the training process may call this. It blocks all Python threads, and the system may
-        have to wait for the other process.
+        The event loop must not call this, because the system may wait for the other process.
         """
         size = len(self._map) // COUNT
         # Release only whole pages, since the neighbouring vectors share the first and the last one.
         start = -(-number * size // mmap.PAGESIZE) * mmap.PAGESIZE
         end = (number + 1) * size // mmap.PAGESIZE * mmap.PAGESIZE
         if end > start and hasattr(mmap, "MADV_REMOVE"):
-            with suppress(OSError):
-                self._map.madvise(mmap.MADV_REMOVE, start, end - start)
+            # Unlike `mmap.madvise`, this releases the GIL, which a program's thread shares with the
+            # event loop.
+            address = ctypes.c_void_p(self._values.ctypes.data + start)
+            _libc().madvise(address, ctypes.c_size_t(end - start), mmap.MADV_REMOVE)
 
     def close(self) -> None:
         """Drop the vectors. Their memory is freed once the other process has exited too."""

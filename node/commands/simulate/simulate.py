@@ -51,7 +51,7 @@ from shoal.node.commands.simulate.strategies.strategy import AnyStrategy, Reach,
 from shoal.training.data.builtin_text import SHARDS_MAX
 from shoal.training.lm.corpus import load
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.optim.local_steps import Schedule
+from shoal.training.optim.schedule import Schedule
 
 EVALUATED_WINDOWS = 256
 # The number of peers whose own models are evaluated, in addition to the mean of all models.

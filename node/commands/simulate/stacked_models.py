@@ -15,8 +15,9 @@ import torch
 from torch.nn import functional
 
 from shoal.training.lm.tokenizer import Tokens
-from shoal.training.optim.local_steps import GRADIENT_NORM_MAX, LATE_WARMUP_STEPS
+from shoal.training.optim.local_steps import GRADIENT_NORM_MAX
 from shoal.training.optim.optimiser import BETAS
+from shoal.training.optim.schedule import LATE_WARMUP_STEPS
 
 CONTEXT = 8
 EMBEDDING = 16

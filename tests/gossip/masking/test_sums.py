@@ -261,7 +261,7 @@ def test_a_sum_moves_the_anchor_by_what_its_members_say() -> None:
     chance = torch.Generator().manual_seed(1)
     errors = [0.01 * torch.randn(P, generator=chance) for _ in range(3)]
     errors[0][: SCHEMA.tensors[0].size] = 0.0
-    quantized = [quantize(error, SCHEMA) for error in errors]
+    quantized = [quantize(error.numpy(), SCHEMA) for error in errors]
     members = tuple(bytes([number]) * 32 for number in range(3))
     levels = np.sum([each.levels for each in quantized], axis=0).astype(np.uint8)
     total = Sum(
@@ -278,10 +278,10 @@ def test_a_sum_moves_the_anchor_by_what_its_members_say() -> None:
     assert torch.allclose(anchor.to_weights(), -GAIN * sum(meant) / 3, atol=1e-6)
     # What is left is less than what there was, and can be put back.
     left = errors[1].clone()
-    take_out(left, quantized[1].levels, step, SCHEMA, 1)
+    take_out(left.numpy(), quantized[1].levels, step, SCHEMA, 1)
     assert torch.allclose(left, errors[1] - meant[1], atol=1e-7)
     assert left.norm() < 0.6 * errors[1].norm()
-    take_out(left, quantized[1].levels, step, SCHEMA, -1)
+    take_out(left.numpy(), quantized[1].levels, step, SCHEMA, -1)
     assert torch.allclose(left, errors[1], atol=1e-7)
     # Whatever members say, a magnitude stays below its limit.
     assert max(step_of([total], [1e-4] * T, SCHEMA).magnitudes) <= 1e-4

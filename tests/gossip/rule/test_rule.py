@@ -61,8 +61,8 @@ class Mesh:
 
     def train(self):
         for me, sender in self.senders.items():
-            sender.start(0.3, start := torch.empty_like(TARGET))
-            sender.absorb(0.2 * (start - TARGET), 5, 100)
+            sender.start(0.3, (start := torch.empty_like(TARGET)).numpy())
+            sender.absorb(0.2 * (start - TARGET).numpy(), 5, 100)
             self.publish(me, sender.next_delta(self.settled.terms(self.settled.height)))
 
     def earlier(self):
@@ -109,13 +109,13 @@ def test_a_delta_that_no_cut_takes_is_back_in_its_residual():
         assert mesh.roots() != {mesh.committed.root()}
         mesh.commit(empty=True)
     assert mesh.roots() == {mesh.committed.root()}
-    torch.testing.assert_close(mesh.senders[IDS[0]].residual.error, -0.2 * TARGET)
+    torch.testing.assert_close(mesh.senders[IDS[0]].residual.error, -0.2 * TARGET.numpy())
 
 
 def test_so_is_a_sum():
     mesh = Mesh(MaskedRule)
     mesh.run(2)
-    error = mesh.senders[IDS[0]].residual.error
+    error = torch.from_numpy(mesh.senders[IDS[0]].residual.error)
     before = error.clone()
     mesh.keys()
     assert error.norm() < 0.5 * before.norm()

@@ -17,7 +17,7 @@ STARTS = """
 import sys
 from shoal.node.daemon import trainer_process
 from shoal.node.commands.main import main
-trainer_process.training_child = lambda train: sys.exit("torch" in sys.modules)
+trainer_process.TrainerChild = lambda threads: sys.exit("torch" in sys.modules)
 main(sys.argv[1:])
 """
 

@@ -12,7 +12,7 @@ from shoal.node.creation.plan import Measurements, plan_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.workload import Defaults
+from shoal.training.settings import Defaults
 from tests.training.tasks.tiny import examples, init
 
 MEASURED = Measurements(

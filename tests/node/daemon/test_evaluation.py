@@ -16,7 +16,7 @@ from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round import RoundFacts
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS, write_model
-from shoal.training.models.weights_file import read_checkpoint
+from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.scores import Score
 
 SIZE = 5

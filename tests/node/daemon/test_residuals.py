@@ -44,7 +44,7 @@ class Trainer(test_round.Trainer):
         return self.results.pop()
 
     async def weights_slot(self, used=None):
-        return self.slot
+        return self.slot.numpy()
 
     async def sparsify(self, result, mesh, terms):
         self.told.append(("say", terms))

@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.rule.mesh_parameters import MeshParameters
@@ -38,9 +37,9 @@ class Trainer:
         """Say that the budget is spent, which ends the loop."""
         await self.ended.wait()
 
-    async def weights_slot(self, used: int | None) -> torch.Tensor:
+    async def weights_slot(self, used: int | None) -> np.ndarray:
         """Room for a starting point."""
-        return torch.zeros(SIZE)
+        return np.zeros(SIZE, np.float32)
 
     def rebase(self, number: int, *, keep: bool) -> None:
         """Count a starting point."""

@@ -53,7 +53,7 @@ class Parabola(MadeUpTraining):
 
     def order_round(self, number: int, *, steps: int, **further: Any) -> None:
         super().order_round(number, steps=steps, **further)
-        slot = self.delta_slot(number)
+        slot = self.delta_tensor(number)
         torch.sub(self._slots[0], self._target, out=slot).mul_(self.rate)
         if self.lies:
             sight = Sight(slot, slot[None], 1, torch.Generator())

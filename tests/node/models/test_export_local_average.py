@@ -19,16 +19,18 @@ from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from testing.mesh import found_mesh, running, until
 from tests.node.certified import SCHEMA, TOKENIZER, CertifiedMesh
 
+ZEROS = np.zeros(SCHEMA.layout.total, np.float32)
 
-def weights(seed: int) -> torch.Tensor:
-    return torch.randn(SCHEMA.layout.total, generator=torch.Generator().manual_seed(seed))
+
+def weights(seed: int) -> np.ndarray:
+    return np.random.default_rng(seed).standard_normal(SCHEMA.layout.total, np.float32)
 
 
 def kept(directory: Path, *, rounds: int = 3, given: int = 5) -> OwnMean:
     """A mean of so many weights, written after the last."""
     mean = OwnMean(directory, SCHEMA, rounds)
     for seed in range(given):
-        mean.add(weights(seed), torch.zeros(()))
+        mean.add(weights(seed), ZEROS)
     assert mean.weights is not None
     mean.write(given, mean.weights)
     return mean
@@ -36,22 +38,22 @@ def kept(directory: Path, *, rounds: int = 3, given: int = 5) -> OwnMean:
 
 def test_the_mean_is_that_of_all_until_there_are_enough_and_then_moves(tmp_path: Path) -> None:
     mean = OwnMean(tmp_path, SCHEMA, 3)
-    expected = torch.zeros(SCHEMA.layout.total)
+    expected = ZEROS.copy()
     for seed in range(6):
         mean.add(2 * weights(seed), weights(seed))
         expected += (weights(seed) - expected) / min(seed + 1, 3)
         assert mean.weights is not None
         torch.testing.assert_close(mean.weights, expected)
         if seed < 3:
-            plain = torch.stack([weights(each) for each in range(seed + 1)]).mean(0)
+            plain = np.stack([weights(each) for each in range(seed + 1)]).mean(0)
             torch.testing.assert_close(mean.weights, plain)
 
 
 def test_what_is_given_stays_the_givers(tmp_path: Path) -> None:
     mean, given = OwnMean(tmp_path, SCHEMA, 3), weights(0)
-    mean.add(given, torch.zeros(()))
-    given.zero_()
-    assert mean.weights is not None and torch.equal(mean.weights, weights(0))
+    mean.add(given, ZEROS)
+    given.fill(0)
+    assert mean.weights is not None and np.array_equal(mean.weights, weights(0))
 
 
 def test_a_model_of_its_own_opens_like_a_checkpoint(tmp_path: Path) -> None:
@@ -67,7 +69,7 @@ def test_a_model_of_its_own_opens_like_a_checkpoint(tmp_path: Path) -> None:
     assert mean.weights is not None
     in_order = [tensors[each.name] for each in SCHEMA.tensors]
     assert [tuple(tensor.shape) for tensor in in_order] == [each.shape for each in SCHEMA.tensors]
-    assert torch.equal(torch.cat([tensor.flatten() for tensor in in_order]), mean.weights)
+    assert np.array_equal(torch.cat([tensor.flatten() for tensor in in_order]), mean.weights)
     for name in ("config.json", *TOKENIZER):
         assert (target / name).read_bytes() == (checkpoint / name).read_bytes()
 
@@ -106,7 +108,7 @@ def test_a_full_disk_costs_the_file_and_not_the_node(tmp_path: Path) -> None:
     whole = kept(tmp_path)
     before = (tmp_path / OWN).read_bytes()
     (tmp_path / OWN).with_suffix(".partial").mkdir()
-    whole.add(weights(9), torch.zeros(()))
+    whole.add(weights(9), ZEROS)
     assert whole.weights is not None
     whole.write(9, whole.weights)
     assert (tmp_path / OWN).read_bytes() == before

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
-import torch
+import numpy as np
 
 from shoal.consensus.pbft.effects import Decided, TimerFired
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, make_delta
@@ -207,7 +207,7 @@ class Process:
 
     def _speak(self, terms):
         sender, size = self.publisher.sender, self.model.schema.layout.total
-        sender.absorb(torch.tensor([self.mesh.chance.gauss(0, 1e-3) for _ in range(size)]), 1, 10)
+        sender.absorb(np.float32([self.mesh.chance.gauss(0, 1e-3) for _ in range(size)]), 1, 10)
         if draft := sender.next_delta(terms):
             self.mesh.auditor.said(self.me, draft.height, sender.residual.error)
         return draft

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import torch
 
-from shoal.training.session import RoundOrder
+from shoal.training.rounds import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
 
 # What the other member adds to each weight in each round.
@@ -34,10 +34,10 @@ def fake_node(directory, tensors, steps=4, others=OTHERS):
     def run():
         try:
             while True:
-                session.rebase(weights.clone())
+                session.rebase(weights.numpy())
                 delta = torch.zeros_like(weights)
                 order = RoundOrder(round=len(rounds), steps=steps, tokens_done=0, tokens_per_step=1)
-                rounds.reports.append(session.run_round(order, delta, check_stop))
+                rounds.reports.append(session.run_round(order, delta.numpy(), check_stop))
                 rounds.append(delta)
                 weights.add_(others - delta)
         except Stopped:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.training.session import RoundOrder
+from shoal.training.rounds import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
 from testing.forks.python import PYTHON
 
@@ -71,10 +71,10 @@ def deltas(directory: Path, kind: str) -> torch.Tensor:
 
         def member() -> None:
             for number in range(ROUNDS):
-                session.rebase(start * (1 + number))
+                session.rebase(start.numpy() * (1 + number))
                 delta = torch.zeros(session.parameters)
                 order = RoundOrder(round=number, steps=STEPS, tokens_done=0, tokens_per_step=1)
-                report = session.run_round(order, delta, lambda: None)
+                report = session.run_round(order, delta.numpy(), lambda: None)
                 assert (report.steps, report.tokens) == (STEPS, 8 * STEPS)
                 found.append(delta)
             session.rest()

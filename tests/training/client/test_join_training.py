@@ -16,7 +16,7 @@ from shoal.training.client import command as file_program
 from shoal.training.client.arrays import ArrayTraining, Diverged
 from shoal.training.client.tensor_names import shared_tensors
 from shoal.training.errors import TrainingError
-from shoal.training.session import RoundOrder
+from shoal.training.rounds import RoundOrder
 from shoal.training.worker.program_session import ProgramConfig, ProgramSession
 
 TENSORS = [("weight", (2, 3)), ("bias", (2,))]
@@ -29,7 +29,7 @@ def session(tmp_path: Path) -> Iterator[ProgramSession]:
         directory=tmp_path, tensors=TENSORS, shard_tokens=7, example_tokens=1, batch=4
     )
     with closing(ProgramSession(config, lambda there: None)) as session:
-        session.rebase(START)
+        session.rebase(START.numpy())
         yield session
 
 
@@ -47,8 +47,8 @@ def rounds(session: ProgramSession, count: int, *, moved: torch.Tensor | None = 
         for number in range(1, count + 1):
             delta = torch.zeros(8)
             if number == 2 and moved is not None:
-                session.rebase(moved)
-            found.append((session.run_round(order(number), delta, lambda: None), delta))
+                session.rebase(moved.numpy())
+            found.append((session.run_round(order(number), delta.numpy(), lambda: None), delta))
         session.rest()
 
     thread = threading.Thread(target=run, daemon=True)
@@ -119,7 +119,7 @@ def test_a_module_is_trained_and_moved(
 ) -> None:
     module = torch.nn.Linear(3, 2).to(kind)
     # No bfloat16 has these values.
-    session.rebase(START + 0.001)
+    session.rebase(START.numpy() + 0.001)
     with rounds(session, 2) as found, shoal.join_training(tmp_path, module) as mesh:
         assert_allclose(module.bias.detach().float(), START[6:] + 0.001, rtol=4e-3)
         for _ in range(4):
@@ -137,9 +137,9 @@ def test_checkpoints_are_measured_by_the_program(session: ProgramSession, tmp_pa
     measured = []
 
     def member():
-        session.run_round(order(1, 1), torch.zeros(8), lambda: None)
+        session.run_round(order(1, 1), np.zeros(8, np.float32), lambda: None)
         measured.append(session.evaluate_file(None))
-        session.run_round(order(2, 1), torch.zeros(8), lambda: None)
+        session.run_round(order(2, 1), np.zeros(8, np.float32), lambda: None)
         session.rest()
 
     thread = threading.Thread(target=member, daemon=True)
@@ -216,12 +216,12 @@ def test_what_others_learn_during_a_round_is_in_the_next(session, tmp_path):
 
     def listen():
         if session.is_training and not moved.is_set():
-            session.rebase(START + 100)
+            session.rebase(START.numpy() + 100)
             moved.set()
 
     def member():
         for number, delta in enumerate(deltas):
-            session.run_round(order(number), delta, listen)
+            session.run_round(order(number), delta.numpy(), listen)
 
     thread = threading.Thread(target=member, daemon=True)
     thread.start()
@@ -263,7 +263,7 @@ def test_frozen_statistics_stay_so(tmp_path):
     )
     module = torch.nn.BatchNorm1d(2)
     with closing(ProgramSession(config, lambda there: None)) as session:
-        session.rebase(START)
+        session.rebase(START.numpy())
         with rounds(session, 1) as found:
             with shoal.join_training(tmp_path) as arrays:
                 arrays.send({**arrays.receive(), "running_var": np.ones(2)})

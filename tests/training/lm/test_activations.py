@@ -12,7 +12,8 @@ from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.plan import plan_adapters
 from shoal.training.lm.workload import LanguageWorkload
 from shoal.training.models.inspection import layers_of
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig, WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.workload import ModelRequest

@@ -8,8 +8,7 @@ from shoal.training.lm.sizing import LONGEST, USUAL, fit_memory, fitting_sequenc
 from shoal.training.lm.summary import Summary
 from shoal.training.lora import Lora
 from shoal.training.models.config import BY_EPOCHS
-from shoal.training.settings import WorkloadSettings
-from shoal.training.workload import Defaults, Machine
+from shoal.training.settings import Defaults, Machine, WorkloadSettings
 
 DEFAULT = WorkloadSettings(model={}, device="cpu")
 

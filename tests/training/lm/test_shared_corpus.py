@@ -17,7 +17,8 @@ from shoal.training.lm.encoding import FIRST
 from shoal.training.lm.packing import Packed
 from shoal.training.lm.shared_corpus import assigned_to_first, part_of
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor
 from tests.training.worker_process import TINY_BERT, started_worker, tiny_settings, tiny_weights

@@ -8,8 +8,7 @@ from shoal.node.common.memory import PROCESSES_BYTES, MemoryFacts
 from shoal.node.creation import machine
 from shoal.training.errors import TrainingError
 from shoal.training.lm.sizing import SPARE
-from shoal.training.settings import WorkloadSettings
-from shoal.training.workload import Defaults
+from shoal.training.settings import Defaults, WorkloadSettings
 from shoal.training.workloads import workload_of
 from tests.training.base_models import adapters_of, write_base
 from tests.training.worker_process import TINY_MODEL

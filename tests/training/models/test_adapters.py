@@ -16,7 +16,8 @@ from shoal.training.lm.model import LanguageModel
 from shoal.training.lora import Lora, base_files, require_base
 from shoal.training.models.adapters import merged_parameters
 from shoal.training.models.weights_file import write_weights
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from tests.training.base_models import ADAPTERS, adapters_of, write_base
 from tests.training.worker_process import TINY_BERT, TINY_MODEL, tiny_settings

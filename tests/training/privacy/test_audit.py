@@ -16,7 +16,8 @@ from shoal.training.lm.corpus import load
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.records import TextGradients
 from shoal.training.lm.tokenizer import load_tokenizer
-from shoal.training.optim.local_steps import LocalTrainer, Schedule
+from shoal.training.optim.local_steps import LocalTrainer
+from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.budget import noise_for
 from shoal.training.privacy.private_steps import PrivateTrainer
 from shoal.training.privacy.secure_random import SecureRandom

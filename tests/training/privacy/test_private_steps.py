@@ -12,7 +12,7 @@ from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.records import TextGradients
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.models.config import IGNORE_INDEX
-from shoal.training.optim.local_steps import Schedule
+from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.private_steps import PrivateTrainer
 from shoal.training.privacy.secure_random import SecureRandom
 from shoal.training.privacy.settings import Privacy

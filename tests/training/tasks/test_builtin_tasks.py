@@ -19,8 +19,9 @@ from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.adapters import parse_adapters
 from shoal.serving.answers import Origin
 from shoal.serving.predictions import Predictor, make_app
-from shoal.training.optim.local_steps import Schedule
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.optim.schedule import Schedule
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor
 from tests.training.tasks.tiny import COLOURS, examples, init

@@ -12,7 +12,8 @@ import torch
 
 from shoal.training.device import to_device
 from shoal.training.errors import TrainingError
-from shoal.training.session import RoundOrder, TrainingSession, read_data
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession, read_data
 from shoal.training.settings import SessionConfig, WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.task_name import TaskName

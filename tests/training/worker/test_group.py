@@ -16,7 +16,8 @@ from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor
 from shoal.training.user.installed_tasks import task_config

@@ -53,7 +53,7 @@ def test_it_says_and_learns_the_same_bit_for_bit() -> None:
             for each in (plain, worker):
                 start = weights
                 if each is plain:
-                    start = torch.from_numpy(weights).sub(residual.error, alpha=START_SHARE)
+                    start = weights - START_SHARE * residual.error.numpy()
                 each.rebase(np.asarray(start), round=number - 1)
                 each.order(number, steps=3)
             loss = plain.event()["loss"]

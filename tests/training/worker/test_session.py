@@ -8,8 +8,9 @@ import pytest
 import torch
 
 from shoal.training.errors import TrainingError
-from shoal.training.optim.local_steps import Schedule
-from shoal.training.session import RoundOrder, TrainingSession
+from shoal.training.optim.schedule import Schedule
+from shoal.training.rounds import RoundOrder
+from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from tests.training.worker_process import tiny_settings, tiny_weights
 

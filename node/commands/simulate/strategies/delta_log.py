@@ -130,7 +130,9 @@ class DeltaLog:
 
     def start(self, state: LogState) -> torch.Tensor:
         """The live anchor minus `start_share` of the residual."""
-        return state.live.anchor.starting_point(state.residual, self.mesh.start_share)
+        start = torch.empty_like(state.residual)
+        state.live.anchor.write_start(start, state.residual, self.mesh.start_share)
+        return start
 
     def model(self, state: LogState) -> torch.Tensor:
         """The live anchor."""

@@ -1,0 +1,38 @@
+"""The order and the report of a training round, whether Shoal or a user program takes its steps."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from shoal.training.optim.schedule import Schedule
+from shoal.training.privacy.budget import Spent
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundOrder:
+    """An order to train for `steps` steps.
+
+    `tokens_done` and `tokens_per_step` count tokens (a task's examples) of the whole mesh.
+    `schedule` replaces the learning rate schedule from this round on; None keeps the current one.
+    """
+
+    round: int
+    steps: int
+    tokens_done: int
+    tokens_per_step: int
+    schedule: Schedule | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundReport:
+    """The result of a round, besides its delta."""
+
+    round: int
+    # Mean over the steps of the batch's loss before the step.
+    loss: float
+    steps: int
+    tokens: int
+    seconds: float
+    # With differential privacy, the budget spent by all rounds so far.
+    spent: Spent | None = None
+    # Further metrics that a user program reported, by name.
+    metrics: Mapping[str, float] | None = None
