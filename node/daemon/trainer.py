@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import structlog
 
@@ -238,7 +238,7 @@ class TrainerProcess:
 
     def delta_slot(self, number: int) -> Array:
         """Return the delta of round `number`, valid until round `number + 2` is ordered."""
-        return self._vectors.delta_of(number)
+        return cast(Array, self._vectors.delta_of(number))
 
     async def weights_slot(self, used: int | None = None) -> Array:
         """Wait until the child has read the last weights, then return the slot for new ones.
@@ -247,7 +247,7 @@ class TrainerProcess:
         """
         await self._rebased.wait()
         self._start_in = WEIGHTS_IN if used is None else DELTA_OUT[used % 2]
-        return self._vectors[self._start_in]
+        return cast(Array, self._vectors[self._start_in])
 
     def rebase(self, number: int, *, keep: bool = False) -> None:
         """Notify the child that the weights slot holds its new starting weights.
@@ -299,7 +299,7 @@ class TrainerProcess:
 
     def evaluation_slot(self) -> Array:
         """Return the slot for the weights that `batch_losses` evaluates."""
-        return self._vectors[EVALUATE_IN]
+        return cast(Array, self._vectors[EVALUATE_IN])
 
     async def evaluate(self, tag: str, weights: Path | None, *, full: bool = False) -> Evaluated:
         """Score a checkpoint between two steps. The score is empty if its file is gone.

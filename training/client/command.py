@@ -62,7 +62,7 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
                 else f"the training command {argv[0]} did not write the file {{result}}"
             )
         try:
-            trained = dict(deserialize(result.read_bytes()))
+            trained = dict(deserialize(result.read_bytes()))  # type: ignore[no-untyped-call]
         except SafetensorError as error:
             raise TrainingError(
                 f"the file {{result}} is not in safetensors format: {error}"
