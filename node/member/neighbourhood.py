@@ -23,6 +23,9 @@ from shoal.node.settings.node_settings import Settings
 
 # Changes of members that follow each other closely lead to one new graph.
 SETTLE_S = 0.5
+# A node that is not a member yet dials one more configured peer after each such time. Every dial
+# costs its target a TLS handshake, which fails until the join has been ordered.
+WIDEN_S = 5.0
 # The pause between two turns of gossip, as a share of this member's round, and its range. A member
 # that does not train uses the idle pause.
 PAUSE_SHARE, PAUSE_S, IDLE_PAUSE_S = 0.6, (0.1, 10.0), 2.0
@@ -70,6 +73,7 @@ class Neighbourhood:
         self._configured = dict(map(split_peer, settings.node.peers))
         self._basis: tuple[int, ...] = ()
         self._followed_at = -math.inf
+        self._began_at = math.inf
         self._dial: Dial | None = None
         self._members = Members(frozenset(), frozenset())
         self._paced = Paced(None)
@@ -83,10 +87,15 @@ class Neighbourhood:
 
     def _current_basis(self) -> tuple[int, ...]:
         replica = self._voting.replica
-        return replica.ledger.sequence, replica.validators.epoch, self._liveness.changes
+        waited = 0 if self._me in replica.ledger.members else self._waited()
+        return replica.ledger.sequence, replica.validators.epoch, self._liveness.changes, waited
+
+    def _waited(self) -> int:
+        return int(max(0.0, self._run.now - self._began_at) / WIDEN_S)
 
     def follow(self) -> None:
         """Apply the changes of the ledger, the verdicts, the links and the length of a round."""
+        self._began_at = min(self._began_at, self._run.now)
         if self.due_at <= self._run.now:
             self._basis, self._followed_at = self._current_basis(), self._run.now
             self._follow_ledger()
@@ -112,12 +121,13 @@ class Neighbourhood:
         )
         wanted = addresses(members, (near | validators) - {me}, dead)
         large = is_large(len(members))
-        for peer, address in self._configured.items():
-            # All the initial members may be configured, but a large mesh needs only their
-            # addresses.
-            is_wanted = peer in members and (not large or peer in near or peer in validators)
-            if peer != me and (is_wanted or me not in members):
-                wanted.setdefault(address, peer)
+        configured = [peer for peer in self._configured if peer != me]
+        needed = (
+            near | validators if me in members else {*validators, *configured[: 1 + self._waited()]}
+        )
+        for peer in configured:
+            if peer in needed:
+                wanted.setdefault(self._configured[peer], peer)
         if (dial := Dial(wanted, large)) != self._dial:
             self._dial = dial
             self._run.emit(dial)

@@ -121,6 +121,10 @@ class Channels:
             self._open[key] = found
         return found.channel
 
+    def give_up(self, peer: bytes, address: str) -> None:
+        """Close a channel that could not connect, or gRPC would keep trying at its own pace."""
+        self._retire((peer, Use.CARRIED if is_tunnel(address) else Use.DIRECT), CLOSE_GRACE_S)
+
     def refresh(self) -> None:
         """Close the channels to former members at once."""
         for key in [key for key in self._open if key[0] not in self._admitted.ids]:

@@ -14,7 +14,7 @@ import random
 import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import grpc
 import structlog
@@ -54,12 +54,25 @@ log = structlog.get_logger()
 
 M = TypeVar("M", Hello, Proof)
 
-HANDSHAKE_TIMEOUT_S = 5.0
-# A link is pinged this often while it is silent. A large mesh has many links that are idle.
-PING_INTERVAL_S = 2.0
-LARGE_PING_INTERVAL_S = 15.0
+
+class Timing(NamedTuple):
+    """Times in seconds: for a handshake, between pings on a silent link, the longest pause between
+    dials, and how long dials must have failed before a relay is tried."""
+
+    handshake_s: float
+    ping_s: float
+    backoff_max_s: float
+    relay_after_s: float
+
+
+PING_INTERVAL_S, LARGE_PING_INTERVAL_S = 2.0, 15.0
+SMALL_MESH = Timing(handshake_s=5.0, ping_s=PING_INTERVAL_S, backoff_max_s=5.0, relay_after_s=0.0)
+# Most links of a large mesh are idle, and most failed dials are of members that are slow or dead.
+LARGE_MESH = Timing(
+    handshake_s=20.0, ping_s=LARGE_PING_INTERVAL_S, backoff_max_s=30.0, relay_after_s=15.0
+)
 ANSWERS_S = 2.5 * PING_INTERVAL_S
-BACKOFF_S = (0.1, 5.0)
+BACKOFF_S = 0.1
 POLITE_DELAY_S = 1.0
 # The timeout after which a peer counts as unreachable at its address, and the first and longest
 # pause before trying again. Generous, since a direct connection is better than a relayed one.
@@ -109,7 +122,7 @@ class Links:
         self._on_down = on_down
         self._on_message = on_message
         self._load_delta = load_delta
-        self._ping_interval_s = PING_INTERVAL_S
+        self._timing = SMALL_MESH
         self._keepalive: asyncio.TimerHandle | None = None
         self.boots = Boots(identity, mesh_id, boot, seen_votes)
         self._links: dict[bytes, list[Link]] = {}
@@ -177,7 +190,7 @@ class Links:
 
     def dial(self, targets: Mapping[str, bytes], *, is_large: bool = False) -> None:
         """Keep links to exactly these addresses, each with the id that must answer there."""
-        self._ping_interval_s = LARGE_PING_INTERVAL_S if is_large else PING_INTERVAL_S
+        self._timing = LARGE_MESH if is_large else SMALL_MESH
         wanted = set(targets.items())
         for target in set(self._dialers) - wanted:
             self._dialers.pop(target).cancel()
@@ -214,30 +227,34 @@ class Links:
         await self._channels.close()
 
     async def _dial_forever(self, address: str, peer: bytes) -> None:
-        backoff_s = BACKOFF_S[0]
+        loop = asyncio.get_running_loop()
+        backoff_s, linked_at = BACKOFF_S, loop.time()
         if self._identity.node_id > peer:
             await asyncio.sleep(POLITE_DELAY_S)
         while True:
+            may_relay = loop.time() - linked_at >= self._timing.relay_after_s
+            was_linked = await self._dial_any_route(address, peer, may_relay=may_relay)
             if peer in self._links:
                 # The peer has dialled.
                 await self._ended[peer].wait()
-                backoff_s = BACKOFF_S[0]
-            elif await self._dial_any_route(address, peer):
-                backoff_s = BACKOFF_S[0]
+                was_linked = True
+            if was_linked:
+                backoff_s, linked_at = BACKOFF_S, loop.time()
             try:
                 await asyncio.wait_for(self._hurry.wait(), backoff_s * random.uniform(0.8, 1.2))
-                backoff_s = BACKOFF_S[0]
+                backoff_s = BACKOFF_S
                 await asyncio.sleep(backoff_s)
             except TimeoutError:
-                backoff_s = min(backoff_s * 1.6, BACKOFF_S[1])
+                backoff_s = min(backoff_s * 1.6, self._timing.backoff_max_s)
 
-    async def _dial_any_route(self, address: str, peer: bytes) -> bool:
+    async def _dial_any_route(self, address: str, peer: bytes, *, may_relay: bool) -> bool:
         """Dial a peer where it answered last, at the address, and through a relay.
 
         Returns whether there was a link.
         """
         record = self.record(peer)
-        tunnel = await self.tunnels.open(peer) if self._links else ""
+        may_relay = may_relay and bool(self._links) and peer not in self._links
+        tunnel = await self.tunnels.open(peer) if may_relay else ""
         for way in dict.fromkeys((record.tunnel or record.address, address, tunnel)):
             if peer in self._links:
                 return False
@@ -296,6 +313,8 @@ class Links:
             for key, value in error.trailing_metadata() or ():
                 if key == PROOF_METADATA and isinstance(value, bytes):
                     self.boots.note_rival(value)
+            if not reached and error.code() is grpc.StatusCode.UNAVAILABLE:
+                self._channels.give_up(peer, address)
             self._note_failure(peer, address, f"{error.code().name}: {error.details()}")
         except PeerError as error:
             self._meters.rejected[error.reason] += 1
@@ -364,7 +383,7 @@ class Links:
             self._address,
             self._join_address,
         )
-        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+        async with asyncio.timeout(self._timing.handshake_s):
             await stream.write(make_frame(mine))
             theirs = _expect(Hello, await stream.read())
             if theirs.protocol != PROTOCOL_VERSION:
@@ -414,7 +433,7 @@ class Links:
     async def _still_answers(self, peer: bytes, boot: bytes) -> bool:
         """Whether the process of this peer that is linked already is running."""
         links = self._links.get(peer, ())
-        is_idle = self._ping_interval_s > PING_INTERVAL_S and not self._answers(peer)
+        is_idle = self._timing is LARGE_MESH and not self._answers(peer)
         if links and is_idle and boot != self.boots.newest(peer):
             # Silence on a link that is rarely pinged says nothing.
             for link in links:
@@ -440,7 +459,7 @@ class Links:
             limits=self._limits,
             load_delta=self._load_delta,
         )
-        link.check(self._ping_interval_s)
+        link.check(self._timing.ping_s)
         self._links.setdefault(peer, []).append(link)
         if self._keepalive is None:
             self._schedule_keepalive()
@@ -470,14 +489,14 @@ class Links:
 
     def _schedule_keepalive(self) -> None:
         loop = asyncio.get_running_loop()
-        self._keepalive = loop.call_later(self._ping_interval_s, self._check_links)
+        self._keepalive = loop.call_later(self._timing.ping_s, self._check_links)
 
     def _check_links(self) -> None:
         """Check all links together, so that the node wakes up once."""
         self._keepalive = None
         for links in self._links.values():
             for link in links:
-                link.check(self._ping_interval_s)
+                link.check(self._timing.ping_s)
         if self._links:
             self._schedule_keepalive()
 
