@@ -126,10 +126,13 @@ class DeltaTerms:
 
     def weight_of(self, member: bytes) -> float:
         """The member's weight; raises DeltaError("not-a-member")."""
-        for candidate, weight in self.weights:
-            if candidate == member:
-                return weight
-        raise DeltaError("not-a-member", f"the sender {member.hex()[:16]} is not a member")
+        if member not in self._weights:
+            raise DeltaError("not-a-member", f"the sender {member.hex()[:16]} is not a member")
+        return self._weights[member]
+
+    @cached_property
+    def _weights(self) -> dict[bytes, float]:
+        return dict(self.weights)
 
     @cached_property
     def trusted(self) -> dict[bytes, int]:
