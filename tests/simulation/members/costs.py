@@ -9,8 +9,8 @@ class Costs:
     """Seconds of one core. The defaults are those of a slow core and 262,144 parameters.
 
     frame_s, call_s: for a frame of a link and for a gRPC call, on each side; entry_s: for each
-    vote, liveness record, announced delta or summarised member in a frame, on each side; timer_s:
-    for waking up; delta_s: for checking, storing and adding a delta; checkpoint_s: for writing one.
+    vote, liveness record, delta or summarised member that a frame names; timer_s: for waking up;
+    delta_s: for checking, storing and adding a delta; checkpoint_s: for writing one.
     """
 
     frame_s: float = 1e-3

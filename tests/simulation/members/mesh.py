@@ -8,6 +8,7 @@ schedule.py does that by a seed; tests may also do it step by step.
 """
 
 import asyncio
+import math
 import random
 from collections import Counter
 from contextlib import ExitStack
@@ -48,9 +49,12 @@ class Machine:
     def __init__(self, name):
         self.identity, self.address = identity_of(name), f"{name}:1"
         self.id, self.shared_with = self.identity.node_id, cache(self.identity.shared_with)
+        self.record = MemberRecord(self.address, 1000, 1000)
         self.disk, self.boots, self.process = Disk(), 0, None
         self.odd, self.is_gone, self.back_at = "", False, 0.0
         self.backup, self.processor = Disk(), None
+        # It stops training after this many deltas.
+        self.rounds = math.inf
 
     def __repr__(self):
         return self.address
@@ -110,9 +114,7 @@ class Mesh:
         return (MaskedRule if self.plan.masked else ClearRule)(SCHEMA, verify_once)
 
     def first_ledger(self):
-        members = [
-            (each.id, MemberRecord(each.address, 1000, 1000)) for each in self.initial_members
-        ]
+        members = [(each.id, each.record) for each in self.initial_members]
         validators = [each.id for each in self.initial_members[: self.plan.validators]]
         return Ledger.genesis(self.id, members, validators)
 

@@ -6,6 +6,7 @@ fails. That schedule must pass without the mistake. The exit status is 1 if a mi
 
 import argparse
 import sys
+import traceback
 from dataclasses import replace
 from importlib.machinery import SourceFileLoader
 from importlib.util import module_from_spec, spec_from_loader
@@ -32,13 +33,15 @@ FAR_BEHIND = {
 
 
 class Mutant(NamedTuple):
-    """One piece of a file's text in place of another. aim: what its plans have in any case."""
+    """One piece of a file's text in place of another. aim: what its plans have in any case.
+    test: the function of test_load.py to run instead of schedules."""
 
     name: str
     file: str
     right: str
     wrong: str
     aim: dict = USUAL
+    test: str = ""
 
     @property
     def path(self):
@@ -169,13 +172,33 @@ MUTANTS = (
         "unknown, [], earlier)",
         FAR_BEHIND,
     ),
+    Mutant(
+        "announces each delta at once",
+        "node/member/neighbourhood",
+        "if near is None:",
+        "if True:",
+        test="test_control_messages_do_not_grow_with_the_mesh",
+    ),
+    Mutant(
+        "never backs off",
+        "gossip/liveness/timeouts",
+        "return 1 + self._score",
+        "return 1",
+        test="test_an_overloaded_mesh_recovers",
+    ),
 )
 
 
 def first_failure(mutant, seeds):
     """The first of these schedules that fails, and why; None if none does."""
+    from tests.simulation.members import test_load
     from tests.simulation.members.schedule import simulate
 
+    if mutant.test:
+        try:
+            return getattr(test_load, mutant.test)()
+        except AssertionError as error:
+            return 1, traceback.extract_tb(error.__traceback__)[-1].line
     for seed in seeds:
         if failure := simulate(replace(draw_plan(seed), **USUAL | mutant.aim)).failure:
             return seed, failure

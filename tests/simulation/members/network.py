@@ -1,11 +1,9 @@
 """Simulated links: they delay, lose, repeat and reorder messages, fall silent, and end."""
 
 import asyncio
-from functools import partial
 from itertools import product
 
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
-from tests.simulation.members.streams import Stream
 
 TIMEOUT_S = 1.0
 
@@ -17,8 +15,6 @@ class Network:
         self._blocked = {}
         # (process, id of its peer) -> the peer's process
         self._links = {}
-        # The same keys -> this end of the link, if messages have costs
-        self._streams = {}
 
     def block(self, senders, receivers):
         """Let nothing through from some machines to others. Their links stay open for a while."""
@@ -37,11 +33,10 @@ class Network:
     def dial(self):
         """Link those that want it, can reach each other and let each other in; part the rest."""
         now = self._mesh.time.now
-        admitted = {each: each.selection.admitted() for each in self._mesh.processes()}
+        admitted = {each: each.admitted() for each in self._mesh.processes()}
         for (one, peer), other in [*self._links.items()]:
-            is_silent = now - self._blocked.get((one.me, peer), now) >= self._mesh.plan.silent_s
-            if (one, peer) in self._links and (is_silent or peer not in admitted[one]):
-                self._part(one, other)
+            if peer not in admitted[one] or self._is_given_up(one, other):
+                self.part(one, peer)
         awake = {each.me: each for each in admitted if each.loop.asleep_until <= now}
         for one in awake.values():
             for peer in one.dials():
@@ -53,20 +48,30 @@ class Network:
                         self._link(here, there)
 
     def hang_up(self, process):
-        for (here, _), there in [*self._links.items()]:
+        for here, peer in [*self._links]:
             if here is process:
-                self._part(here, there)
+                self.part(here, peer)
 
-    def send(self, sender, peer, message):
-        if stream := self._streams.get((sender, peer)):
-            stream.put(message)
-        else:
-            self._transmit(sender, peer, message)
+    def part(self, one, peer):
+        """End a link, if there is one."""
+        if other := self._links.get((one, peer)):
+            for here, there in ((one, other), (other, one)):
+                del self._links[here, there.me]
+                if here.links:
+                    here.loop.call_soon(here.links.close, there.me)
+                here.loop.call_soon(here.driver.feed, LinkDown(there.me))
+
+    def transmit(self, sender, peer, sent):
+        """Put a message on the wire, or a frame if links have costs."""
+        if other := self._through(sender, peer):
+            for _ in range(1 + self._mesh.happens(self._mesh.plan.duplication)):
+                other.loop.call_later(self._delay(), self._arrive, sender, other, sent)
 
     async def ask(self, sender, peer, question):
         """A call to another process; None if it fails."""
         costs = self._mesh.plan.costs
         if costs:
+            sender.links.sent["request"] += 1
             sender.loop.spend(costs.call_s)
         await asyncio.sleep(self._delay())
         other = self._through(sender, peer)
@@ -84,30 +89,22 @@ class Network:
         other.loop.call_soon(served.set)
         await served.wait()
 
+    def _is_given_up(self, one, other):
+        if one.links:
+            # A real link notices silence by itself.
+            return other.me not in one.dials() and one.me not in other.dials()
+        now = self._mesh.time.now
+        return now - self._blocked.get((one.me, other.me), now) >= self._mesh.plan.silent_s
+
     def _link(self, here, there):
         self._links[here, there.me] = there
+        if here.links:
+            here.loop.call_soon(here.links.open, there.me)
         here.loop.call_soon(here.driver.feed, LinkUp(there.me))
-        if costs := self._mesh.plan.costs:
-            here.loop.call_soon(here.loop.spend, costs.call_s)
-            transmit = partial(self._transmit, here, there.me)
-            close = partial(self._part, here, there)
-            self._streams[here, there.me] = Stream(here, there.me, transmit, close)
-
-    def _transmit(self, sender, peer, sent):
-        if other := self._through(sender, peer):
-            for _ in range(1 + self._mesh.happens(self._mesh.plan.duplication)):
-                other.loop.call_later(self._delay(), self._arrive, sender, other, sent)
-
-    def _part(self, one, other):
-        for here, there in ((one, other), (other, one)):
-            del self._links[here, there.me]
-            if stream := self._streams.pop((here, there.me), None):
-                stream.is_open = False
-            here.loop.call_soon(here.driver.feed, LinkDown(there.me))
 
     def _arrive(self, sender, other, sent):
-        if stream := self._streams.get((other, sender.me)):
-            stream.arrive(sent)
+        if other.links:
+            other.links.arrive(sender.me, sent)
         elif (other, sender.me) in self._links:
             other.driver.received(sender.me, sent)
 

@@ -5,9 +5,9 @@ on: links, transfers, checkpoint directories, and training that makes up its ste
 """
 
 import asyncio
-from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -32,40 +32,19 @@ from shoal.node.identity.signed_statements import header_statement
 from shoal.node.member import jobs
 from shoal.node.member.events import CountOn, MaySign
 from shoal.node.member.member import Member, restore_replica
-from shoal.node.network.link_messages import (
-    Announced,
-    ConsensusMessages,
-    Ping,
-    Pong,
-    SummaryMessage,
-)
+from shoal.node.network.link_messages import Announced
 from shoal.node.network.transfer_messages import Recalled
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.settings.parameters_in_force import ParametersInForce
 from shoal.node.telemetry.run_events import Stages
 from tests.simulation.members.storage import SimulatedDatabase
+from tests.simulation.members.streams import CostlyLinks
 from tests.simulation.members.virtual_time import VirtualLoop
 
 # How many transactions the writing of a checkpoint takes.
 WRITE_TIMES = 30
 # A thread gives way to the event loop this often (sys.getswitchinterval).
 SWITCH_S = 0.005
-KINDS = {
-    Announced: "announcement",
-    ConsensusMessages: "consensus",
-    Ping: "ping",
-    Pong: "ping",
-    SummaryMessage: "summary",
-}
-
-
-def kind_of(message):
-    """The name under which a control message is counted."""
-    if not isinstance(message, Message):
-        return KINDS[type(message)]
-    if message.kind is Kind.NEWS:
-        return "news"
-    return "indirect probe" if message.member else "probe"
 
 
 class Process:
@@ -78,10 +57,10 @@ class Process:
         self.facts = RoundFacts(sequence=self.disk.meta.get("sequence", 0))
         # The deltas that it has published and must account for, and those that came back to it.
         self.published, self.returned = [], set()
-        # The control messages that it has sent, by kind, and its frames if those have costs.
-        self.sent, self.frames = Counter(), 0
+        # The peers that it accepts, and the state of the ledger that they follow from.
+        self._admitted, self._admitted_at = set(), None
         # The newest word of each member; the members that it dials.
-        self._alive, self._dialled = {}, []
+        self._alive, self._dialled = {}, {}
         self.loop = VirtualLoop(
             mesh.time,
             rate=1 + mesh.chance.uniform(-1, 1) * mesh.plan.drift,
@@ -89,6 +68,7 @@ class Process:
             work_s=lambda: mesh.takes(mesh.plan.work_s),
             processor=machine.processor,
         )
+        self.links = CostlyLinks(self) if mesh.plan.costs else None
         self.loop.create_task(self._run()).add_done_callback(self._ended)
 
     @property
@@ -185,7 +165,7 @@ class Process:
             lie = lie._replace(signature=self.machine.identity.sign(lie.signed_bytes(self.mesh.id)))
             self.mesh.counts["slanders"] += 1
             for peer in self.mesh.machines:
-                self.mesh.network.send(self, peer, Message(Kind.NEWS, rumours=(lie,)))
+                self._send(peer, Message(Kind.NEWS, rumours=(lie,)))
 
     # --- training ---------------------------------------------------------------------------------
 
@@ -195,7 +175,8 @@ class Process:
         while True:
             await asyncio.sleep(self.round_s * self.mesh.chance.uniform(0.7, 1.3))
             terms = self.model.terms
-            if not self.mesh.trains or self.me not in terms.members:
+            trains = self.mesh.trains and self.sequence < self.machine.rounds
+            if not trains or self.me not in terms.members:
                 continue
             if draft := await self.model.compute(lambda terms=terms: self._speak(terms)):
                 key = (self.me, self.sequence + 1)
@@ -261,19 +242,34 @@ class Process:
     # --- links ------------------------------------------------------------------------------------
 
     def dial(self, targets, is_large):
-        self._dialled = [*targets.values()]
+        self._dialled = dict.fromkeys(targets.values())
+        if self.links:
+            self.links.is_large = is_large
 
     def dials(self):
         return self._dialled
 
+    def admitted(self):
+        ledger = self.replica.ledger
+        at = ledger.sequence, self.replica.validators.epoch
+        # Those who are no members are accepted only for some time.
+        if at != self._admitted_at or len(self._admitted) != len(ledger.members):
+            self._admitted, self._admitted_at = self.selection.admitted(), at
+        return self._admitted
+
     def send(self, peer, message):
-        self.sent[kind_of(message)] += 1
         if isinstance(message, Message):
             self.mesh.counts["messages of detectors"] += 1
             if self.machine.odd == "slanders" and message.kind is Kind.ANSWER:
                 message = message._replace(signature=b"")
         if self._survives():
-            self.mesh.network.send(self, peer, message)
+            self._send(peer, message)
+
+    def _send(self, peer, message):
+        if self.links:
+            self.links.send(peer, message)
+        else:
+            self.mesh.network.transmit(self, peer, message)
 
     def send_all(self, peers, message):
         if self.is_up:
@@ -300,11 +296,14 @@ class Process:
                 self._survives()
 
     async def perform(self, job, feed):
-        ask, costs = self._ask, self.mesh.plan.costs
+        ask, costs = partial(self.mesh.network.ask, self), self.mesh.plan.costs
         match job:
             case jobs.Add() if costs:
                 await self._compute(costs.delta_s)
-            case jobs.Download(peer, item):
+            case jobs.Download(peer, item, is_small):
+                link = self.links.small_deltas(peer) if self.links and is_small else None
+                if link and (blob := await link.fetch(item)):
+                    return self.model.parse(blob)
                 if blob := await ask(peer, lambda other: other.disk.blob(*item)):
                     return self.model.parse(blob)
                 raise FetchFailed("no answer")
@@ -324,10 +323,6 @@ class Process:
             # Nothing says which of its deltas are in a state that was fetched whole.
             self.published.clear()
         return result
-
-    def _ask(self, peer, question):
-        self.sent["request"] += 1
-        return self.mesh.network.ask(self, peer, question)
 
     async def _compute(self, seconds):
         """Spend CPU time on a thread, which takes turns with the event loop."""

@@ -66,6 +66,8 @@ class SimulatedDatabase:
         return [delta for _, (delta, settled) in sorted(self._disk.deltas.items()) if not settled]
 
     async def settle_deltas(self, delta_ids, height, keep_from):
+        delta_ids = set(delta_ids)
+
         def write():
             for key, (delta, settled) in [*self._disk.deltas.items()]:
                 if delta.delta_id in delta_ids:

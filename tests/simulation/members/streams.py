@@ -1,22 +1,49 @@
-"""One end of a link, if messages cost CPU time: the reader, writer and watchdog of `Links`.
+"""The links of a process whose work has costs: each is a real `Link` on a simulated stream.
 
-Reader and writer each handle one frame per turn of the event loop. So under overload the frames
-wait in their queues, while timers are only one turn late.
+So batches, priorities, pings, limits and the exchange of small deltas are those of `shoal run`. A
+link reads and writes one frame per turn of the event loop: under overload the frames wait in their
+queues, while timers are only one turn late.
 """
 
-from collections import deque
+import asyncio
+from collections import Counter, deque
+from functools import partial
 
-from shoal.gossip.liveness.messages import Message
-from shoal.node.network.link import MEASURE_CHECKS, PINGS_MAX
+from shoal.gossip.liveness.messages import Kind, Message
+from shoal.node.common.counters import Meters
+from shoal.node.common.errors import PeerError
+from shoal.node.network.link import Link
 from shoal.node.network.link_messages import (
     Announced,
     ConsensusMessages,
+    DeltasSent,
+    DeltasWanted,
     Ping,
     Pong,
     SummaryMessage,
 )
-from shoal.node.network.links import PING_INTERVAL_S
-from shoal.node.network.send_queue import GOSSIP_QUEUED_MAX, PINGS_QUEUED_MAX
+from shoal.node.network.links import LARGE_PING_INTERVAL_S, PING_INTERVAL_S
+from shoal.node.network.peer_limits import PeerLimits
+from shoal.node.network.peer_record import PeerRecord
+from shoal.node.network.small_deltas import SmallDeltas
+
+KINDS = {
+    Announced: "announcement",
+    ConsensusMessages: "consensus",
+    DeltasWanted: "request",
+    Ping: "ping",
+    Pong: "ping",
+    SummaryMessage: "summary",
+}
+
+
+def control_kind(message):
+    """The name under which a control message is counted; None for the data of deltas."""
+    if not isinstance(message, Message):
+        return KINDS.get(type(message))
+    if message.kind is Kind.NEWS:
+        return "news"
+    return "indirect probe" if message.member else "probe"
 
 
 def entries(message):
@@ -25,81 +52,117 @@ def entries(message):
             return len(message.rumours)
         case Announced(items) | ConsensusMessages(items) | SummaryMessage(_, items):
             return len(items)
+        case DeltasWanted(items) | DeltasSent(items):
+            return len(items)
     return 0
 
 
 class Stream:
-    """transmit: puts a frame, a list of messages, on the wire. close: ends the link."""
+    """One end of a connection. transmit: puts a frame on the wire."""
 
-    def __init__(self, process, peer, transmit, close):
-        self._process, self._peer, self._transmit, self._close = process, peer, transmit, close
-        self._loop, self._costs = process.loop, process.mesh.plan.costs
-        self._pings, self._votes = deque(maxlen=PINGS_QUEUED_MAX), []
-        self._gossip, self._unread = deque(maxlen=GOSSIP_QUEUED_MAX), deque()
-        self._heard_at, self._asked_at = self._loop.time(), -MEASURE_CHECKS * PING_INTERVAL_S
-        self.is_open = True
-        self._loop.call_soon(self._watch)
-
-    def put(self, message):
-        if not (self._pings or self._votes or self._gossip):
-            self._loop.call_soon(self._write)
-        match message:
-            case ConsensusMessages():
-                self._votes.append(message)
-            case Ping() | Pong() | Message():
-                self._pings.append(message)
-            case _:
-                self._gossip.append(message)
+    def __init__(self, pay, transmit):
+        self._pay, self._transmit = pay, transmit
+        self._unread, self._arrived = deque(), asyncio.Event()
 
     def arrive(self, frame):
         self._unread.append(frame)
-        if len(self._unread) == 1:
-            self._read()
+        self._arrived.set()
 
-    def _write(self):
-        if not self.is_open:
-            return
-        if self._pings:
-            frame = [self._pings.popleft()]
-        elif self._votes:
-            frame, self._votes = self._votes, []
-        else:
-            frame = [self._gossip.popleft()]
-        self._pay(frame)
-        self._process.frames += 1
+    async def read(self):
+        self._arrived.clear()
+        await (asyncio.sleep(0) if self._unread else self._arrived.wait())
+        self._pay()
+        return self._unread.popleft()
+
+    async def write(self, frame):
+        self._pay()
         self._transmit(frame)
-        if self._pings or self._votes or self._gossip:
-            self._loop.call_soon(self._write)
+        await asyncio.sleep(0)
 
-    def _read(self):
-        """The frame stays in the queue until the next turn, so that later ones wait for that."""
-        if not self.is_open:
-            return
-        self._heard_at = self._loop.time()
-        self._pay(self._unread[0])
-        for message in self._unread[0]:
-            if isinstance(message, Ping):
-                self._process.send(self._peer, Pong(message.stamp))
-            elif not isinstance(message, Pong):
-                self._process.driver.received(self._peer, message)
-        self._loop.call_soon(self._read_next)
 
-    def _read_next(self):
-        self._unread.popleft()
-        if self._unread:
-            self._read()
+class CostlyLinks:
+    """sent: the control messages by kind; frames: all that it has written; served: the deltas
+    in these."""
 
-    def _watch(self):
-        if not self.is_open:
-            return
-        now = self._loop.time()
-        if (silence_s := now - self._heard_at) >= (PINGS_MAX + 1) * PING_INTERVAL_S:
-            self._close()
-            return
-        if silence_s >= PING_INTERVAL_S or now - self._asked_at >= MEASURE_CHECKS * PING_INTERVAL_S:
-            self._process.send(self._peer, Ping(0))
-            self._asked_at = now
-        self._loop.call_later(PING_INTERVAL_S, self._watch)
+    def __init__(self, process):
+        self._process, self._loop, self._costs = process, process.loop, process.mesh.plan.costs
+        self._network = process.mesh.network
+        self._streams, self._links = {}, {}
+        self._meters, self._limits = Meters(), PeerLimits()
+        self.sent, self.frames, self.served, self.is_large = Counter(), 0, 0, False
+        self._loop.create_task(self._keep_alive())
 
-    def _pay(self, frame):
-        self._loop.spend(self._costs.frame_s + self._costs.entry_s * sum(map(entries, frame)))
+    @property
+    def _interval_s(self):
+        return LARGE_PING_INTERVAL_S if self.is_large else PING_INTERVAL_S
+
+    def open(self, peer):
+        """Call this in the process's loop, as all other methods."""
+        self._loop.spend(self._costs.call_s)
+        load = self._process.database.get_delta
+        pay = partial(self._loop.spend, self._costs.frame_s)
+        stream = self._streams[peer] = Stream(pay, partial(self._transmit, peer))
+        link = self._links[peer] = Link(
+            peer,
+            stream,
+            good_until=0.0,
+            batches=True,
+            record=PeerRecord(),
+            meters=self._meters,
+            limits=self._limits,
+            load_delta=load,
+        )
+        link.queue.put = partial(self._put, link.queue.put)
+        link.deltas = SmallDeltas(link.queue.put, load)
+        link.check(self._interval_s)
+        self._loop.create_task(self._hold(link))
+
+    def close(self, peer):
+        self._streams.pop(peer)
+        self._links.pop(peer).cut()
+
+    def send(self, peer, message):
+        if link := self._links.get(peer):
+            link.queue.put(message)
+
+    def arrive(self, peer, frame):
+        if stream := self._streams.get(peer):
+            stream.arrive(frame)
+
+    def small_deltas(self, peer):
+        link = self._links.get(peer)
+        return link.deltas if link and not link.is_cut else None
+
+    async def _hold(self, link):
+        def refused(reason):
+            self._process.mesh.auditor.require(False, f"a frame is refused: {reason}")
+
+        try:
+            await link.run(partial(self._received, link.peer), refused)
+        except PeerError:
+            if self._links.get(link.peer) is link:
+                self._network.part(self._process, link.peer)
+
+    async def _keep_alive(self):
+        while True:
+            await asyncio.sleep(self._interval_s)
+            self._loop.spend(self._costs.timer_s)
+            for link in self._links.values():
+                link.check(self._interval_s)
+
+    def _put(self, put, message):
+        if kind := control_kind(message):
+            self.sent[kind] += 1
+        else:
+            self.served += sum(bool(each.blob) for each in message.deltas)
+        self._loop.spend(self._costs.entry_s * entries(message))
+        put(message)
+
+    def _transmit(self, peer, frame):
+        self.frames += 1
+        self._network.transmit(self._process, peer, frame)
+
+    def _received(self, peer, message):
+        if message is not None:
+            self._loop.spend(self._costs.entry_s * entries(message))
+            self._process.driver.received(peer, message)

@@ -64,7 +64,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._free_at = {}
         self.processor, self.spent_s = processor, 0.0
         self._owed_s = self._busy_until = 0.0
-        # The calls that became due while it was busy, and the call that takes the first of them.
+        self._is_queueing = False
+        # The calls that became due while it was busy, and the call that goes on with them.
         self._ready, self._next = deque(), Call(self, self.run_or_queue, (), self._context)
 
     def spend(self, seconds):
@@ -73,31 +74,32 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def run_or_queue(self, call):
         """Run a call that is due, after all earlier ones."""
-        if call is self._next:
-            self._run(self._ready.popleft())
-            if self._ready:
-                self._time.at(self._busy_until, self._next)
-        elif self._ready:
+        if call is not self._next:
             self._ready.append(call)
-        elif self._busy_until > self._time.now:
-            self._ready.append(call)
+            if self._is_queueing:
+                return
+        self._is_queueing, now = True, self._time.now
+        while self._ready and self._busy_until <= now:
+            call = self._ready.popleft()
+            if call.callback is not None:
+                call.context.run(call.callback, *call.arguments)
+            if self._owed_s:
+                self._busy_until = self.processor.run(now, self._owed_s)
+                self.spent_s, self._owed_s = self.spent_s + self._owed_s, 0.0
+        if self._ready:
             self._time.at(self._busy_until, self._next)
         else:
-            self._run(call)
-
-    def _run(self, call):
-        if call.callback is not None:
-            call.context.run(call.callback, *call.arguments)
-        if self._owed_s:
-            self._busy_until = self.processor.run(self._time.now, self._owed_s)
-            self.spent_s += self._owed_s
-            self._owed_s = 0.0
+            self._is_queueing = False
 
     def time(self):
         return self._offset + self._rate * self._time.now
 
     def call_soon(self, callback, *arguments, context=None):
-        return self.call_later(0, callback, *arguments, context=context)
+        call = Call(self, callback, arguments, self._context if context is None else context)
+        if self._is_queueing:
+            self._ready.append(call)
+            return call
+        return self._time.at(self._time.now, call)
 
     def call_at(self, when, callback, *arguments, context=None):
         return self.call_later(when - self.time(), callback, *arguments, context=context)

@@ -1,0 +1,44 @@
+"""Computes pure functions once for all members, so that a thousand of them fit into one process.
+
+The real code still runs once on each distinct input. Every member keeps its own state, takes its
+own decisions and adds each delta to its own anchor.
+"""
+
+from contextlib import ExitStack, contextmanager
+from functools import cache, lru_cache
+from unittest.mock import patch
+
+from shoal.gossip.delta import Delta
+from shoal.gossip.rule import clear
+from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.node.identity import identity
+from tests.simulation.decoded import shared_decoding
+
+
+def _weigh_once(weigh):
+    known = {}
+
+    def remembered(delta, base, schema, sparse=None):
+        terms, header = base.terms(delta.header.height), delta.header
+        found = known.get(header.id)
+        if found is None or (found[0] is not terms and found[0] != terms):
+            found = known[header.id] = terms, weigh(delta, base, schema, sparse)
+        return found[1]
+
+    return remembered
+
+
+@contextmanager
+def shared_results():
+    """While this is open, all members in this process share the results."""
+    remembering = (
+        (identity, "crypto_sign_open", lru_cache(1 << 16)),
+        (clear, "weigh", _weigh_once),
+        (clear, "max_frame_bytes", cache),
+        (Delta, "from_bytes", cache),
+        (DeltaTerms, "from_bytes", cache),
+    )
+    with shared_decoding(), ExitStack() as stack:
+        for owner, name, remember in remembering:
+            stack.enter_context(patch.object(owner, name, remember(getattr(owner, name))))
+        yield
