@@ -93,7 +93,7 @@ class Nothing:
     def status(self) -> StatusReply:
         return StatusReply()
 
-    status_for_others = status
+    status_for_others = brief_status = status
 
     async def recall(self, member: bytes) -> Recalled:
         del member

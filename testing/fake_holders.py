@@ -121,7 +121,7 @@ class Holder:
     def status(self) -> Any:
         raise AssertionError("this test holder serves no status")
 
-    status_for_others = status
+    status_for_others = brief_status = status
 
     async def recall(self, member: bytes) -> Recalled:
         del member

@@ -25,9 +25,9 @@ class Meters:
 class LoopLag:
     """Delay of the event loop's timers, which shows whether anything blocks it."""
 
-    # Each sample wakes the process, so 4 per second keep an idle node mostly asleep.
-    INTERVAL_S = 0.25
-    WINDOW = 480  # two minutes of samples
+    # Each sample wakes the process, so they are rare. Shorter stalls are seen only by chance.
+    INTERVAL_S = 2.0
+    WINDOW = 60  # two minutes of samples
 
     def __init__(self) -> None:
         self._samples_ms: deque[float] = deque(maxlen=self.WINDOW)

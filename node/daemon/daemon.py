@@ -32,7 +32,9 @@ from shoal.node.common.addresses import is_loopback
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import NO_SPACE, OK, UserError
 from shoal.node.common.log import configure_logging
+from shoal.node.common.open_files import raise_limit
 from shoal.node.common.refusal import forget
+from shoal.node.common.signals import Watch
 from shoal.node.common.threads import aside
 from shoal.node.creation.machine import workload_values
 from shoal.node.daemon import until_done as run_end
@@ -96,6 +98,7 @@ def run(
         level=settings.log.level, output_format=settings.log.format, node=settings.node.name
     )
     return_large_blocks()
+    raise_limit()
     # Before the event loop runs, since these libraries load slowly.
     trackers = open_trackers(settings)
     has_program = settings.train.enabled and settings.train.program
@@ -393,7 +396,8 @@ async def _reach_end(
         await node.set_epochs(epochs)
     if not until_done:
         await asyncio.Event().wait()
-    reply = await run_end.until_done(node.status, endless=ENDLESS)
+    checkpoints = Watch(node.state.checkpoint_written)
+    reply = await run_end.until_done(node.status, checkpoints, endless=ENDLESS)
     lines = run_end.run_summary(
         reply, settings.node.directory, generates_text=node.state.genesis.workload.generates_text
     )
@@ -402,8 +406,8 @@ async def _reach_end(
 
 async def _watch(program: "Popen[bytes]") -> None:
     """Raise UserError once the training command has failed. Never returns."""
-    while program.poll() in (None, 0, INTERRUPTED):  # noqa: ASYNC110 - Popen has no event
-        await asyncio.sleep(run_end.CHECK_S)
+    if await aside(program.wait, None) in (0, INTERRUPTED):
+        await asyncio.Event().wait()
     raise UserError(
         "the training command failed, so the node has stopped; the cause is printed above"
     )

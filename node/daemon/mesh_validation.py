@@ -16,6 +16,7 @@ from typing import NamedTuple
 import structlog
 
 from shoal.node.common.errors import PeerError, UnreachableError
+from shoal.node.common.signals import Signal, Watch
 from shoal.node.daemon.best_checkpoint import NEAR, Losses
 from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
@@ -31,10 +32,15 @@ from shoal.training.scores import Score, combine
 
 log = structlog.get_logger()
 
+# The interval of the work at the end of a run. This and ASK_S are scaled to the size of the mesh.
 TICK_S = 0.5
 # Peers are asked at this interval, and at every tick at the end of a run. Both stop this long after
 # the last checkpoint or score.
 ASK_S, ASK_FOR_S = 5.0, 120.0
+# For a peer that does not evaluate, the interval doubles up to this.
+ASK_MAX_S = 900.0
+# No signal tells that this node's own training has ended.
+IDLE_S = 10.0
 # A peer that still trains may cause another checkpoint, so the full evaluation waits this long.
 STRAGGLER_S = 15.0
 # The loss is falling fast if it dropped by this share during about the last quarter of the run.
@@ -52,6 +58,7 @@ class PeerProgress(NamedTuple):
     is_training: bool = False
     # Older versions, user programs and members without training report no full scores.
     will_score: bool = True
+    has_scores: bool = False
 
     @classmethod
     def of(cls, reply: StatusReply) -> "PeerProgress":
@@ -63,6 +70,7 @@ class PeerProgress(NamedTuple):
             stage=reply.validation.stage,
             is_training=training.state == "training",
             will_score=can_score and not training.state.startswith("failed"),
+            has_scores=any(each.held_out_loss for each in reply.checkpoints),
         )
 
     def has_collected(self, height: int) -> bool:
@@ -121,50 +129,86 @@ class MeshValidation:
         self.scores = MemberScores(state.node_id, state.genesis)
         self._shares = state.genesis.privacy is None
         self._peers: dict[bytes, PeerProgress] = {}
-        self._asked_at = self._news_at = self._training_at = 0.0
+        self._asked_at = self._news_at = self._ended_at = 0.0
+        self._has_ended = False
+        self._news = Signal()
+        # For each peer that does not evaluate: the current pause between requests, and its end.
+        self._pauses: dict[bytes, tuple[float, float]] = {}
         self._summarised: tuple[object, ...] = ()
 
     def news(self) -> None:
         """Note that there is a new checkpoint or score, which peers will have scores for too."""
         self._news_at = asyncio.get_running_loop().time()
+        self._news.notify()
 
     async def _sampled(self, height: int, score: Score) -> None:
-        self.news()
         if height:
             self.scores.add_own(ScoreKey(height, False), score)
         await self._state.best.found(height, score["loss"])
+        self.news()
 
     async def run(self) -> None:
         """Work until cancelled."""
+        state = self._state
+        watch = Watch(self._news, state.checkpoint_written, state.ledger_changed)
         while True:
             last, now = self._last_height(), asyncio.get_running_loop().time()
-            if not last:
-                self._training_at = now
-            if self._shares and self._should_ask(self._stage(last), now):
-                await self._ask_peers()
+            if last and not self._has_ended:
+                self._ended_at = now
+            self._has_ended = bool(last)
+            if self._shares and (peers := self._peers_to_ask(last, now)):
+                await self._ask_peers(peers)
             last = self._last_height()
             self._summarise()
             if last and (height := self._unscored(last)):
                 with suppress(TrainingFailed):
                     await self._score_fully(height, last)
                 self._summarise()
-            await asyncio.sleep(TICK_S)
+            if self._is_ending(now):
+                await asyncio.sleep(state.scaled(TICK_S))
+            else:
+                idle_s = ASK_S if self._is_recent(now) else IDLE_S
+                await watch.wait(state.scaled(idle_s), settle_s=TICK_S)
 
-    def _should_ask(self, stage: str, now: float) -> bool:
-        is_recent = now < self._news_at + ASK_FOR_S
+    def _is_recent(self, now: float) -> bool:
+        return now < self._news_at + ASK_FOR_S
+
+    def _is_ending(self, now: float) -> bool:
+        """Whether training is over, and this node still has scores to compute or to expect."""
+        is_busy = self._is_recent(now) or self._state.validation.stage in (SCORING, COLLECTING)
+        return is_busy and self._is_over()
+
+    def _peers_to_ask(self, last: int, now: float) -> list[bytes]:
+        """Return the peers that are due: neighbours during training, all linked ones at its end."""
+        state, stage, is_recent = self._state, self._stage(last), self._is_recent(now)
+        is_due = now >= self._asked_at + state.scaled(ASK_S)
+        if is_due and (is_recent or stage == COLLECTING):
+            self._asked_at = now
+            if last:
+                return state.links.connected
+            return [peer for peer in state.neighbours if self._may_have_news(peer, now)]
         if is_recent and stage not in ("", EXCHANGED):
+            return [peer for peer, each in self._progress().items() if not each.has_collected(last)]
+        return []
+
+    def _may_have_news(self, peer: bytes, now: float) -> bool:
+        _, paused_until = self._pauses.get(peer, (0.0, 0.0))
+        known = self._state.best.losses.get(self._state.model.height, ())
+        return now >= paused_until and peer.hex() not in known
+
+    def _is_over(self) -> bool:
+        state = self._state
+        if (length := state.run_tokens()) and state.model.has_committed(length):
             return True
-        return (is_recent or stage == COLLECTING) and now >= self._asked_at + ASK_S
+        # A private run has no agreed end. Each member stops when its budget or rounds are used up.
+        return not self._shares and state.facts.state == "finished"
 
     def _last_height(self) -> int:
         """Return the height of the run's last checkpoint, or 0 while training goes on."""
         state, model = self._state, self._state.model
-        is_done = state.run_tokens() > 0 and model.has_committed(state.run_tokens())
-        # A private run has no agreed end. Each member stops when its budget or rounds are used up.
-        is_spent = not self._shares and state.facts.state == "finished"
         # A user program may leave in the middle of a round.
         is_training = state.facts.state == "training" and not state.awaits_program
-        if not (is_done or is_spent) or is_training or model.tally.updates():
+        if not self._is_over() or is_training or model.tally.updates():
             return 0
         return model.height if self._directory(model.height).is_dir() else 0
 
@@ -220,7 +264,7 @@ class MeshValidation:
         may_continue = not state.run_tokens() or any(
             each.is_training for each in self._progress().values()
         )
-        if may_continue and now < self._training_at + STRAGGLER_S:
+        if may_continue and now < self._ended_at + STRAGGLER_S:
             return
         if state.trainer is None or state.facts.state != "finished":
             return
@@ -238,10 +282,9 @@ class MeshValidation:
             self.news()
             await self._remember(STORED, self.scores.to_bytes())
 
-    async def _ask_peers(self) -> None:
+    async def _ask_peers(self, peers: list[bytes]) -> None:
         state, version = self._state, self.scores.version
-        self._asked_at = asyncio.get_running_loop().time()
-        replies = await asyncio.gather(*map(self._ask, peers := [*state.links.connected]))
+        replies = await asyncio.gather(*map(self._ask, peers))
         answered = {peer: each for peer, each in zip(peers, replies, strict=True) if each}
         await state.best.add_reported(answered)
         if self.scores.version != version and self._last_height():
@@ -250,7 +293,7 @@ class MeshValidation:
     async def _ask(self, peer: bytes) -> StatusReply | None:
         state = self._state
         try:
-            reply = await ask_status(state.links.channel(peer), peer.hex())
+            reply = await ask_status(state.links.channel(peer), peer.hex(), brief=True)
         except UnreachableError:
             return None
         state.names[peer], self._peers[peer] = clean(reply.node), PeerProgress.of(reply)
@@ -259,7 +302,14 @@ class MeshValidation:
         except PeerError as error:
             state.meters.rejected[error.reason] += 1
             self._peers[peer] = self._peers[peer]._replace(will_score=False)
+        self._pace(peer)
         return reply
+
+    def _pace(self, peer: bytes) -> None:
+        pause_s, _ = self._pauses.pop(peer, (self._state.scaled(ASK_S), 0.0))
+        if not (self._peers[peer].will_score or self._peers[peer].has_scores):
+            pause_s = min(2 * pause_s, ASK_MAX_S)
+            self._pauses[peer] = pause_s, asyncio.get_running_loop().time() + pause_s
 
     def _summarise(self) -> None:
         state, last = self._state, self._last_height()
@@ -280,6 +330,7 @@ class MeshValidation:
             summary.loss_drop = recent_drop(state.best.losses, tokens, last)
         was_collected = state.validation.stage in (COLLECTED, EXCHANGED)
         state.validation = summary
+        state.validation_changed.notify()
         if stage in (COLLECTED, EXCHANGED) and not was_collected and summary.members:
             metrics = {f"validation_{each.name}": round(each.value, 4) for each in summary.metrics}
             sizes = {"count": summary.count, "members": summary.members}

@@ -5,7 +5,6 @@ mesh has not certified. Cards get published, so with privacy a card holds nothin
 from private data.
 """
 
-import asyncio
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -14,6 +13,7 @@ from typing import Any
 
 import structlog
 
+from shoal.node.common.signals import Watch
 from shoal.node.common.terminal import printable
 from shoal.node.daemon.status import NodeState, StatusReply, status_reply
 from shoal.node.storage.genesis import Genesis
@@ -36,9 +36,10 @@ TEXT_MAX = 120
 
 async def keep_model_card(state: NodeState) -> None:
     """Keep the card up to date until cancelled, and update it once more then."""
+    watch = Watch(state.checkpoint_written, state.validation_changed, state.ledger_changed)
     try:
         while True:
-            await asyncio.sleep(UPDATE_S)
+            await watch.wait(settle_s=state.scaled(UPDATE_S))
             _update(state)
     finally:
         _update(state)
@@ -46,7 +47,8 @@ async def keep_model_card(state: NodeState) -> None:
 
 def _update(state: NodeState) -> None:
     members = state.member.replica.ledger.members.values()
-    text = model_card(state.genesis, status_reply(state), [each.shard_tokens for each in members])
+    reply = status_reply(state, brief=True)
+    text = model_card(state.genesis, reply, [each.shard_tokens for each in members])
     path = state.settings.node.directory / CARD
     try:
         if text and not (path.is_file() and path.read_bytes() == text.encode()):

@@ -4,12 +4,10 @@ Members rely on each other to store chunks of old checkpoints. With different se
 have fewer copies than intended.
 """
 
-import asyncio
-from contextlib import suppress
-
 import structlog
 
 from shoal.node.common.errors import UnreachableError
+from shoal.node.common.signals import Watch
 from shoal.node.daemon.status import NodeState
 from shoal.node.identity.identity import short
 from shoal.node.replication.archive import retention_of
@@ -18,26 +16,39 @@ from shoal.node.telemetry.status_client import ask_status
 
 log = structlog.get_logger()
 
-ASK_S = 60.0
+# Links come in bursts, and some do not last, so new neighbours are asked after this delay.
+SETTLE_S = 2.0
+# The pause before a neighbour that did not answer is asked again.
+AGAIN_S = 60.0
 
 
 async def watch_neighbours(state: NodeState) -> None:
     """Keep a warning about the first such neighbour in the status, until cancelled."""
     own, links = retention_of(state.settings).common, state.links
+    watch = Watch(links.changed, state.ledger_changed)
+    # Settings change only at a restart, so each process of a peer is asked once.
+    asked: dict[bytes, bytes] = {}
+    retention: dict[bytes, str] = {}
     while True:
-        await asyncio.sleep(ASK_S)
-        found = []
-        for peer in sorted(links.connected):
-            with suppress(UnreachableError):
-                reply = await ask_status(links.channel(peer), peer.hex())
-                state.names[peer], theirs = clean(reply.node), reply.retention
-                # Older versions do not report their retention settings.
-                if theirs and theirs != own:
-                    found.append(
-                        f"member {short(peer)} has {clean(theirs, SENTENCE_MAX)} under "
-                        f"[retention], but this node has {own}; use the same settings, or old "
-                        "checkpoints will have too few copies"
-                    )
+        timeout_s = None
+        for peer in state.neighbours:
+            if asked.get(peer) == (boot := links.boots.newest(peer)):
+                continue
+            try:
+                reply = await ask_status(links.channel(peer), peer.hex(), brief=True)
+            except UnreachableError:
+                timeout_s = AGAIN_S
+                continue
+            asked[peer], state.names[peer] = boot, clean(reply.node)
+            retention[peer] = clean(reply.retention, SENTENCE_MAX)
+        found = [
+            f"member {short(peer)} has {theirs} under [retention], but this node has {own}; use "
+            "the same settings, or old checkpoints will have too few copies"
+            for peer in state.neighbours
+            # Older versions do not report their retention settings.
+            if (theirs := retention.get(peer)) and theirs != own
+        ]
         if found and found[:1] != state.warnings:
             log.warning("retention.differs", why=found[0])
         state.warnings = found[:1]
+        await watch.wait(timeout_s, settle_s=state.scaled(SETTLE_S))

@@ -26,6 +26,7 @@ from shoal.node.common.addresses import split_peer
 from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.errors import UserError
+from shoal.node.common.signals import Watch
 from shoal.node.daemon.best_checkpoint import FOUND, BestCheckpoint
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
@@ -33,7 +34,7 @@ from shoal.node.daemon.mesh_validation import STORED, MeshValidation
 from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.model_card import keep_model_card
 from shoal.node.daemon.neighbour_watch import watch_neighbours
-from shoal.node.daemon.peer_selection import PeerSelection, contacts
+from shoal.node.daemon.peer_selection import PeerSelection, contacts, ledger_version
 from shoal.node.daemon.questions import ANSWERS, Questions
 from shoal.node.daemon.round import Publisher, RoundFacts, RoundLoop
 from shoal.node.daemon.run_extension import set_epochs
@@ -54,6 +55,7 @@ from shoal.node.daemon.worker import NodeWorker
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.signed_statements import header_statement
+from shoal.node.member.events import Effect, Event
 from shoal.node.member.member import Member
 from shoal.node.membership.membership import Membership
 from shoal.node.membership.submit_operation import Submissions, may_follow
@@ -108,7 +110,7 @@ class Node:
             self.state, database, stored.tokenizer, on_written=self._on_written, tell=self.rows.tell
         )
         self.driver: Driver = Driver(
-            self.member.step,
+            self._step,
             worker=self._worker,
             database=database,
             links=self.links,
@@ -133,6 +135,12 @@ class Node:
         first = settings.node.directory / "genesis" / "anchor.bin"
         self.holdings = open_holdings(settings, anchor_bytes=size, meters=self.meters)
         self.genesis = ServedGenesis(genesis, stored.tokenizer, anchor=first, meters=self.meters)
+
+    def _step(self, now: float, event: Event) -> list[Effect]:
+        effects = self.member.step(now, event)
+        # Decisions, restored snapshots and new epochs all take effect in a step.
+        self.state.ledger_changed.update(ledger_version(self._replica))
+        return effects
 
     def _make_member(self, stored: Stored) -> Member:
         return Member(
@@ -235,10 +243,12 @@ class Node:
             self.state.remember(found, materialised=True)
         coroutines: list[Coroutine[Any, Any, None]] = [
             self.state.lag.run(),
-            self.links.admitted.run(),
-            self.links.tunnels.run(),
+            self.links.admitted.run(self.state.ledger_changed),
+            self.links.tunnels.run(self.links.changed, self.state.ledger_changed),
             self.driver.run(),
-            self._make_repair().run(),
+            self._make_repair().run(
+                self.state.checkpoint_written, self.state.ledger_changed, self.links.changed
+            ),
             self._validation.run(),
             keep_model_card(self.state),
             self._join_and_train(trainer),
@@ -290,6 +300,9 @@ class Node:
                 shares_text=trainer is not None and trainer.shares_text,
                 submit=self.driver.submit,
                 certain=self._worker.certain,
+                changes=Watch(
+                    self.state.ledger_changed, self.links.changed, self.links.boots.refused
+                ),
             )
             group.create_task(membership.run())
 
@@ -320,6 +333,7 @@ class Node:
             await self._evaluation.before(trainer)
 
     def _on_written(self, found: CertifiedCheckpoint, directory: Path) -> None:
+        self.state.checkpoint_written.notify()
         # A checkpoint without any training updates equals the initial model.
         if found.height != self._model.height or not found.terms.tokens:
             return
@@ -376,15 +390,19 @@ class Node:
         """Return the full status of this node."""
         return status_reply(self.state)
 
-    def status_for_others(self) -> StatusReply:
+    def status_for_others(self, *, brief: bool = False) -> StatusReply:
         """Return the status without this node's data or anything derived from private data."""
-        reply = without_text(self.status())
+        reply = without_text(status_reply(self.state, brief=brief))
         if self._genesis.privacy is not None:
             return without_private_facts(reply)
         # Each member builds its own table from the scores.
         del reply.validation.by_member[:]
         reply.scores.extend(self._validation.scores.own_messages())
         return reply
+
+    def brief_status(self) -> StatusReply:
+        """Return the same without the lists that grow with the mesh."""
+        return self.status_for_others(brief=True)
 
     def explain(self, number: int) -> ExplainReply:
         """Explain how the checkpoint of a round was produced."""

@@ -1,5 +1,6 @@
 """Which peers a node accepts, and which ones it names to joining nodes."""
 
+import math
 import time
 from collections.abc import Callable, Collection
 
@@ -10,6 +11,11 @@ from shoal.node.settings.node_settings import NodeSettings
 
 # Seconds for which the node still answers a member that has left voluntarily.
 FAREWELL_S = 30.0
+
+
+def ledger_version(replica: Replica) -> tuple[int, int]:
+    """Return a value that changes whenever the ledger or the validators do."""
+    return replica.ledger.sequence, replica.validators.epoch
 
 
 class PeerSelection:
@@ -30,8 +36,12 @@ class PeerSelection:
         self._clock = clock
         self._last: set[bytes] = set()
         self._accepted_until: dict[bytes, float] = {}
+        # The result holds while the ledger has this version, and until the next farewell ends.
+        self._admitted: frozenset[bytes] = frozenset()
+        self._version: object = None
+        self._good_until = math.inf
 
-    def admitted(self) -> set[bytes]:
+    def admitted(self) -> frozenset[bytes]:
         """The members, and others whose messages are needed.
 
         A validator that has left is accepted until its epoch ends, since its vote may be needed.
@@ -39,7 +49,14 @@ class PeerSelection:
         A node that is not a member yet does not know the newest ones, so it also accepts those that
         it was told of.
         """
-        ledger, now = self._replica.ledger, self._clock()
+        version, now = ledger_version(self._replica), self._clock()
+        if version != self._version or now >= self._good_until:
+            self._version, self._admitted = version, self._select(now)
+            self._good_until = min(self._accepted_until.values(), default=math.inf)
+        return self._admitted
+
+    def _select(self, now: float) -> frozenset[bytes]:
+        ledger = self._replica.ledger
         members = {*ledger.members, *self._replica.validators.keys}
         for peer in self._last - members:
             self._accepted_until[peer] = now + FAREWELL_S
@@ -49,7 +66,7 @@ class PeerSelection:
         }
         leaving = {peer for peer in self._accepted_until if not ledger.is_evicted(peer)}
         newest = self._told if self._me not in ledger.members else ()
-        return members.union(leaving, newest)
+        return frozenset(members.union(leaving, newest))
 
 
 def contacts(me: bytes, places: NodeSettings, links: Links) -> list[Contact]:

@@ -4,18 +4,19 @@ Each document is assigned to one of the members that are present (training/lm/sh
 in the archive, members that are leaving or have long been unreachable are skipped.
 """
 
-import asyncio
 from collections.abc import Mapping
 
 import structlog
 
+from shoal.node.common.signals import Watch
 from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.replication.handover import leaving
 
 log = structlog.get_logger()
 
-LOOK_S = 1.0
+# No signal tells that a member has been unreachable for long, or that its farewell has expired.
+LOOK_S = 10.0
 
 
 def sharers(me: bytes, text_tokens: int, declared: Mapping[bytes, int]) -> set[bytes]:
@@ -36,7 +37,7 @@ async def share_text(state: NodeState, trainer: TrainerProcess) -> None:
     part.
     """
     me, text_tokens = state.node_id, state.shard_tokens
-    assigned = [me]
+    assigned, watch = [me], Watch(state.ledger_changed, state.links.changed)
     while True:
         members = state.member.replica.ledger.members
         declared = {member: known.shard_tokens for member, known in members.items()}
@@ -48,4 +49,4 @@ async def share_text(state: NodeState, trainer: TrainerProcess) -> None:
             assigned = now
             log.info("training.text-dealt", members=len(assigned))
             trainer.share_text(assigned)
-        await asyncio.sleep(LOOK_S)
+        await watch.wait(LOOK_S)

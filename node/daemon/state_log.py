@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 import structlog
 
+from shoal.node.common.signals import scaled
 from shoal.node.daemon.status import StatusReply
 from shoal.node.telemetry.mesh_state import MeshState, mesh_state
 
@@ -17,9 +18,11 @@ async def log_state(status: Callable[[], StatusReply]) -> None:
     """Log the state whenever its tone changes, and otherwise at most once a minute."""
     loop = asyncio.get_running_loop()
     logged, logged_at = MeshState(False, "", "plain"), loop.time()
+    members = 0
     while True:
-        await asyncio.sleep(LOOK_S)
-        state = mesh_state(status())
+        await asyncio.sleep(scaled(LOOK_S, members))
+        reply = status()
+        state, members = mesh_state(reply), reply.consensus.members
         if state.tone != logged.tone or (state != logged and loop.time() - logged_at >= AGAIN_S):
             log.info("mesh.state", what=state.sentence)
             logged, logged_at = state, loop.time()

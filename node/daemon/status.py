@@ -21,6 +21,7 @@ from shoal.gossip.liveness.messages import Opinion
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
+from shoal.node.common.signals import Signal, scaled
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round import RoundFacts
@@ -113,6 +114,19 @@ class NodeState:
     committed_at: float = 0.0
     # Seconds between the last checkpoints.
     intervals: deque[float] = field(default_factory=lambda: deque(maxlen=INTERVALS_KEPT))
+    # What background tasks wait for, apart from `links.changed`.
+    ledger_changed: Signal = field(default_factory=Signal)
+    checkpoint_written: Signal = field(default_factory=Signal)
+    validation_changed: Signal = field(default_factory=Signal)
+
+    def scaled(self, seconds: float) -> float:
+        """Return the interval in this mesh for work whose cost grows with the number of members."""
+        return scaled(seconds, len(self.member.replica.ledger.members))
+
+    @property
+    def neighbours(self) -> list[bytes]:
+        """The linked peers that this node gossips with, sorted. Their number is bounded."""
+        return sorted(self.member.neighbours)
 
     def run_tokens(self) -> int:
         """Return the length of the run in tokens of the whole mesh, or 0 if it has no end."""
@@ -157,8 +171,8 @@ class NodeState:
             del self.checkpoints[height]
 
 
-def status_reply(state: NodeState) -> StatusReply:
-    """Return the node's current status."""
+def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
+    """Return the node's current status; with `brief`, without the lists of peers and signers."""
     settings, replica = state.settings, state.member.replica
     p50, p99, worst = state.lag.quantiles_ms()
     validator = state.node_id in replica.validators.keys
@@ -181,11 +195,11 @@ def status_reply(state: NodeState) -> StatusReply:
         privacy=_privacy(state),
         gossip=_gossip(state),
         consensus=_consensus(state),
-        checkpoints=[_checkpoint(state, height) for height in sorted(state.checkpoints)],
+        checkpoints=[_checkpoint(state, height, brief) for height in sorted(state.checkpoints)],
         best_height=state.best.height or 0,
         validation=state.validation,
         examples=[inspect_pb2.Example(**asdict(each)) for each in state.questions.examples],
-        peers=_peers(state),
+        peers=() if brief else _peers(state),
         event_loop=inspect_pb2.Loop(lag_p50_ms=p50, lag_p99_ms=p99, lag_max_ms=worst),
         rejected=dict(rejected),
         sent_bytes=dict(state.meters.sent_bytes),
@@ -353,14 +367,14 @@ def _seconds_since(then: float) -> float:
     return asyncio.get_running_loop().time() - then if then else -1.0
 
 
-def _checkpoint(state: NodeState, height: int) -> inspect_pb2.Checkpoint:
+def _checkpoint(state: NodeState, height: int, brief: bool) -> inspect_pb2.Checkpoint:
     facts = state.checkpoints[height]
     return inspect_pb2.Checkpoint(
         height=facts.height,
         round=facts.round,
         root=facts.root.hex(),
         signatures=len(facts.signers),
-        signers=[signer.hex() for signer in facts.signers],
+        signers=() if brief else [signer.hex() for signer in facts.signers],
         view=facts.view,
         deltas=facts.deltas,
         held_out_loss=state.facts.evaluations.get(height, 0.0),

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from shoal.node.common.errors import UserError
+from shoal.node.common.signals import Watch, scaled
 from shoal.node.common.terminal import printable
 from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.status import StatusReply
@@ -20,6 +21,8 @@ from shoal.node.telemetry.validation_text import (
 )
 
 CHECK_S = 0.25
+# Until the run is done, only a checkpoint or a change of its length can end it.
+TRAINING_CHECK_S = 10.0
 # Slower members may still need this node for the last checkpoints.
 QUIET_S = 15.0
 # The longest wait for the final scores of connected members.
@@ -28,7 +31,9 @@ COLLECT_S = 60.0
 LINGER_S = 1.5
 
 
-async def until_done(status: Callable[[], StatusReply], *, endless: str) -> StatusReply:
+async def until_done(
+    status: Callable[[], StatusReply], checkpoints: Watch, *, endless: str
+) -> StatusReply:
     """Wait until the run has ended and the other members no longer need this node.
 
     Returns the last status. Raises UserError with the message `endless` if the run has no end.
@@ -39,12 +44,17 @@ async def until_done(status: Callable[[], StatusReply], *, endless: str) -> Stat
         reply = status()
         if not reply.run.length:
             raise UserError(endless)
+        members = reply.consensus.members
+        if not reply.run.done:
+            await checkpoints.wait(scaled(TRAINING_CHECK_S, members))
+            since = loop.time()
+            continue
         height = reply.checkpoints[-1].height if reply.checkpoints else 0
         if not is_settled(reply, height) or height != seen:
             since, seen = loop.time(), height
         elif loop.time() - since >= wait_s(reply):
             return reply
-        await asyncio.sleep(CHECK_S)
+        await asyncio.sleep(scaled(CHECK_S, members))
 
 
 def is_settled(reply: StatusReply, height: int) -> bool:

@@ -1,6 +1,7 @@
 """Runs a member's jobs (member/jobs.py) with the node's model, disk and connections."""
 
 import asyncio
+import random
 import shutil
 import time
 from collections.abc import Callable, Mapping
@@ -39,6 +40,8 @@ from shoal.node.telemetry.run_events import CheckpointDone, Row
 log = structlog.get_logger()
 
 ASK_TIMEOUT_S = 5.0
+# A checkpoint is fetched from at most this many peers. Another attempt picks new ones.
+HOLDERS_MAX = 16
 
 
 async def perform_here(job: jobs.Job[Any], model: SharedModel, database: Database) -> object:
@@ -146,9 +149,10 @@ class NodeWorker:
         self, holders: tuple[bytes, ...], above: int
     ) -> tuple[CertifiedCheckpoint, Outcome] | None:
         genesis = self._state.genesis
+        asked = random.sample(holders, min(len(holders), HOLDERS_MAX))
         part = await fetch_checkpoint(
             mesh_id=genesis.mesh_id,
-            holders={short(peer): self._links.stub(peer) for peer in holders},
+            holders={short(peer): self._links.stub(peer) for peer in asked},
             certify=self.certificates.check,
             directory=self._store.directory,
             anchor_bytes=4 * genesis.schema.layout.total,

@@ -14,13 +14,16 @@ from typing import Any
 import grpc
 import structlog
 
+from shoal.node.common.signals import Signal, Watch
 from shoal.node.identity.certificates import Leaf, issue_leaf, trust_anchor
 from shoal.node.identity.identity import Identity
 
 log = structlog.get_logger()
 
-# Seconds between checks of the members and of the leaf's age.
-REFRESH_INTERVAL_S = 0.5
+# Seconds between checks of what changes with time alone, such as the age of a leaf.
+REFRESH_INTERVAL_S = 10.0
+# A removed member stays connected this long, so that it receives the decision that removed it.
+CUT_AFTER_S = 0.5
 # A clock that goes back by more than this was reset, not merely adjusted.
 SET_BACK_S = 60.0
 
@@ -71,15 +74,23 @@ class AdmittedPeers:
         """Whether this node answers calls of `peer` now: only members and itself."""
         return peer == self.identity.node_id or peer in self._members()
 
-    async def run(self) -> None:
-        """Refresh until cancelled."""
+    async def run(self, *changes: Signal, interval_s: float = REFRESH_INTERVAL_S) -> None:
+        """Refresh after each of these signals and at intervals, until cancelled."""
+        watch = Watch(*changes)
         while True:
-            self.refresh()
-            await asyncio.sleep(REFRESH_INTERVAL_S)
+            before = self.ids
+            self._renew()
+            if before - self.ids:
+                await asyncio.sleep(CUT_AFTER_S)
+            self._call_watchers()
+            await watch.wait(interval_s)
 
     def refresh(self) -> None:
         """Update the members, and replace the leaf when it is due."""
         self._renew()
+        self._call_watchers()
+
+    def _call_watchers(self) -> None:
         for watcher in self.watchers:
             watcher()
 

@@ -11,6 +11,7 @@ import secrets
 
 from shoal.consensus.recall import SeenVotes
 from shoal.node.common.errors import PeerError
+from shoal.node.common.signals import Signal
 from shoal.node.identity.identity import Identity, short
 from shoal.node.identity.signed_statements import NONCE_BYTES, Boot, parse_boot
 
@@ -34,6 +35,8 @@ class Boots:
             for statement in self._seen_votes.starts()
             if (boot := parse_boot(statement, mesh_id)) is not None
         }
+        # Notified when `successor` or `rival` is set.
+        self.refused = Signal()
         self.begin(count)
 
     def begin(self, count: int) -> None:
@@ -65,6 +68,7 @@ class Boots:
             self.successor = boot
         else:
             self.rival = boot
+        self.refused.notify()
 
     def _other(self, statement: bytes) -> Boot | None:
         """The boot of another process with this key, if that is what the statement is."""

@@ -20,6 +20,7 @@ from shoal.consensus.replica import Replica
 from shoal.node.common.addresses import is_wildcard, split_peer
 from shoal.node.common.clock import now_ms
 from shoal.node.common.errors import DamagedError, NotAdmittedError
+from shoal.node.common.signals import Watch
 from shoal.node.identity.identity import Identity, short
 from shoal.node.membership.ask_to_join import ask_to_join
 from shoal.node.membership.invitations import (
@@ -38,6 +39,7 @@ from shoal.node.storage.genesis import Genesis
 log = structlog.get_logger()
 
 JOIN_INTERVAL_S = 3.0
+# The delay after a change, and the interval while waiting for something that has no signal.
 LOOK_INTERVAL_S = 0.5
 # Seconds before an approval that was not ordered is repeated.
 APPROVE_AGAIN_S = 5.0
@@ -102,10 +104,12 @@ class Membership:
         shares_text: bool,
         submit: Callable[[bytes], None],
         certain: asyncio.Event,
+        changes: Watch,
     ) -> None:
         """`shares_text` says whether members share a dataset, so that `shard_tokens` can change.
 
         `certain` is set once the peers have reported what they know of this key's earlier runs.
+        `changes` follows the ledger, the links, and refusals of this process by peers.
         """
         self._settings = settings
         self._identity = identity
@@ -117,10 +121,11 @@ class Membership:
         self._shares_text = shares_text
         self._submit = submit
         self._certain = certain
+        self._changes = changes
         self._approved: dict[bytes, float] = {}
         self._move_at = 0.0
-        # When this node was last known to be the only one with its key.
-        self._alone_at = asyncio.get_running_loop().time()
+        # Since when peers have refused this node because another process has its key.
+        self._refused_at: float | None = None
         self._reported_evictions = set(replica.ledger.evictions())
 
     async def run(self) -> None:
@@ -134,12 +139,20 @@ class Membership:
         while self._belongs():
             self._require_unique_key()
             self._report_evictions()
-            self._report_changes()
-            self._approve_validators()
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            is_outdated = self._report_changes()
+            has_candidates = self._approve_validators()
+            if is_outdated or has_candidates or self._is_in_doubt():
+                await asyncio.sleep(LOOK_INTERVAL_S)
+            else:
+                await self._changes.wait(settle_s=LOOK_INTERVAL_S)
         self._require_not_evicted()
         log.info("membership.ended")
         raise MembershipEnded
+
+    def _is_in_doubt(self) -> bool:
+        """Whether this node is leaving, or may not be the only one with its key."""
+        is_leaving = self._identity.node_id not in self._replica.ledger.members
+        return is_leaving or not self._certain.is_set() or self._refused_at is not None
 
     async def _join(self) -> None:
         """Send join requests to the known addresses until the ledger lists this node.
@@ -218,7 +231,7 @@ class Membership:
         while (left := deadline - loop.time()) > 0:
             if me in self._replica.ledger.members:
                 return
-            await asyncio.sleep(min(left, LOOK_INTERVAL_S))
+            await self._changes.wait(left)
 
     def _report_evictions(self) -> None:
         evictions = self._replica.ledger.evictions()
@@ -226,17 +239,17 @@ class Membership:
             log.warning("member.evicted", member=short(member), why=why_out(evictions[member]))
         self._reported_evictions = set(evictions)
 
-    def _report_changes(self) -> None:
-        """Announce a new address or shard size if it differs from the ledger's."""
+    def _report_changes(self) -> bool:
+        """Announce a new address or shard size; returns whether the ledger's is outdated."""
         known = self._replica.ledger.members.get(self._identity.node_id)
         if known is None:
-            return
+            return False
         address, now = self._settings.node.advertised, asyncio.get_running_loop().time()
         if is_wildcard(address):
             address = known.address
         tokens = self._shard_tokens() if self._shares_text else known.shard_tokens
         if (address, tokens) == (known.address, known.shard_tokens):
-            return
+            return False
         if now >= self._move_at:
             self._move_at = now + MOVE_AGAIN_S
             if address != known.address:
@@ -253,6 +266,7 @@ class Membership:
                     )
                 )
             )
+        return True
 
     def _signed(self, join: Join) -> bytes:
         signature = self._identity.sign(join.signed_bytes(self._genesis.mesh_id))
@@ -293,8 +307,10 @@ class Membership:
             )
         now = asyncio.get_running_loop().time()
         if self._links.boots.rival is None:
-            self._alone_at = now
-        elif now - self._alone_at > REFUSED_S:
+            self._refused_at = None
+        elif self._refused_at is None:
+            self._refused_at = now
+        elif now - self._refused_at > REFUSED_S:
             raise DamagedError(
                 "all members reject this node, because another process is using its key or "
                 "has used it more recently. This happens when a node is started from a copy "
@@ -302,19 +318,26 @@ class Membership:
                 "`shoal join` with a new directory instead"
             )
 
-    def _approve_validators(self) -> None:
+    def _approve_validators(self) -> bool:
         """As a validator, approve eligible members up to `validators_wanted`.
 
         Eligible members are willing, reachable and up to date. While the mesh tolerates no
         Byzantine node, also approve those that another validator has approved.
+
+        Returns whether to check again soon, since a member may catch up or an approval may be lost.
         """
         replica, me = self._replica, self._identity.node_id
         state, ledger = replica.inspect(), replica.ledger
         free = self._settings.consensus.validators_wanted - len(ledger.coming_validators())
-        if me not in state.validators or not state.started:
-            return
-        now = asyncio.get_running_loop().time()
-        for member in self._candidates():
+        may_second = not state.faults_tolerated and any(ledger.approvals.values())
+        if me not in state.validators or not (free > 0 or may_second):
+            return False
+        if not state.started:
+            return True
+        now, candidates = asyncio.get_running_loop().time(), self._candidates()
+        for member in candidates:
+            if self._links.record(member).committed_height < self._height() - HEIGHTS_BEHIND_MAX:
+                continue
             change = Change(ChangeKind.PROMOTE, member)
             free -= 1
             if free < 0 and (state.faults_tolerated or not _is_approved(change, ledger.approvals)):
@@ -325,19 +348,16 @@ class Membership:
             self._approved[member] = now
             log.info("validator.approved", member=short(member), epoch=state.epoch)
             self._submit(approval(self._identity, self._genesis.mesh_id, state.epoch, change))
+        return bool(candidates)
 
     def _candidates(self) -> list[bytes]:
-        """Members that could become validators now, in the order in which they joined."""
+        """Linked members that are willing to validate, in the order in which they joined."""
         ledger, connected = self._replica.ledger, set(self._links.connected)
         upcoming = ledger.coming_validators()
-        min_height = self._height() - HEIGHTS_BEHIND_MAX
         found = [
             (known.time_ms, member)
             for member, known in ledger.members.items()
-            if known.validates
-            and member not in upcoming
-            and member in connected
-            and self._links.record(member).committed_height >= min_height
+            if known.validates and member not in upcoming and member in connected
         ]
         return [member for _, member in sorted(found)]
 

@@ -23,6 +23,7 @@ from shoal.consensus.recall import SeenVotes
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.common.proxy import Proxy
+from shoal.node.common.signals import Signal
 from shoal.node.identity.admitted_peers import AdmittedPeers
 from shoal.node.identity.boots import PROOF_METADATA, Boots
 from shoal.node.identity.certificates import Presented
@@ -135,6 +136,8 @@ class Links:
         self._dialers: dict[tuple[str, bytes], asyncio.Task[None]] = {}
         self._hurry = asyncio.Event()
         self.peers: dict[bytes, PeerRecord] = {}
+        # Notified when a link comes or goes, a peer's route changes, or a peer says farewell.
+        self.changed = Signal()
         self.nat_relay = NatRelay(meters)
         self.tunnels = Tunnels(
             me=identity.node_id,
@@ -287,6 +290,7 @@ class Links:
                 sight = await sight_of(address, peer, self.admitted.now(), LOOK_S, self.proxy)
                 if sight is Sight.ANSWERS:
                     record.address, record.tunnel = address, ""
+                    self.changed.notify()
                     return
             record.tunnel = await self.tunnels.open(peer)
             await asyncio.sleep(pause_s)
@@ -467,6 +471,7 @@ class Links:
             log.info("link.up", peer=short(peer))
             self._ended[peer] = asyncio.Event()
             self._on_up(peer)
+        self.changed.notify()
         try:
             await link.run(partial(self._received, peer), partial(self.blame, peer))
         finally:
@@ -486,6 +491,7 @@ class Links:
             self.record(link.peer).state = "unreachable"
             log.info("link.down", peer=short(link.peer))
             self._on_down(link.peer)
+            self.changed.notify()
 
     def _schedule_keepalive(self) -> None:
         loop = asyncio.get_running_loop()

@@ -19,6 +19,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 from grpc_reflection.v1alpha import reflection
 
+from shoal.consensus.ledger.ledger import MEMBERS_MAX
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.listening import MAY_PASS, Port, try_port
@@ -58,9 +59,11 @@ log = structlog.get_logger()
 
 T = TypeVar("T")
 
-# Limits what non-members can keep open; members need one link and a few transfers each.
-CONCURRENT_CALLS_MAX = 512
-CONNECTIONS_MAX = 1024
+# A validator holds a link and a relay registration of every member, each on its own connection.
+# The rest is for transfers, relayed connections and connections that are being replaced.
+CONCURRENT_CALLS_MAX = 4 * MEMBERS_MAX
+CONNECTIONS_MAX = 4 * MEMBERS_MAX
+JOIN_CONNECTIONS_MAX = 1024
 # Seconds that a reader may take for one chunk before the transfer is cancelled.
 READ_MAX_S = 30.0
 JOIN_CALLS_MAX = 64
@@ -85,7 +88,11 @@ SERVER_OPTIONS = (
     ("grpc.max_connection_idle_ms", 60_000),
     ("grpc.max_allowed_incoming_connections", CONNECTIONS_MAX),
 )
-JOIN_OPTIONS = (("grpc.max_receive_message_length", NEWCOMER_BYTES_MAX), *SERVER_OPTIONS[1:])
+JOIN_OPTIONS = (
+    ("grpc.max_receive_message_length", NEWCOMER_BYTES_MAX),
+    *SERVER_OPTIONS[1:-1],
+    ("grpc.max_allowed_incoming_connections", JOIN_CONNECTIONS_MAX),
+)
 
 
 class _NotHereError(Exception):
@@ -258,6 +265,7 @@ class MeshServicer(mesh_pb2_grpc.MeshServicer):
             sound(request)
             leaver = self._links.record(self._gate.caller(context).node_id)
             leaver.leaves_soon(asyncio.get_running_loop().time())
+            self._links.changed.notify()
         except PeerError as error:
             await self._turn_away(context, error, grpc.StatusCode.INVALID_ARGUMENT)
         return mesh_pb2.FarewellReply()
@@ -347,11 +355,11 @@ class Server:
         mesh_pb2_grpc.add_MeshServicer_to_server(join, self._newcomers)
         serve_looks(self._members, backend, links.admitted, gate, links.proxy)
         serve_nat_relay(self._members, links.nat_relay, gate)
-        for server, status in (
-            (self._members, backend.status_for_others),
-            (self._local, backend.status),
+        for server, status, brief in (
+            (self._members, backend.status_for_others, backend.brief_status),
+            (self._local, backend.status, backend.status),
         ):
-            inspect = InspectServicer(status, backend.explain)
+            inspect = InspectServicer(status, brief, backend.explain)
             inspect_pb2_grpc.add_InspectServicer_to_server(inspect, server)
         self._health = HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._local)

@@ -90,5 +90,8 @@ class Backend(Protocol):
         """Return this node's status without the fields that the mesh's privacy settings
         withhold."""
 
+    def brief_status(self) -> inspect_pb2.StatusReply:
+        """Return the same without the lists of peers and signers, which grow with the mesh."""
+
     def explain(self, number: int) -> inspect_pb2.ExplainReply:
         """Explain how the checkpoint of a round was created."""

@@ -7,6 +7,8 @@ from typing import Any
 from shoal.proto import inspect_pb2, inspect_pb2_grpc
 
 WATCH_INTERVAL_MS_MIN = 100
+# Asks for a status whose size does not grow with the mesh. Older versions ignore it.
+BRIEF_METADATA = "shoal-brief"
 
 
 class InspectServicer(inspect_pb2_grpc.InspectServicer):
@@ -15,16 +17,19 @@ class InspectServicer(inspect_pb2_grpc.InspectServicer):
     def __init__(
         self,
         status: Callable[[], inspect_pb2.StatusReply],
+        brief: Callable[[], inspect_pb2.StatusReply],
         explain: Callable[[int], inspect_pb2.ExplainReply],
     ) -> None:
         self._status = status
+        self._brief = brief
         self._explain = explain
 
     async def Status(
         self, request: inspect_pb2.StatusRequest, context: Any
     ) -> inspect_pb2.StatusReply:
         """Return this node's status."""
-        return self._status()
+        is_brief = BRIEF_METADATA in dict(context.invocation_metadata())
+        return self._brief() if is_brief else self._status()
 
     async def Watch(
         self, request: inspect_pb2.WatchRequest, context: Any

@@ -19,6 +19,7 @@ import structlog
 
 from shoal.node.common.addresses import is_wildcard, split_address
 from shoal.node.common.errors import PeerError
+from shoal.node.common.signals import Signal, Watch
 from shoal.node.identity.identity import short
 from shoal.node.network.message_screen import sound
 from shoal.node.network.nat_relay import ANSWER_S, NatRelay
@@ -32,7 +33,10 @@ log = structlog.get_logger()
 # The number of relays that this node registers with, and that it tries to reach another member.
 WAITS = 3
 ASKED_MAX = 8
-LOOK_S = 1.0
+# Links come and go in bursts, so the relays are chosen this long after a change.
+SETTLE_S = 0.5
+# No signal tells that a linked peer has stopped answering at its address.
+LOOK_S = 60.0
 # The pause before retrying a relay at which this node could not register.
 PAUSE_S = 15.0
 _LOCAL = "unix:"
@@ -72,6 +76,7 @@ class Tunnels:
         self._closed = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._waits: dict[bytes, asyncio.Task[None]] = {}
+        self._wait_ended = Signal()
         # The relay of each open connection, with the member at its other end.
         self._routes: list[tuple[bytes, bytes]] = []
         # The number of open incoming connections per relay.
@@ -110,8 +115,12 @@ class Tunnels:
             return ""
         return f"{_LOCAL}{path}"
 
-    async def run(self) -> None:
-        """Stay registered at the relays that other members try first, until cancelled."""
+    async def run(self, *changes: Signal) -> None:
+        """Stay registered at the relays that other members try first, until cancelled.
+
+        changes: notified when the result of `dialled` or `preferred` may have changed.
+        """
+        watch = Watch(self._wait_ended, *changes)
         try:
             while True:
                 wanted = self._in_order(self._me)[:WAITS]
@@ -120,7 +129,7 @@ class Tunnels:
                 for member in wanted:
                     if member not in self._waits:
                         self._waits[member] = asyncio.create_task(self._wait_at(member))
-                await asyncio.sleep(LOOK_S)
+                await watch.wait(LOOK_S, settle_s=SETTLE_S)
         finally:
             for task in self._waits.values():
                 task.cancel()
@@ -158,6 +167,7 @@ class Tunnels:
         # The relay is gone, or runs a version without this service.
         await asyncio.sleep(PAUSE_S if relay_id in self._dialled() else 0)
         self._waits.pop(relay_id, None)
+        self._wait_ended.notify()
 
     async def _answer(self, relay_id: bytes, summons: Summons) -> None:
         """Connect a caller to this node's own port."""

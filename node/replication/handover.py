@@ -11,18 +11,20 @@ has to be running.
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from itertools import compress
 from typing import TYPE_CHECKING
 
 import grpc
 
 from shoal.consensus.quorum import faults
-from shoal.gossip.chunks.placement import copies
+from shoal.gossip.chunks.placement import copies, holders
 from shoal.node.common.errors import PeerError
 from shoal.node.common.proxy import Proxy
+from shoal.node.common.signals import scaled
 from shoal.node.identity.certificates import issue_leaf
 from shoal.node.identity.identity import Identity
 from shoal.node.network import transfers
@@ -80,6 +82,18 @@ def outstanding(estate: Estate, reported: Mapping[bytes, Collection[Piece]]) -> 
     return Outstanding(sum(kept[piece] < wanted for piece in estate.pieces), silent)
 
 
+def heights_to_ask(estate: Estate, members: Collection[bytes]) -> dict[bytes, set[int]]:
+    """Return which of `members` may take over pieces, and of which heights.
+
+    That is twice as many as keep a piece, since the members' views of who is present may differ.
+    """
+    heights: dict[bytes, set[int]] = defaultdict(set)
+    for piece in estate.pieces:
+        for member in holders(piece.key, members, 2 * estate.copies):
+            heights[member].add(piece.height)
+    return heights
+
+
 def estate_of(
     holdings: Archive, heights: Collection[int], *, others: Mapping[bytes, str], validators: int
 ) -> Estate:
@@ -111,25 +125,28 @@ async def hand_over(
             channel = open_channel(address, member, leaf, proxy=proxy)
             stubs[member] = strict_stub(await stack.enter_async_context(channel))
         give_up_at, say_at = loop.time() + limit_s, loop.time()
-        notified: list[bool] = []
+        asked: dict[bytes, dict[int, tuple[bytes, ...]]] = {}
         while True:
             if loop.time() >= say_at:
-                notified = await asyncio.gather(*(_send_farewell(stub) for stub in stubs.values()))
+                knows = await asyncio.gather(*(_send_farewell(stub) for stub in stubs.values()))
                 say_at = loop.time() + REMINDER_S
+                # Members that still count on this node may delete their copies.
+                notified = list(compress(stubs, knows))
+                heights = heights_to_ask(estate, notified)
+                asked = {m: {h: estate.manifests[h] for h in heights.get(m, ())} for m in notified}
             answers = await asyncio.gather(
-                *(_holdings(stub, mesh_id, estate.manifests) for stub in stubs.values())
+                *(_holdings(stubs[member], mesh_id, each) for member, each in asked.items())
             )
-            # Members that still count on this node may delete their copies.
             reported = {
                 member: held
-                for member, held, knows in zip(stubs, answers, notified, strict=True)
-                if held is not None and knows
+                for member, held in zip(asked, answers, strict=True)
+                if held is not None
             }
             left = outstanding(estate, reported)
             report(left)
             if not left.pieces or loop.time() >= give_up_at:
                 return left
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(min(scaled(LOOK_S, len(stubs)), REMINDER_S))
 
 
 async def _send_farewell(stub: "Stub") -> bool:

@@ -4,11 +4,16 @@ A pass moves old checkpoints to the archive, deletes what is not retained, fetch
 should keep, and deletes what belongs elsewhere once the responsible members confirm that they hold
 it. Fetches share a rate limit, so that repair does not compete with training for the link. An
 incomplete pass is repeated later.
+
+Only the members that rank first for a piece are asked about it, and the next ones if that is not
+enough. So a pass contacts a few members for each piece, whatever the size of the mesh.
 """
 
 import asyncio
+import math
+import random
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Protocol
@@ -17,12 +22,13 @@ import structlog
 
 from shoal.consensus.errors import ConsensusError
 from shoal.consensus.replica import Replica
-from shoal.gossip.chunks.placement import copies
+from shoal.gossip.chunks.placement import copies, ranking
 from shoal.gossip.chunks.tree import CHUNK_BYTES
 from shoal.gossip.errors import GossipError
 from shoal.node.common.atomic_files import settle, sync
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
+from shoal.node.common.signals import SMALL_MESH, Signal, Watch, scaled
 from shoal.node.common.token_bucket import TokenBucket
 from shoal.node.identity.identity import short
 from shoal.node.network import transfers
@@ -42,7 +48,13 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-LOOK_S = 2.0
+# Old checkpoints are moved this long after a new one was written.
+DEMOTE_AFTER_S = 1.0
+# A pass follows a change after a random delay in this range, scaled to the size of the mesh. Then a
+# burst of joins causes few passes, and the members do not all ask the same holders at once.
+SETTLE_S, SETTLE_MAX_S = (0.5, 2.0), 30.0
+# No signal tells that a member has been dead for long, or that its farewell has expired.
+LOOK_S = 15.0
 AGAIN_S = 30.0
 AGAIN_MAX_S = 600.0
 ASK_TIMEOUT_S = 15.0
@@ -54,15 +66,21 @@ DELTA_LOG_BYTES_MAX = 1 << 32
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """The inputs of a pass: the newest height here, the members, and the number of copies."""
+    """The inputs of a pass: the newest height here, the members, and the number of copies.
+
+    `linked` holds the members to which this node has a connection already.
+    """
 
     newest: int
     members: frozenset[bytes]
     copies: int
+    linked: frozenset[bytes] = frozenset()
 
 
 # Raises PeerError, GossipError or ConsensusError if a file is not the delta log of a height.
 CheckDeltaLog = Callable[[Description, Path], None]
+# What members have reported to hold, by height and then by member.
+Reported = dict[int, dict[bytes, HeldChunks]]
 
 
 class Repair:
@@ -94,44 +112,51 @@ class Repair:
         self._certify = certify
         self._check_delta_log = check_delta_log
         self._archiving = asyncio.Lock()
+        # The pieces that the last pass could not fetch.
+        self._missed: frozenset[Piece] = frozenset()
         self._bucket = TokenBucket(bytes_per_s)
         # One request at a time, with timeouts that allow for the rate limit.
         self._settings = FetchSettings(
             parallel=1, total=2, stall_s=10.0 + 4 * CHUNK_BYTES / bytes_per_s
         )
 
-    async def run(self) -> None:
-        """Follow commits, and make a pass after each change and while something is missing."""
+    async def run(self, written: Signal, *changes: Signal) -> None:
+        """Follow commits, and make a pass after each change and while something is missing.
+
+        Args:
+            written: Notified when a checkpoint has been written.
+            changes: Notified when the members may have changed.
+        """
         await asyncio.to_thread(self._holdings.drop_damaged, self._certify)
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._follow_commits())
-            group.create_task(self._keep_passing())
+            group.create_task(self._follow_commits(Watch(written)))
+            group.create_task(self._keep_passing(Watch(written, *changes)))
 
-    async def _follow_commits(self) -> None:
+    async def _follow_commits(self, watch: Watch) -> None:
         # A separate task: a pass may wait long for the rate limit, while commits continue.
-        followed = -1
         while True:
-            now = self._situation()
-            if now.newest != followed:
-                await self._demote(now)
-                followed = now.newest
-            await asyncio.sleep(LOOK_S)
+            await self._demote(self._situation())
+            await watch.wait(settle_s=DEMOTE_AFTER_S)
 
-    async def _keep_passing(self) -> None:
+    async def _keep_passing(self, watch: Watch) -> None:
         loop = asyncio.get_running_loop()
         done: object = None
         again_at, again_s = 0.0, AGAIN_S
         while True:
-            now = self._situation()
-            # The inputs of a plan; most commits change none of them.
-            basis = (self._holdings.retained(now.newest), now.members, now.copies)
-            if basis != done:
-                done, again_at, again_s = basis, 0.0, AGAIN_S
+            if self._basis(now := self._situation()) != done:
+                delay_s = min(scaled(random.uniform(*SETTLE_S), len(now.members)), SETTLE_MAX_S)
+                await asyncio.sleep(delay_s)
+                now = self._situation()
+                done, again_at, again_s = self._basis(now), 0.0, AGAIN_S
             if loop.time() >= again_at:
                 complete = await self.make_pass(now)
-                again_at = float("inf") if complete else loop.time() + again_s
+                again_at = math.inf if complete else loop.time() + again_s
                 again_s = min(2 * again_s, AGAIN_MAX_S)
-            await asyncio.sleep(LOOK_S)
+            await watch.wait(min(LOOK_S, again_at - loop.time()))
+
+    def _basis(self, now: Situation) -> object:
+        """Return the inputs of a plan. Most commits change none of them."""
+        return self._holdings.retained(now.newest), now.members, now.copies
 
     async def make_pass(self, now: Situation) -> bool:
         """Do everything possible now; returns whether nothing is left to do."""
@@ -145,6 +170,7 @@ class Repair:
             await self._pull(plan.want, reported)
             await self._hand_over(plan, reported)
             plan = await self._mark(now)
+        self._missed = plan.want
         return not (plan.want or plan.hand_over or plan.drop)
 
     async def _demote(self, now: Situation) -> None:
@@ -160,8 +186,13 @@ class Repair:
             )
 
     async def _learn(self, height: int, now: Situation) -> None:
-        """Fetch the description of an old checkpoint from any member."""
-        for member in sorted(now.members - {self._me}):
+        """Fetch the description of an old checkpoint from any member.
+
+        Every member keeps descriptions, so if a few do not have it, the others are not asked.
+        """
+        ranked = ranking(Piece(height, DELTA_LOG).key, now.members - {self._me})
+        linked = [member for member in ranked if member in now.linked]
+        for member in dict.fromkeys((*linked[:SMALL_MESH], *ranked[:SMALL_MESH])):
             stub = self._stub(member)
             if stub is None:
                 continue
@@ -181,37 +212,66 @@ class Repair:
         self._meters.rejected[error.reason] += 1
         log.warning("repair.refused", peer=short(member), why=str(error))
 
-    async def _ask_around(
-        self, plan: RetentionPlan, now: Situation
-    ) -> dict[int, dict[bytes, HeldChunks]]:
-        """Ask all other members which pieces they hold of the heights that need changes."""
-        reported: dict[int, dict[bytes, HeldChunks]] = {
-            piece.height: {} for piece in (*plan.want, *plan.hand_over)
-        }
+    async def _ask_around(self, plan: RetentionPlan, now: Situation) -> Reported:
+        """Find the holders of the pieces to fetch or hand over, from the top of each ranking."""
+        reported: Reported = {piece.height: {} for piece in (*plan.want, *plan.hand_over)}
         manifests = await asyncio.to_thread(self._manifests, sorted(reported))
+        wanted = await asyncio.to_thread(_candidates, plan.want, now.members - {self._me})
+        candidates = {**wanted, **plan.hand_over}
+
+        def is_settled(piece: Piece) -> bool:
+            found = _holders(piece, reported)
+            if piece in plan.hand_over:
+                return handed_over(plan.hand_over[piece], found, now.copies)
+            # After a failed fetch everybody is asked, since the first claims may be false.
+            return bool(found) and piece not in self._missed
+
+        asked: dict[bytes, set[int]] = defaultdict(set)
+        failed: set[bytes] = set()
         gate = asyncio.Semaphore(ASKED_AT_ONCE)
 
-        async def ask(member: bytes) -> None:
-            stub = self._stub(member)
-            if stub is None:
-                return
+        async def ask(member: bytes, heights: set[int]) -> None:
+            asked[member] |= heights
             async with gate:
-                for height, addresses in manifests.items():
-                    try:
-                        async with asyncio.timeout(ASK_TIMEOUT_S):
-                            reported[height][member] = await transfers.fetch_holdings(
-                                stub, self._mesh_id, height, addresses
-                            )
-                    except transfers.NotHeld:
-                        continue
-                    except (TimeoutError, transfers.FetchFailed):
-                        return
-                    except PeerError as error:
-                        self._refuse(member, error)
-                        return
+                if not await self._ask(member, {h: manifests[h] for h in heights}, reported):
+                    failed.add(member)
 
-        await asyncio.gather(*(ask(member) for member in now.members - {self._me}))
+        depth = now.copies
+        while candidates:
+            due: dict[bytes, set[int]] = defaultdict(set)
+            for piece, ranked in candidates.items():
+                for member in ranked[:depth]:
+                    if piece.height in manifests and piece.height not in asked[member]:
+                        due[member].add(piece.height)
+            await asyncio.gather(*(ask(member, due[member]) for member in due.keys() - failed))
+            candidates = {
+                piece: ranked
+                for piece, ranked in candidates.items()
+                if len(ranked) > depth and not is_settled(piece)
+            }
+            depth *= 2
         return reported
+
+    async def _ask(
+        self, member: bytes, manifests: Mapping[int, tuple[bytes, ...]], reported: Reported
+    ) -> bool:
+        """Add what a member holds of these heights to `reported`; returns whether it answered."""
+        if (stub := self._stub(member)) is None:
+            return False
+        for height, addresses in sorted(manifests.items()):
+            try:
+                async with asyncio.timeout(ASK_TIMEOUT_S):
+                    reported[height][member] = await transfers.fetch_holdings(
+                        stub, self._mesh_id, height, addresses
+                    )
+            except transfers.NotHeld:
+                continue
+            except (TimeoutError, transfers.FetchFailed):
+                return False
+            except PeerError as error:
+                self._refuse(member, error)
+                return False
+        return True
 
     def _manifests(self, heights: Iterable[int]) -> dict[int, tuple[bytes, ...]]:
         found = {height: self._holdings.archived(height).description() for height in heights}
@@ -236,7 +296,8 @@ class Repair:
         described = directory.description()
         if not wanted or described is None:
             return
-        stubs = {short(member): self._stub(member) for member in reported}
+        holders = [member for member, held in reported.items() if wanted & held.addresses]
+        stubs = {short(member): self._stub(member) for member in holders}
         sizes = {each: size for each, size in sizes_of(described).items() if each in wanted}
         before = self._meters.pieces["fetched"]
         try:
@@ -299,18 +360,22 @@ class Repair:
         now = self._situation()
         gone = set()
         for piece, above in plan.hand_over.items():
-            confirmed = [
-                member
-                for member, held in reported[piece.height].items()
-                if member in now.members and _has(held, piece.address)
-            ]
+            confirmed = [member for member in _holders(piece, reported) if member in now.members]
             if handed_over(above, confirmed, now.copies):
                 gone.add(piece)
         await self._holdings.let_go(gone, now.newest)
 
 
-def _has(held: HeldChunks, address: bytes) -> bool:
-    return held.delta_log if address == DELTA_LOG else address in held.addresses
+def _holders(piece: Piece, reported: Mapping[int, Mapping[bytes, HeldChunks]]) -> list[bytes]:
+    return [
+        member
+        for member, held in reported[piece.height].items()
+        if (held.delta_log if piece.address == DELTA_LOG else piece.address in held.addresses)
+    ]
+
+
+def _candidates(wanted: Iterable[Piece], others: Collection[bytes]) -> dict[Piece, Sequence[bytes]]:
+    return {piece: ranking(piece.key, others) for piece in wanted}
 
 
 def _flush(file: BinaryIO) -> None:
@@ -357,7 +422,8 @@ def repair_of_node(
 
     def situation() -> Situation:
         members = frozenset(replica.ledger.members).difference(detection.lost, leaving(links))
-        return Situation(model.height, members, copies(replica.validators.faults))
+        r = copies(replica.validators.faults)
+        return Situation(model.height, members, r, frozenset(links.connected))
 
     def stub(member: bytes) -> "Stub | None":
         known = None if member in detection.dead else replica.ledger.members.get(member)

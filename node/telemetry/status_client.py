@@ -19,6 +19,7 @@ from shoal.node.common.errors import PeerError, UnreachableError, UserError
 from shoal.node.common.refusal import last_refusal
 from shoal.node.network.limited_channel import StrictChannel
 from shoal.node.network.message_screen import Screen, sound
+from shoal.node.network.status_service import BRIEF_METADATA
 from shoal.node.settings.node_settings import CONFIG_NAME, load_settings
 from shoal.proto import inspect_pb2, inspect_pb2_grpc
 
@@ -165,11 +166,15 @@ async def fetch_explanation(
 
 
 async def ask_status(
-    channel: grpc.aio.Channel, address: str, *, deadline_s: float = DEADLINE_S
+    channel: grpc.aio.Channel, address: str, *, deadline_s: float = DEADLINE_S, brief: bool = False
 ) -> StatusReply:
-    """Query the status over an open channel; raises UnreachableError."""
+    """Query the status over an open channel; raises UnreachableError.
+
+    With `brief`, the node may leave out the lists of peers and signers.
+    """
+    request, metadata = inspect_pb2.StatusRequest(), ((BRIEF_METADATA, "1"),) if brief else None
     try:
-        reply = await _stub(channel).Status(inspect_pb2.StatusRequest(), timeout=deadline_s)
+        reply = await _stub(channel).Status(request, timeout=deadline_s, metadata=metadata)
         _require_own(address, sound(reply))
         return reply
     except grpc.aio.AioRpcError as error:

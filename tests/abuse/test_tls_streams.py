@@ -40,7 +40,7 @@ async def member(clock: Clock) -> AsyncIterator[tuple[Links, str]]:
     links = make_links(MEMBER, {OWN.node_id}, mesh_id=MESH_ID, clock=clock)
     server = Server(beside, links, links._meters)
     await server.start(beside.address)
-    running = asyncio.create_task(links.admitted.run())
+    running = asyncio.create_task(links.admitted.run(interval_s=0.1))
     try:
         yield links, beside.address
     finally:

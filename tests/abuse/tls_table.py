@@ -63,7 +63,7 @@ class Place:
         )
         self._server = Server(self, self.links, self.meters)
         await self._server.start(self.address, join=self.join, inspect=self.inspect)
-        self._running = asyncio.create_task(self.links.admitted.run())
+        self._running = asyncio.create_task(self.links.admitted.run(interval_s=0.1))
 
     async def stop(self) -> None:
         self._running.cancel()
@@ -123,7 +123,7 @@ class Place:
         self.asked += 1
         return inspect_pb2.StatusReply(node="place")
 
-    status_for_others = status
+    status_for_others = brief_status = status
 
     def explain(self, number: int) -> inspect_pb2.ExplainReply:
         self.asked += 1

@@ -39,6 +39,7 @@ from shoal.node.commands.doctor.findings import (
 from shoal.node.commands.doctor.time_limits import stretched
 from shoal.node.common.errors import UserError
 from shoal.node.common.memory import memory_facts
+from shoal.node.common.open_files import attainable_limit
 from shoal.node.common.refusal import last_refusal
 from shoal.node.common.threads import aside
 from shoal.node.identity.identity import Identity, short
@@ -312,7 +313,7 @@ def machine_findings() -> list[Finding]:
             machine_checks.check_signatures(),
             f"pynacl {version('pynacl')} (libsodium), cryptography {version('cryptography')}",
         ),
-        machine_checks.judge_open_files(machine_checks.open_files_limit()),
+        machine_checks.judge_open_files(attainable_limit()),
     ]
 
 

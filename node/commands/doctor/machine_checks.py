@@ -2,13 +2,13 @@
 
 import importlib.metadata
 import re
-import resource
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 
 from shoal.node.commands.doctor.findings import Finding, fine, not_checked, problem, warning
 from shoal.node.common.memory import SHARED_BYTES, MemoryFacts, needed_bytes
+from shoal.node.common.open_files import OPEN_FILES
 
 PYTHON_LEAST = (3, 11)
 # Older versions can corrupt a database with several writers (the WAL-reset bug).
@@ -178,21 +178,17 @@ def judge_shared_memory(
     return fine("shared-memory", f"{_gib(facts.shared_free)} free in /dev/shm")
 
 
-def open_files_limit() -> int:
-    """The maximum number of open files and connections of a process."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return 1 << 62 if soft == resource.RLIM_INFINITY else soft
-
-
 def judge_open_files(limit: int) -> Finding:
     """Whether the limit allows links to all other members."""
-    fix = "raise the limit with ulimit -n 4096, or with LimitNOFILE=4096 in the systemd unit"
+    fix = (
+        f"raise the hard limit in limits.conf, or set LimitNOFILE={OPEN_FILES} in the systemd unit"
+    )
     what = f"the limit on open files is {limit}"
     if limit < FILES_LEAST:
         return problem("open-files", f"{what}, but a node needs at least {FILES_LEAST}", fix)
     if limit < FILES_GOOD:
         return warning("open-files", f"{what}, too low for a mesh of hundreds of members", fix)
-    return fine("open-files", "no limit" if limit == 1 << 62 else str(limit))
+    return fine("open-files", str(limit))
 
 
 def _gib(count: int) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -130,6 +131,26 @@ def test_with_secure_aggregation_no_score_leaves_a_node(tmp_path, monkeypatch):
     assert not (shared.HasField("validation") or shared.scores or own.validation.by_member)
     assert not any(each.held_out_loss for each in shared.checkpoints)
     assert "metrics are left out" in (tmp_path / "node0" / CARD).read_text()
+
+
+def test_a_peer_that_does_not_evaluate_is_asked_ever_more_rarely(monkeypatch):
+    asked = {A: [], B: []}
+    clock = SimpleNamespace(time=lambda: now)
+
+    async def ask_status(peer, name, *, brief):
+        asked[peer].append(now)
+        return StatusReply(checkpoints=[{"height": 1, "held_out_loss": float(peer == A)}])
+
+    monkeypatch.setattr(mesh_validation, "ask_status", ask_status)
+    monkeypatch.setattr(mesh_validation, "asyncio", SimpleNamespace(get_running_loop=lambda: clock))
+    state = MagicMock(neighbours=[A, B], scaled=lambda seconds: seconds)
+    state.links.channel, state.best.losses = lambda peer: peer, {}
+    validation = mesh_validation.MeshValidation(state, MagicMock(), MagicMock())
+    for now in range(5, 200, 5):
+        validation.news()
+        for peer in validation._peers_to_ask(0, now):
+            asyncio.run(validation._ask(peer))
+    assert asked == {A: [*range(5, 200, 5)], B: [5, 15, 35, 75, 155]}
 
 
 def test_the_score_of_an_old_best_checkpoint_is_kept_after_newer_ones():

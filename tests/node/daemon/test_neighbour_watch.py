@@ -4,11 +4,12 @@ import asyncio
 
 from shoal.node.daemon import neighbour_watch
 from shoal.node.settings.presets import Preset, apply_preset
+from shoal.node.telemetry.status_client import ask_status
 from testing.mesh import found_mesh, running, until
 
 
 def test_a_neighbour_with_other_settings_is_named(tmp_path, monkeypatch):
-    monkeypatch.setattr(neighbour_watch, "ASK_S", 0.2)
+    monkeypatch.setattr(neighbour_watch, "SETTLE_S", 0.2)
     homes = found_mesh(tmp_path, nodes=3)
     apply_preset(Preset(mesh={}, settings={}), homes[2], {"retention.keep_every": 7})
 
@@ -18,5 +19,8 @@ def test_a_neighbour_with_other_settings_is_named(tmp_path, monkeypatch):
             said = nodes[0].node.status().warnings[-1]
             assert said.startswith(f"member {nodes[2].id.hex()[:8]} has")
             assert "keep_every = 7" in said and "keep_every = 10" in said
+            channel = nodes[0].node.links.channel(nodes[1].id)
+            assert len((await ask_status(channel, "node1")).peers) == 2
+            assert not (await ask_status(channel, "node1", brief=True)).peers
 
     asyncio.run(story())

@@ -17,11 +17,15 @@ class Situation:
 
     @property
     def ledger(self) -> Any:
-        return SimpleNamespace(members=self.members, is_evicted=lambda peer: peer in self.evicted)
+        return SimpleNamespace(
+            members=self.members,
+            is_evicted=lambda peer: peer in self.evicted,
+            sequence=frozenset(self.members),
+        )
 
     @property
     def validators(self) -> Any:
-        return SimpleNamespace(keys=tuple(self.voting))
+        return SimpleNamespace(keys=tuple(self.voting), epoch=len(self.voting))
 
     def company(self) -> PeerSelection:
         replica: Any = self
@@ -50,6 +54,11 @@ def test_who_was_put_out_is_not_heard_at_all() -> None:
     at.members.discard(TWO)
     at.evicted.add(TWO)
     assert TWO not in company.admitted()
+
+
+def test_the_set_is_built_once_for_each_state_of_the_ledger() -> None:
+    company = Situation().company()
+    assert company.admitted() is company.admitted()
 
 
 def test_who_comes_back_stays() -> None:

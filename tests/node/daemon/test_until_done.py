@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from shoal.node.common.errors import UserError
+from shoal.node.common.signals import Watch
 from shoal.node.daemon import until_done
 from tests.node.fake_node import example_checkpoint, example_reply, example_validation
 
@@ -41,6 +42,7 @@ def test_it_waits_only_as_long_as_other_members_may_need_it() -> None:
 
 def test_it_returns_after_some_quiet_and_not_before(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(until_done, "CHECK_S", 0.001)
+    monkeypatch.setattr(until_done, "TRAINING_CHECK_S", 0.001)
     monkeypatch.setattr(until_done, "QUIET_S", 0.02)
     replies = [at_the_end() for _ in range(3)]
     replies[1].checkpoints.append(example_checkpoint(3))
@@ -48,11 +50,13 @@ def test_it_returns_after_some_quiet_and_not_before(monkeypatch: pytest.MonkeyPa
     replies[1].run.done = False
     replies[2].peers[0].committed_height = 3
     reply = asyncio.run(
-        until_done.until_done(lambda: replies.pop(0) if replies[1:] else replies[0], endless="")
+        until_done.until_done(
+            lambda: replies.pop(0) if replies[1:] else replies[0], Watch(), endless=""
+        )
     )
     assert reply.checkpoints[-1].height == 3
     with pytest.raises(UserError, match="no end"):
-        asyncio.run(until_done.until_done(example_reply, endless="no end"))
+        asyncio.run(until_done.until_done(example_reply, Watch(), endless="no end"))
 
 
 def test_the_summary_has_the_metrics_the_answers_and_the_next_commands() -> None:

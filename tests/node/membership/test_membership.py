@@ -8,6 +8,7 @@ import pytest
 
 from shoal.consensus.ledger.ledger import Eviction
 from shoal.node.common.errors import DamagedError
+from shoal.node.common.signals import Watch
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.membership import Membership
 
@@ -23,7 +24,7 @@ def run_evicted(*, faults_tolerated, connected):
 
     async def run():
         membership = Membership(
-            settings=MagicMock(),
+            settings=MagicMock(**{"consensus.validators_wanted": 4}),
             identity=identity,
             genesis=MagicMock(),
             links=SimpleNamespace(connected=connected),
@@ -33,6 +34,7 @@ def run_evicted(*, faults_tolerated, connected):
             shares_text=False,
             submit=lambda operation: None,
             certain=asyncio.Event(),
+            changes=Watch(),
         )
         await asyncio.wait_for(membership.run(), 0.1)
 

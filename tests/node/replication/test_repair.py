@@ -9,14 +9,14 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from shoal.gossip.chunks.placement import holders
+from shoal.gossip.chunks.placement import holders, ranking
 from shoal.gossip.chunks.tree import CHUNK_BYTES
 from shoal.node.common.errors import PeerError
 from shoal.node.network.transfer_messages import Description
 from shoal.node.replication.archive import Archive
 from shoal.node.replication.leases import QUIET_S
 from shoal.node.replication.repair import Repair, Situation
-from shoal.node.replication.retention import Retention
+from shoal.node.replication.retention import DELTA_LOG, Piece, Retention
 from shoal.node.storage.database import Database
 from shoal.proto.mesh_pb2_grpc import MeshStub
 from testing.fake_holders import MESH_ID, Holder, MadeUpCheckpoint
@@ -52,6 +52,7 @@ class Keeper(Holder):
         self.holdings: Any = self.disk
         self.database = Database(directory / "safety.db")
         self.stubs: dict[bytes, Any] = {}
+        self.asked: set[bytes] = set()
         self.repair = Repair(
             me=self.id,
             mesh_id=MESH_ID,
@@ -59,11 +60,15 @@ class Keeper(Holder):
             database=self.database,
             meters=self.meters,
             situation=lambda: Situation(NEWEST, frozenset(self.stubs), COPIES),
-            stub=self.stubs.get,
+            stub=self.stub,
             certify=CHECKPOINT.certify,
             bytes_per_s=rate,
             check_delta_log=check_delta_log,
         )
+
+    def stub(self, member: bytes) -> Any:
+        self.asked.add(member)
+        return self.stubs.get(member)
 
     def give_whole(self) -> None:
         """It was there when the old checkpoint was new."""
@@ -193,6 +198,36 @@ def test_a_member_that_is_down_costs_nobody_else_their_copy(tmp_path: Path) -> N
             assert any(
                 dead_id in holders(each, mesh.keepers, COPIES) for each in CHECKPOINT.addresses
             )
+
+    asyncio.run(story())
+
+
+def test_only_the_first_in_the_ranking_are_asked_in_a_large_mesh(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with shoal(tmp_path) as mesh:
+            keeper, others = await mesh.join(0, whole=True), await mesh.join(1, whole=True)
+            # One server answers for a thousand members.
+            members = {hashlib.sha256(b"%d" % number).digest() for number in range(1000)}
+            keeper.stubs.update(dict.fromkeys(members, mesh._stubs[others.id]))
+            assert await keeper.repair.make_pass(Situation(NEWEST, frozenset(members), COPIES))
+            keys = (*CHECKPOINT.addresses, Piece(OLD, DELTA_LOG).key)
+            assert keeper.asked == {each for key in keys for each in holders(key, members, COPIES)}
+            assert not keeper.kept()
+
+    asyncio.run(story())
+
+
+def test_the_search_widens_to_the_only_holder_at_the_end_of_the_ranking(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with shoal(tmp_path) as mesh:
+            for number in range(10):
+                await mesh.join(number, whole=False)
+            address = CHECKPOINT.addresses[0]
+            first, *_, last = (mesh.keepers[each] for each in ranking(address, mesh.keepers))
+            last.give_whole()
+            first.stubs.update(mesh._stubs)
+            assert await first.repair.make_pass(Situation(NEWEST, frozenset(mesh.keepers), COPIES))
+            assert address in first.kept()
 
     asyncio.run(story())
 

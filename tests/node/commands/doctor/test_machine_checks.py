@@ -28,7 +28,6 @@ from shoal.node.commands.doctor.machine_checks import (
     judge_shared_memory,
     judge_signatures,
     judge_sqlite,
-    open_files_limit,
 )
 from shoal.node.commands.doctor.mesh_checks import (
     judge_commits,
@@ -129,7 +128,6 @@ def test_shared_memory_as_containers_have_it() -> None:
 
 
 def test_open_files() -> None:
-    assert open_files_limit() > 0
     assert [judge_open_files(n).verdict for n in (64, 512, 1024, 1 << 62)] == [
         PROBLEM,
         WARNING,
