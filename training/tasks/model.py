@@ -20,7 +20,6 @@ from shoal.training.models.inspection import assuming_padding, evaluating, is_fr
 from shoal.training.scores import Score, finite
 from shoal.training.tasks.base import BuiltinTask, Tensors
 
-EAGER_TOKENS_MAX = 128
 # Every n-th frozen weight is sampled to detect that the weights have changed.
 SAMPLE_EVERY = 1009
 
@@ -50,8 +49,6 @@ class BuiltinModel(FlatModel):
         self._frozen = [each for each in module.parameters() if not each.requires_grad]
         # A sample of the frozen weights that produced the cached activations.
         self._fingerprint, self._sampled_at = torch.empty(0), -1
-        # The attention implementation that the model or the settings chose.
-        self._attention = ""
 
     @property
     def suits_bfloat16(self) -> bool:
@@ -96,7 +93,7 @@ class BuiltinModel(FlatModel):
         """Yield the output and the inputs. In this context, further calls use the cache too."""
         with task_errors(self.task.name):
             tensors = self.encode(examples)
-            with self._precision(tensors), self.replaying(self.cached_states(examples, tensors)):
+            with self._precision(), self.replaying(self.cached_states(examples, tensors)):
                 yield self._output(tensors), tensors
 
     def _output(self, tensors: Tensors) -> Any:
@@ -107,14 +104,7 @@ class BuiltinModel(FlatModel):
         with assuming_padding():
             return self.module(**tensors, **no_cache)
 
-    def _precision(self, tensors: Tensors) -> AbstractContextManager[Any]:
-        """Also use eager attention for short texts, where SDPA's CPU kernel is slow in bfloat16."""
-        config = self.module.config
-        self._attention = self._attention or config._attn_implementation
-        if self.in_bfloat16 and self.device.type == "cpu" and self._attention == "sdpa":
-            is_short = "input_ids" in tensors and tensors["input_ids"].shape[1] <= EAGER_TOKENS_MAX
-            if (name := "eager" if is_short else "sdpa") != config._attn_implementation:
-                self.module.set_attn_implementation(name)
+    def _precision(self) -> AbstractContextManager[Any]:
         # Cached casts would lack gradients, since the activation cache is filled without them.
         return self.autocast(cache=False)
 
@@ -127,7 +117,7 @@ class BuiltinModel(FlatModel):
             output: torch.Tensor = self.module(**tensors).logits
             return output
 
-        with evaluating(self.module), self._precision(tensors):
+        with evaluating(self.module), self._precision():
             has_one_row = all(len(each) == 1 for each in tensors.values())
             works = has_one_row and cache.works(logits, lambda: cache.record(logits))
         self._cache = cache if works else None
