@@ -100,4 +100,5 @@ def tuning_defaults(parameters: int, lora: Lora | None, *, masked: bool) -> dict
     rate = float(f"{defaults['learning_rate'] * share:.2g}")
     if lora is not None and (lora.layers or not masked):
         rate = float(f"{rate * ADAPTERS_TIMES:.3g}")
-    return {**defaults, "learning_rate": rate}
+    # The updates of a short run are so noisy that trust scores would mute honest members.
+    return {**defaults, "learning_rate": rate, "trust": masked}

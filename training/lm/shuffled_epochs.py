@@ -30,15 +30,25 @@ CORPUS_TOKENS_MAX = 1 << 28
 STEP_FACTOR = 3
 # With fewer tokens, the fixed cost of a step dominates its time.
 STEP_TOKENS_MIN = 128
+# Members train in parallel, so each takes fewer steps than pooled training would. In a short run,
+# steps shrink until a member takes this many, even below that minimum and down to one document.
+MEMBER_STEPS = 200
 # Steps from which the mean number of tokens per step is estimated.
 SAMPLED_STEPS = 256
 
 Step = list[list[Window]]
 
 
-def default_step_tokens(corpus_tokens: int, *, batch: int, sequence: int) -> int:
-    """Return the tokens per step for a corpus of this size, at most `batch` full sequences."""
+def default_step_tokens(
+    corpus_tokens: int, *, batch: int, sequence: int, run_tokens: int = 0
+) -> int:
+    """Return the tokens per step for a corpus of this size, at most `batch` full sequences.
+
+    `run_tokens` is a member's share of the whole run, or 0 if that is unknown.
+    """
     suitable = max(STEP_TOKENS_MIN, STEP_FACTOR * math.isqrt(corpus_tokens))
+    if run_tokens:
+        suitable = min(suitable, math.ceil(run_tokens / MEMBER_STEPS))
     return min(suitable, batch * sequence)
 
 

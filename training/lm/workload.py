@@ -161,7 +161,9 @@ class LanguageWorkload(Workload):
         step_tokens = settings.batch * sequence
         if settings.fit_batch and settings.processes == 1:
             size = len(data.train)
-            step_tokens = default_step_tokens(size, batch=settings.batch, sequence=sequence)
+            step_tokens = default_step_tokens(
+                size, batch=settings.batch, sequence=sequence, run_tokens=settings.run_tokens
+            )
             self._batch = max(1, min(settings.batch, size // (EPOCH_STEPS * sequence)))
         least = sequence + 1 if self._masked else 1
         own = part_of(data, members, one_stream=self._masked, least=least, directory=settings.cache)

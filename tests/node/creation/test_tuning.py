@@ -58,6 +58,7 @@ def test_the_hidden_layers_of_a_published_model_get_adapters(tmp_path, model, pu
     assert genesis.lora is not None and len(genesis.lora.target_modules) >= 4
     assert genesis.lora.layers is None
     assert genesis.parameters.learning_rate == pytest.approx(1e-3 if model is TINY_BERT else 3e-3)
+    assert genesis.parameters.trust == (model is TINY_BERT)
 
 
 @pytest.mark.parametrize(

@@ -86,6 +86,12 @@ def test_steps_grow_with_the_data_up_to_the_batch():
     assert sizes == [128, 300, 3000, 4096]
 
 
+def test_a_short_run_takes_smaller_steps():
+    runs = (100, 10**4, 10**6)
+    sizes = [default_step_tokens(10**4, batch=8, sequence=512, run_tokens=n) for n in runs]
+    assert sizes == [1, 50, 300]
+
+
 def test_data_without_any_answer_is_refused():
     with pytest.raises(TrainingError, match="no token to predict"):
         ShuffledEpochs(corpus_of([(5, 0)] * 3), tokens=8, sequence=SEQUENCE)
