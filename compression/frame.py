@@ -10,6 +10,7 @@ either not sent or must agree.
 import math
 import zlib
 from dataclasses import dataclass
+from functools import lru_cache
 from struct import Struct
 
 import numpy as np
@@ -157,6 +158,7 @@ def max_gap_bytes(layout: Layout, kept: int) -> int:
     return kept + (layout.total - kept) // 255
 
 
+@lru_cache(maxsize=8)
 def max_frame_bytes(layout: Layout, kept_per_chunk: int) -> int:
     """The size that no honest frame exceeds, known before the first byte is downloaded."""
     per_tensor = layout.kept_per_tensor(kept_per_chunk)
@@ -191,14 +193,15 @@ def _parse_centroids(data: bytes) -> NDArray[np.float32]:
     return np.concatenate((-magnitudes[:, ::-1], magnitudes), axis=1, dtype=np.float32)
 
 
+@lru_cache(maxsize=8)
 def _count_fields(
-    kept: NDArray[np.int64],
+    kept: tuple[int, ...],
 ) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64]]:
     """Where the bits of the 3 * T counts lie: (first bit of each, field of each bit, its weight).
 
     Each count of a tensor that keeps n values takes as many bits as n itself, lowest bit first.
     """
-    widths = np.repeat([count.bit_length() for count in kept.tolist()], 3)
+    widths = np.repeat([count.bit_length() for count in kept], 3)
     starts = np.cumsum(widths) - widths
     fields = np.repeat(np.arange(widths.size), widths)
     return starts, fields, np.arange(fields.size) - starts[fields]
@@ -206,18 +209,18 @@ def _count_fields(
 
 def _counts_size(kept: NDArray[np.int64]) -> int:
     """Bytes of all packed counts."""
-    bits = sum(int(count).bit_length() for count in kept)
+    bits: int = sum(count.bit_length() for count in kept.tolist())
     return (3 * bits + 7) // 8
 
 
 def _pack_counts(counts: NDArray[np.int64], kept: NDArray[np.int64]) -> bytes:
-    _, fields, weights = _count_fields(kept)
+    _, fields, weights = _count_fields(tuple(kept.tolist()))
     bits = (counts[:, :3].reshape(-1)[fields] >> weights) & 1
     return np.packbits(bits.astype(np.uint8), bitorder="little").tobytes()
 
 
 def _parse_counts(data: bytes, kept: NDArray[np.int64]) -> NDArray[np.int64]:
-    starts, fields, weights = _count_fields(kept)
+    starts, fields, weights = _count_fields(tuple(kept.tolist()))
     bits = np.unpackbits(np.frombuffer(data, dtype=np.uint8), bitorder="little")
     if bits[fields.size :].any():
         raise FrameError(

@@ -9,7 +9,7 @@ receiver's own layout is refused before anything is allocated for it.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import pairwise
 from typing import NamedTuple, cast
 
@@ -110,15 +110,20 @@ class Layout:
         )
 
     def kept(self, per_chunk: int) -> NDArray[np.int64]:
-        """Values each chunk sends, by `kept_of_chunk`: int64 [C]."""
-        assert 1 <= per_chunk <= CHUNK, "between 1 and 4096 values are kept of a chunk"
-        kept: NDArray[np.int64] = -(-np.diff(self.chunk_offsets) * per_chunk // CHUNK)
-        return kept
+        """Values each chunk sends, by `kept_of_chunk`: int64 [C], read-only."""
+        return _kept(self, per_chunk)[0]
 
     def kept_per_tensor(self, per_chunk: int) -> NDArray[np.int64]:
-        """Values each tensor sends, the sum over its chunks: int64 [T]."""
-        kept: NDArray[np.int64] = np.add.reduceat(self.kept(per_chunk), self.tensor_chunks[:-1])
-        return kept
+        """Values each tensor sends, the sum over its chunks: int64 [T], read-only."""
+        return _kept(self, per_chunk)[1]
+
+
+# Every delta needs these several times, and a mesh uses few densities at a time.
+@lru_cache(maxsize=8)
+def _kept(layout: Layout, per_chunk: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    assert 1 <= per_chunk <= CHUNK, "between 1 and 4096 values are kept of a chunk"
+    kept = -(-np.diff(layout.chunk_offsets) * per_chunk // CHUNK)
+    return _read_only(kept), _read_only(np.add.reduceat(kept, layout.tensor_chunks[:-1]))
 
 
 def _read_only(array: NDArray[np.int64]) -> NDArray[np.int64]:

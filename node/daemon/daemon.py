@@ -41,7 +41,7 @@ from shoal.node.daemon import until_done as run_end
 from shoal.node.daemon.node import Node, Stored
 from shoal.node.daemon.recorder import recording
 from shoal.node.daemon.round import SPENT, RoundFacts
-from shoal.node.daemon.shared_model import SharedModel
+from shoal.node.daemon.shared_model import INLINE_BYTES, SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.daemon.trainer_process import ProgramThread, Trainer, TrainerChild
 from shoal.node.identity.identity import Identity, short
@@ -145,6 +145,7 @@ async def open_node(settings: Settings) -> Opened:
             database=database,
             read_anchor=partial(read_anchor, directory, genesis.schema),
             initial_tokens=_initial_tokens(genesis),
+            inline_bytes=INLINE_BYTES,
         )
         spent = json.loads(await database.get_meta(SPENT) or b"{}")
         facts = RoundFacts(

@@ -9,7 +9,7 @@ deltas. A lock serialises adding deltas and committing cuts.
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import structlog
 
@@ -41,6 +41,8 @@ T = TypeVar("T")
 WAITING_BYTES_MAX = 64 << 20
 # Heights for which settled deltas stay on disk, for nodes that are behind.
 RETAINED_HEIGHTS = 8
+# A sparse delta of up to this size takes about as long to add as to hand to a thread and back.
+INLINE_BYTES = 16 << 10
 
 
 class _CachedOutcome(NamedTuple):
@@ -73,11 +75,13 @@ class SharedModel:
         database: Database,
         read_anchor: Callable[[int], Anchor],
         initial_tokens: int = 0,
+        inline_bytes: int = 0,
     ) -> None:
         """Take ownership of `committed`, which becomes the live anchor and is changed in place.
 
         `read_anchor` loads the anchor of a height from disk and raises OSError, GossipError or
-        PeerError.
+        PeerError. While frames cannot exceed `inline_bytes`, deltas are added on the event loop
+        whenever the model's thread is idle.
         """
         self.mesh_id = mesh_id
         self.mesh = mesh
@@ -91,6 +95,9 @@ class SharedModel:
         # The committed anchor, kept until it is on disk.
         self._unwritten: Anchor | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="model")
+        self._inline_bytes = inline_bytes if rule.is_sparse else 0
+        # The newest work that was queued on that thread.
+        self._queued: asyncio.Future[Any] | None = None
         self._cut_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="cuts")
         self._lock = asyncio.Lock()
         self._changed = asyncio.Condition()
@@ -151,7 +158,19 @@ class SharedModel:
 
     async def compute(self, work: Callable[[], T]) -> T:
         """Run `work` on the model's thread, after whatever is queued there."""
-        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        self._queued = future = asyncio.get_running_loop().run_in_executor(self._thread, work)
+        result = await future
+        if self._queued is future:
+            self._queued = None
+        return result
+
+    async def _compute_for(self, header: DeltaHeader, work: Callable[[], T]) -> T:
+        """Like `compute`, but without the thread if that is idle and this delta is small."""
+        # The density bounds the work, whereas a small frame may expand to many values.
+        is_small = header.frame_bytes <= self._inline_bytes and (
+            self.rule.frame_bytes_max(self.terms.kept_per_chunk) <= self._inline_bytes
+        )
+        return work() if is_small and self._queued is None else await self.compute(work)
 
     async def wait_until_member(self, member: bytes) -> None:
         """Wait until the aggregation parameters include `member`, so that its deltas count."""
@@ -186,12 +205,12 @@ class SharedModel:
         if header.mesh_id == self.mesh_id and header.height > self.height:
             await self._keep_waiting(delta)
             return False
-        opened = await self.compute(lambda: self.rule.open(delta, self.index, sparse))
+        opened = await self._compute_for(header, lambda: self.rule.open(delta, self.index, sparse))
         async with self._lock:
             if not self.index.admit(header):
                 return False
             await self._store(delta, own=own)
-            await self.compute(lambda: self._emit_changes(self.tally.add(opened)))
+            await self._compute_for(header, lambda: self._emit_changes(self.tally.add(opened)))
         self.applied += 1
         for watcher in self.on_pending:
             watcher(header)
@@ -265,6 +284,8 @@ class SharedModel:
         # Its memory is needed for the next one.
         self._last_outcome = known = None
         outcome = await self._compute_outcome(base, cut, basis)
+        # An attestation promises that this node can serve the deltas of the cut.
+        await self._database.sync()
         self._last_outcome = _CachedOutcome(key, basis, outcome)
         return outcome
 
@@ -329,10 +350,17 @@ class SharedModel:
 
     async def _load_all(self, references: Sequence[DeltaReference]) -> list[Delta]:
         """Load deltas from disk; raises MissingDeltas."""
-        found = [(reference, await self.load(reference)) for reference in references]
-        if missing := [reference for reference, delta in found if delta is None]:
+        if not references:
+            return []
+        blobs = await self._database.get_deltas(references)
+        if missing := [each for each, blob in zip(references, blobs, strict=True) if blob is None]:
             raise MissingDeltas(missing)
-        return [delta for _, delta in found if delta is not None]
+
+        def parse() -> list[Delta]:
+            # Each blob is released once it is parsed, because a cut may be large.
+            return [self._parse_own(blobs.pop() or b"") for _ in references][::-1]
+
+        return await asyncio.to_thread(parse)
 
     async def committed(self) -> Anchor:
         """Return a copy of the anchor of the newest committed height."""

@@ -3,7 +3,8 @@
 One SQLite file, one connection, one thread. Every transaction is durable (WAL, synchronous=FULL)
 before its awaiter continues, so a vote is on disk before it is sent: after a crash the node must
 not sign a different one. A failed fsync is never retried but ends the process, since it is then
-unknown which pages are on disk.
+unknown which pages are on disk. Only other members' deltas, which can be fetched again, become
+durable later: with the next transaction, and before the node attests a cut.
 
 A key that has voted must never vote again without the record of its votes. A marker file beside the
 database counts the starts of this key; if the database is missing or older than the marker, it was
@@ -14,7 +15,7 @@ records. Losses that no local file reveals are detected by asking the other memb
 """
 
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -93,6 +94,8 @@ class Database:
         self._path = path
         self._marker = path.with_name(MARKER)
         self._noted: dict[str, bytes] = {}
+        # Whether deltas may be waiting for an fsync.
+        self._has_unsynced = False
         self.boots = self._open()
         self._thread = OneThread("database")
 
@@ -209,10 +212,14 @@ class Database:
         return await self._run(lambda: read_rows(self._connection, self._path))
 
     async def put_delta(self, delta: StoredDelta, *, own: bool = False) -> None:
-        """Store a delta; an own one updates this key's sequence number in the same transaction."""
+        """Store a delta; an own one updates this key's sequence number in the same transaction.
+
+        Another member's delta survives a power failure only after `sync` or any other write,
+        because an fsync would cost more CPU time than verifying and adding a small delta.
+        """
 
         def work() -> None:
-            with transaction(self._connection):
+            with transaction(self._connection) if own else self._without_fsync():
                 self._connection.execute(
                     "INSERT OR IGNORE INTO deltas (member, sequence, delta_id, height, blob)"
                     " VALUES (?, ?, ?, ?, ?)",
@@ -223,6 +230,28 @@ class Database:
 
         await self._run(work)
 
+    @contextmanager
+    def _without_fsync(self) -> Iterator[None]:
+        # SQLite still syncs whenever it copies the WAL, so earlier transactions stay durable.
+        self._connection.execute("PRAGMA synchronous=NORMAL", can_cache=False)
+        self._has_unsynced = True
+        try:
+            yield
+        finally:
+            self._connection.execute("PRAGMA synchronous=FULL", can_cache=False)
+
+    async def sync(self) -> None:
+        """Make all stored deltas durable."""
+
+        def work() -> None:
+            if self._has_unsynced:
+                # SQLite syncs only after a write; this one changes no value.
+                with transaction(self._connection):
+                    self._connection.execute(f"PRAGMA user_version={VERSION}", can_cache=False)
+                self._has_unsynced = False
+
+        await self._run(work)
+
     async def own_sequence(self) -> int:
         """Return the last sequence number that this key has used, or 0."""
         stored = await self.get_meta("sequence")
@@ -230,16 +259,21 @@ class Database:
 
     async def get_delta(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
         """Return a delta's blob; an empty `delta_id` matches any delta with that sequence."""
+        return await self._run(lambda: self._delta(member, sequence, delta_id))
+
+    async def get_deltas(
+        self, references: Sequence[tuple[bytes, int, bytes]]
+    ) -> list[bytes | None]:
+        """Return `get_delta` of each reference, with a single hand-off to the database's thread."""
+        return await self._run(lambda: [self._delta(*each) for each in references])
+
+    def _delta(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
         clause = " AND delta_id=?" if delta_id else ""
         bindings = (member, sequence, delta_id) if delta_id else (member, sequence)
-
-        def work() -> bytes | None:
-            found: bytes | None = self._one(
-                f"SELECT blob FROM deltas WHERE member=? AND sequence=?{clause} LIMIT 1", bindings
-            )
-            return found
-
-        return await self._run(work)
+        found: bytes | None = self._one(
+            f"SELECT blob FROM deltas WHERE member=? AND sequence=?{clause} LIMIT 1", bindings
+        )
+        return found
 
     async def newest_delta(self, member: bytes, size: int) -> bytes:
         """Return the first bytes of a member's newest delta, b"" if there is none."""

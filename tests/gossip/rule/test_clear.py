@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -93,6 +94,45 @@ def test_a_cut_gives_the_same_whatever_the_anchor_contains_already() -> None:
         tally.add(RULE.open(delta, base))
     again = tally.shortcut([delta.header.reference for delta in cut]).finish(base, cut, terms, ())
     assert (again.root, again.settled) == (whole.root, whole.settled)
+
+
+@pytest.mark.parametrize("inline_bytes", [0, 1 << 20])
+def test_small_deltas_skip_the_models_thread_only_while_it_is_idle(tmp_path, inline_bytes):
+    async def story():
+        database, release, on_loop = Database(tmp_path / "node.db"), threading.Event(), []
+        model = SharedModel(
+            me=FOUR[0].id,
+            mesh_id=MESH,
+            rule=RULE,
+            mesh=MeshParameters,
+            committed=hashed_anchor("start"),
+            settled=SETTLED,
+            database=database,
+            read_anchor=None,
+            inline_bytes=inline_bytes,
+        )
+        loop_thread = threading.get_ident()
+        model.on_anchor_change.append(
+            lambda _: on_loop.append(threading.get_ident() == loop_thread)
+        )
+        first, *others = deltas()
+        # The thread stays busy although nobody awaits its work any more.
+        busy = asyncio.create_task(model.compute(release.wait))
+        await asyncio.sleep(0.05)
+        busy.cancel()
+        adding = asyncio.create_task(model.add(first))
+        await asyncio.wait([adding], timeout=0.1)
+        assert not on_loop
+        release.set()
+        await adding
+        for delta in others:
+            await model.add(delta)
+        assert on_loop[1:] == [inline_bytes > 0] * len(others)
+        RULE.add(expected := hashed_anchor("start"), deltas(), DeltaIndex(MESH, SETTLED))
+        assert model.live.root() == expected.root()
+        await database.close()
+
+    asyncio.run(story())
 
 
 def test_what_was_attested_is_not_worked_out_again_when_it_comes_back_certified(

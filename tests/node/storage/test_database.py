@@ -205,3 +205,40 @@ def test_the_release_is_read_and_a_newer_version_refused(tmp_path: Path) -> None
     connection.close()
     with pytest.raises(DamagedError, match=f"version {VERSION + 1}, but this Shoal reads up to"):
         asyncio.run(opened())
+
+
+def test_only_the_deltas_of_others_are_written_without_an_fsync(tmp_path):
+    syncs = []
+
+    class File(apsw.VFSFile):
+        def xSync(self, flags):
+            syncs.append(flags)
+            super().xSync(flags)
+
+    class Counting(apsw.VFS):
+        def xOpen(self, name, flags):
+            return File("unix", name, flags)
+
+    async def is_synced(write):
+        syncs.clear()
+        await write
+        return bool(syncs)
+
+    async def story():
+        database = Database(tmp_path / "safety.db")
+        for n in (1, 4):
+            assert not await is_synced(database.put_delta(delta(n)))
+            assert await is_synced(database.persist([("vote", bytes([n]))]))
+            assert await is_synced(database.put_delta(delta(n + 1), own=True))
+            assert not await is_synced(database.put_delta(delta(n + 2)))
+            assert await is_synced(database.sync())
+            assert not await is_synced(database.sync())
+        wanted = [(bytes(32), n, b"") for n in (3, 9, 1)]
+        assert await database.get_deltas(wanted) == [delta(3).blob, None, delta(1).blob]
+        await database.close()
+
+    counting = Counting("counting", "unix", makedefault=True)
+    try:
+        asyncio.run(story())
+    finally:
+        counting.unregister()

@@ -59,6 +59,12 @@ class SimulatedDatabase:
 
         await self._transact(write)
 
+    async def sync(self):
+        """Every simulated write is durable."""
+
+    async def get_deltas(self, references):
+        return [await self.get_delta(*each) for each in references]
+
     async def get_delta(self, *reference):
         return await self._transact(lambda: self._disk.blob(*reference), reads=True)
 
