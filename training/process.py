@@ -16,6 +16,7 @@ from shoal.training.errors import TrainingError
 # Constants of glibc's malloc.h, and a size in bytes.
 _M_TRIM_THRESHOLD, _TRIM_BYTES = -1, (1 << 31) - 1
 _M_MMAP_THRESHOLD, _MMAP_BYTES, _LARGE_BYTES = -3, 32 << 20, 4 << 20
+_M_ARENA_MAX = -8
 
 # Hold this while importing transformers, or running code that may, if another thread could do the
 # same. transformers replaces its modules while loading, so a concurrent import gets the empty
@@ -76,8 +77,11 @@ def return_large_blocks() -> None:
     """Return memory to the system as soon as a large block is freed.
 
     By default glibc learns to keep blocks of up to 32 MiB for the next use: with 124 million
-    parameters a quarter of a GiB, which a node needs only for each cut. No effect without glibc.
+    parameters a quarter of a GiB, which a node needs only for each cut. It also keeps freed
+    blocks for each thread separately, unless this is called before the threads start. No effect
+    without glibc.
     """
+    _set_malloc(_M_ARENA_MAX, 1)
     _set_malloc(_M_MMAP_THRESHOLD, _LARGE_BYTES)
 
 

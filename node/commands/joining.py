@@ -29,7 +29,7 @@ from shoal.node.common.errors import UserError
 from shoal.node.common.progress import progress_bar
 from shoal.node.common.proxy import without_passwords
 from shoal.node.common.terminal import printable
-from shoal.training.process import loading
+from shoal.training.process import loading, return_large_blocks
 
 if TYPE_CHECKING:
     from shoal.node.membership.join import MissingOptionsError
@@ -167,6 +167,7 @@ def join(
     # The training process must be forked before gRPC is used. It sleeps until the genesis shows
     # whether Shoal trains a model here.
     with closing(TrainerChild(train.threads)) if start else nullcontext() as child:
+        return_large_blocks()
         with progress_bar("loading"), loading():
             from shoal.node.membership.configure import join_and_configure
             from shoal.node.membership.join import MissingOptionsError

@@ -63,7 +63,7 @@ from shoal.node.telemetry.run_events import Tracker
 from shoal.node.telemetry.trackers import open_trackers
 from shoal.training.client.command import INTERRUPTED
 from shoal.training.models.config import is_by_epochs
-from shoal.training.process import return_large_blocks
+from shoal.training.process import release_memory, return_large_blocks
 from shoal.training.settings import TrainingOptions
 from shoal.training.worker.program_session import serve_program
 
@@ -228,6 +228,7 @@ async def run_node(
             log.warning("identity.no-backup", why=warning)
         # Exclude loaded modules from collection: scanning them would block the loop.
         gc.freeze()
+        release_memory()
         parameters = opened.model.schema.layout.total
         trainer = None
         configuration: Mapping[str, Any] = {}
