@@ -99,7 +99,7 @@ class SharedModel:
         # The newest work that was queued on that thread.
         self._queued: asyncio.Future[Any] | None = None
         self._cut_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="cuts")
-        self._lock = asyncio.Lock()
+        self._lock, self._candidate_lock = asyncio.Lock(), asyncio.Lock()
         self._changed = asyncio.Condition()
         self._waiting: dict[bytes, Delta] = {}
         self._cuts: Earlier = {}
@@ -276,6 +276,23 @@ class SharedModel:
         """
         # A commit may happen during any await below.
         base = DeltaIndex(self.mesh_id, self.index.settled)
+        if isinstance(basis, DeltaTerms):
+            return await self._outcome(base, cut, basis)
+        # A slow validator gets a new candidate before it has checked the last. If they shared the
+        # thread, none would finish; this way the first does, and the others become obsolete.
+        async with self._candidate_lock:
+            self._require_current(base)
+            return await self._outcome(base, cut, basis)
+
+    def _require_current(self, base: DeltaIndex) -> None:
+        if self.index.settled.digest != base.settled.digest:
+            raise DeltaError(
+                "stale",
+                f"this node's computation of checkpoint {base.height + 1} is obsolete, "
+                "because the mesh committed a checkpoint at that height in the meantime",
+            )
+
+    async def _outcome(self, base: DeltaIndex, cut: Cut, basis: Roster | DeltaTerms) -> Outcome:
         key = (base.settled.digest, *(reference.delta_id for reference in cut))
         known = self._last_outcome
         # The result is known already if this node attested the cut.
@@ -303,12 +320,7 @@ class SharedModel:
             else await self._run_on_cut_thread(lambda: rule.terms_after(base, deltas, basis))
         )
         async with self._lock:
-            if self.index.settled.digest != base.settled.digest:
-                raise DeltaError(
-                    "stale",
-                    f"this node's computation of checkpoint {base.height + 1} is obsolete, "
-                    "because the mesh committed a checkpoint at that height in the meantime",
-                )
+            self._require_current(base)
             committed = self._committed_reader()
             shortcut = await self.compute(lambda: self.tally.shortcut(cut))
         if shortcut is not None:
