@@ -384,7 +384,7 @@ class SentDelta(_message.Message):
     BLOB_FIELD_NUMBER: _builtins.int
     IS_LARGE_FIELD_NUMBER: _builtins.int
     blob: _builtins.bytes
-    """at most 32 KiB; empty if the delta is not held, or is large"""
+    """at most 128 KiB; empty if the delta is not held, or is large"""
     is_large: _builtins.bool
     """the delta must be downloaded with Fetch"""
     @_builtins.property

@@ -238,6 +238,11 @@ class Relay:
         effects: list[Effect] = []
         if flight is not None and flight.delta_id in (b"", header.id):
             self._land(key)
+            if self._per_request() > 1:
+                # The deltas of a request arrive one after the other.
+                for other in self._flights.values():
+                    if other.peer == flight.peer:
+                        other.deadline += header.frame_bytes / SLOW_BYTES_PER_S
             effects = self._fill(now, flight.peer)
         need = self._needed.get(key)
         if need is not None and need.delta_id == header.id:

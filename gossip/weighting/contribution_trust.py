@@ -108,12 +108,11 @@ def _direction(
     the anchor.
     """
     for part in parts:
-        delta = part.load()
-        scratch[delta.indices] += delta.look_up(part.increments)
+        part.load().add_to(scratch, part.increments)
     # On bools, because numpy counts and finds those many times faster than numbers.
     places = np.flatnonzero(scratch != 0)
     sums = scratch[places]
-    scratch[places] = 0
+    scratch.fill(0)
     ends = np.searchsorted(places, schema.layout.offsets)
     present = np.flatnonzero(np.diff(ends))
     if not present.size:
@@ -130,7 +129,7 @@ def _direction(
         own = sizes[ends[tensor] : ends[tensor + 1]]
         own //= min(max(1, length >> shift), LENGTH_MAX)
     direction = sizes.astype(np.int32)
-    np.negative(direction, out=direction, where=sums < 0)
+    direction *= np.sign(sums)
     return places, direction
 
 

@@ -18,7 +18,7 @@ import structlog
 
 from shoal.consensus.ledger.epochs import join_links
 from shoal.consensus.replica import Replica
-from shoal.gossip.delta import BLOB_OVERHEAD_BYTES
+from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, DeltaReference
 from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
 from shoal.gossip.rule.senders import sender_of
@@ -348,7 +348,8 @@ class Node:
 
     async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
         """Return a stored delta, or None."""
-        return await self._database.get_delta(member, sequence, delta_id)
+        (blob,) = await self._model.blobs([DeltaReference(member, sequence, delta_id)])
+        return blob
 
     async def recall(self, member: bytes) -> Recalled:
         """Return the newest messages signed by this member that this node holds."""

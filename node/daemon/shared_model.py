@@ -28,6 +28,7 @@ from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
 )
 from shoal.node.common.errors import PeerError
+from shoal.node.daemon.recent_deltas import RecentDeltas
 from shoal.node.identity.identity import verify
 from shoal.node.member.jobs import MissingDeltas
 from shoal.node.storage.certified_checkpoint import cut_of
@@ -41,8 +42,9 @@ T = TypeVar("T")
 WAITING_BYTES_MAX = 64 << 20
 # Heights for which settled deltas stay on disk, for nodes that are behind.
 RETAINED_HEIGHTS = 8
-# A sparse delta of up to this size takes about as long to add as to hand to a thread and back.
-INLINE_BYTES = 16 << 10
+# A sparse delta of up to this size takes about a millisecond to add, and handing it to a thread and
+# back would add half as much again.
+INLINE_BYTES = 128 << 10
 
 
 class _CachedOutcome(NamedTuple):
@@ -102,6 +104,7 @@ class SharedModel:
         self._lock, self._candidate_lock = asyncio.Lock(), asyncio.Lock()
         self._changed = asyncio.Condition()
         self._waiting: dict[bytes, Delta] = {}
+        self._recent = RecentDeltas()
         self._cuts: Earlier = {}
         # Only the newest, since each holds a whole anchor.
         self._last_outcome: _CachedOutcome | None = None
@@ -233,6 +236,7 @@ class SharedModel:
         await self._database.put_delta(
             StoredDelta(header.sender, header.sequence, header.id, header.height, blob), own=own
         )
+        self._recent.add(delta)
 
     async def _keep_waiting(self, delta: Delta) -> None:
         if delta.header.height > self.height + 1 + self.index.settled.staleness:
@@ -245,6 +249,13 @@ class SharedModel:
         waiting = sum(len(other.frame) for other in self._waiting.values())
         if waiting + len(delta.frame) <= WAITING_BYTES_MAX:
             self._waiting[delta.header.id] = delta
+
+    async def blobs(self, references: Sequence[DeltaReference]) -> list[bytes | None]:
+        """Return stored deltas as bytes, with None for each that is missing."""
+        recent = [*filter(None, map(self._recent.get, references))]
+        if len(recent) == len(references):
+            return [delta.to_bytes() for delta in recent]
+        return await self._database.get_deltas(references)
 
     async def load(self, reference: DeltaReference) -> Delta | None:
         """Return a delta from disk, or None."""
@@ -362,8 +373,9 @@ class SharedModel:
 
     async def _load_all(self, references: Sequence[DeltaReference]) -> list[Delta]:
         """Load deltas from disk; raises MissingDeltas."""
-        if not references:
-            return []
+        recent = [*filter(None, map(self._recent.get, references))]
+        if len(recent) == len(references):
+            return recent
         blobs = await self._database.get_deltas(references)
         if missing := [each for each, blob in zip(references, blobs, strict=True) if blob is None]:
             raise MissingDeltas(missing)

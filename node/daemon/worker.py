@@ -123,7 +123,7 @@ class NodeWorker:
                 if started := self._links.boots.behind(boot):
                     self._links.boots.begin(await self._database.count_on(started))
             case jobs.Write(found, outcome, is_kept):
-                deltas = await self._database.get_deltas(found.cut)
+                deltas = await self._model.blobs(found.cut)
                 if is_kept:
                     await self._write(found, outcome, deltas)
                 await self._reached(found, sum(len(blob or b"") for blob in deltas))

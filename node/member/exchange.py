@@ -33,6 +33,7 @@ from shoal.gossip.relay.relay_events import (
     SendSummary,
     Unwanted,
 )
+from shoal.gossip.relay.topology import is_large
 from shoal.node.common.errors import PeerError
 from shoal.node.identity.identity import short
 from shoal.node.identity.signed_statements import delta_statement, eviction
@@ -47,15 +48,18 @@ log = structlog.get_logger()
 
 # The delta is valid but of no use here, so its sender is not to blame.
 USELESS = frozenset({"stale", "replayed", "future", "too-many-pending"})
-# The most small deltas in one request.
+# The most small deltas in one request, and their total size in a small and in a large mesh. Votes
+# may wait behind a reply, which is worth it only where there are many deltas.
 PER_REQUEST_MAX = 16
+REQUEST_BYTES, LARGE_REQUEST_BYTES = 32 << 10, 2 * SMALL_DELTA_BYTES_MAX
 
 
 def deltas_per_request(model: Model) -> int:
     """How many deltas of the current size one request fetches; 1 if each needs its own stream."""
     # Two, since secure aggregation alternates between large and small messages.
     usual_bytes = model.rule.cut_bytes(model.terms, 2) / 2 + BLOB_OVERHEAD_BYTES
-    return max(1, min(PER_REQUEST_MAX, int(SMALL_DELTA_BYTES_MAX / usual_bytes)))
+    request_bytes = LARGE_REQUEST_BYTES if is_large(len(model.terms.members)) else REQUEST_BYTES
+    return max(1, min(PER_REQUEST_MAX, int(request_bytes / usual_bytes)))
 
 
 class Exchange:

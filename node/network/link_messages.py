@@ -34,7 +34,7 @@ SEQUENCE_MAX = 2**62
 BATCH_FRAMES_MAX = 64
 # The deltas in a request or reply on a link, and the size of one.
 SMALL_DELTAS_MAX = 64
-SMALL_DELTA_BYTES_MAX = 32 << 10
+SMALL_DELTA_BYTES_MAX = 128 << 10
 
 # A full consensus frame is the largest; announcements and summaries are far smaller.
 FRAME_BYTES_MAX = CONSENSUS_FRAME_BYTES_MAX + 16 * CONSENSUS_MESSAGES_MAX

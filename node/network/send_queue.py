@@ -27,7 +27,7 @@ CONSENSUS_QUEUED_MAX = 4096
 # Maximum memory for a peer that does not read; any single message fits.
 CONSENSUS_QUEUED_BYTES_MAX = 16 << 20
 GOSSIP_QUEUED_MAX = 1024
-REPLIES_QUEUED_MAX = 32
+REPLIES_QUEUED_MAX = 16
 # A batch takes no further frame once it has this size.
 BATCH_BYTES = 128 << 10
 

@@ -26,11 +26,11 @@ from shoal.node.network.transfers import FetchFailed, NotHeld
 LoadDelta: TypeAlias = Callable[[bytes, int, bytes], Awaitable[bytes | None]]
 
 # The reply to a request is split when it reaches this size.
-REPLY_BYTES = 64 << 10
+REPLY_BYTES = 256 << 10
 # The deltas that a peer may be waiting for; the oldest are dropped.
 WAITING_MAX = 1024
 # Longer than the relay's default timeout, since a late delta is still useful.
-REPLY_TIMEOUT_S = 30.0
+REPLY_TIMEOUT_S = 60.0
 
 
 class SmallDeltas:

@@ -24,7 +24,7 @@ from shoal.node.network.peer_record import PeerRecord
 from shoal.node.network.transfers import FetchFailed, NotHeld
 
 MEMBER = bytes(32)
-STORED = {number: bytes([number]) * 2000 for number in range(1, 101)}
+STORED = {number: bytes([number]) * 1000 for number in range(1, 101)}
 STORED[200] = bytes(SMALL_DELTA_BYTES_MAX + 1)
 
 
@@ -80,7 +80,7 @@ def test_downloads_that_start_together_share_a_frame():
         async with linked() as (one, other):
             blobs = await asyncio.gather(*map(one.fetch, range(1, 101)))
             assert blobs == [STORED[number] for number in range(1, 101)]
-            assert (len(one.written), len(other.written)) == (1, 2)
+            assert (len(one.written), len(other.written)) == (1, 1)
 
     asyncio.run(story())
 
