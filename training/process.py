@@ -17,6 +17,7 @@ from shoal.training.errors import TrainingError
 _M_TRIM_THRESHOLD, _TRIM_BYTES = -1, (1 << 31) - 1
 _M_MMAP_THRESHOLD, _MMAP_BYTES, _LARGE_BYTES = -3, 32 << 20, 4 << 20
 _M_ARENA_MAX = -8
+_KEPT_BYTES = 8 << 20
 
 # Hold this while importing transformers, or running code that may, if another thread could do the
 # same. transformers replaces its modules while loading, so a concurrent import gets the empty
@@ -82,6 +83,8 @@ def return_large_blocks() -> None:
     without glibc.
     """
     _set_malloc(_M_ARENA_MAX, 1)
+    # With a fixed threshold, glibc would also return and clear the heap's end for every delta.
+    _set_malloc(_M_TRIM_THRESHOLD, _KEPT_BYTES)
     _set_malloc(_M_MMAP_THRESHOLD, _LARGE_BYTES)
 
 

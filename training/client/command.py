@@ -73,11 +73,13 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
                 f"the file {{result}} lacks the tensor {missing[0]}; save every tensor of "
                 f"{{weights}}"
             )
-        mesh.send({name: _as_array(name, trained[name]) for name in start}, steps=mesh.steps)
+        mesh.send(
+            {name: _as_array(result, name, trained[name]) for name in start}, steps=mesh.steps
+        )
         start = mesh.receive()
 
 
-def _as_array(name: str, tensor: dict[str, Any]) -> NDArray[Any]:
+def _as_array(path: Path, name: str, tensor: dict[str, Any]) -> NDArray[Any]:
     """Convert a tensor of a safetensors file. `safetensors.numpy` cannot read bfloat16."""
     kind = tensor["dtype"]
     if kind == "BF16":
@@ -85,7 +87,10 @@ def _as_array(name: str, tensor: dict[str, Any]) -> NDArray[Any]:
     elif match := re.fullmatch(r"([FIU])(8|16|32|64)", kind):
         values = np.frombuffer(tensor["data"], f"<{match[1].lower()}{int(match[2]) // 8}")
     else:
-        raise TrainingError(f"the file {{result}} has {name} as {kind}; save it as float32")
+        # Only torch knows the remaining types, such as float8.
+        from safetensors.torch import load_file
+
+        return load_file(path)[name].float().numpy()
     return values.reshape(tensor["shape"])
 
 
