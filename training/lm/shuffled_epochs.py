@@ -33,6 +33,8 @@ STEP_TOKENS_MIN = 128
 # Members train in parallel, so each takes fewer steps than pooled training would. In a short run,
 # steps shrink until a member takes this many, even below that minimum and down to one document.
 MEMBER_STEPS = 200
+# A short step of a large model mostly waits for the weights to come from memory.
+LARGE_MODEL_PARAMETERS, LARGE_MODEL_TOKENS_MIN = 10**9, 384
 # Steps from which the mean number of tokens per step is estimated.
 SAMPLED_STEPS = 256
 
@@ -40,15 +42,17 @@ Step = list[list[Window]]
 
 
 def default_step_tokens(
-    corpus_tokens: int, *, batch: int, sequence: int, run_tokens: int = 0
+    corpus_tokens: int, *, batch: int, sequence: int, run_tokens: int = 0, parameters: int = 0
 ) -> int:
-    """Return the tokens per step for a corpus of this size, at most `batch` full sequences.
+    """Return the tokens per step for a corpus and a model, at most `batch` full sequences.
 
     `run_tokens` is a member's share of the whole run, or 0 if that is unknown.
     """
     suitable = max(STEP_TOKENS_MIN, STEP_FACTOR * math.isqrt(corpus_tokens))
     if run_tokens:
         suitable = min(suitable, math.ceil(run_tokens / MEMBER_STEPS))
+    if parameters >= LARGE_MODEL_PARAMETERS:
+        suitable = max(suitable, LARGE_MODEL_TOKENS_MIN)
     return min(suitable, batch * sequence)
 
 

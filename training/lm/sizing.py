@@ -6,6 +6,7 @@ from typing import cast
 
 from shoal.training.device import free_memory, pick_device
 from shoal.training.errors import TrainingError
+from shoal.training.lm.build import count_parameters
 from shoal.training.lm.shuffled_epochs import default_step_tokens
 from shoal.training.lm.step_memory import step_bytes
 from shoal.training.lm.summary import Summary
@@ -72,7 +73,12 @@ def fit_memory(
         return Defaults({"sequence": sequence})
     step: dict[str, object] = {"sequence": sequence}
     if _has_default_batch(settings, corpus_tokens):
-        tokens = default_step_tokens(corpus_tokens, batch=settings.batch, sequence=sequence)
+        tokens = default_step_tokens(
+            corpus_tokens,
+            batch=settings.batch,
+            sequence=sequence,
+            parameters=count_parameters(settings.model),
+        )
         step["batch"] = math.ceil(tokens / sequence)
     gpu_bytes = _gpu_bytes(settings.device)
     available = _available(gpu_bytes or machine.memory_bytes, machine)

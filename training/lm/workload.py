@@ -15,7 +15,13 @@ from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
 from shoal.training.lm import generation, plan, sizing
 from shoal.training.lm.activations import TokenActivations
-from shoal.training.lm.build import adapted_model, build_model, load_model, outline
+from shoal.training.lm.build import (
+    adapted_model,
+    build_model,
+    count_parameters,
+    load_model,
+    outline,
+)
 from shoal.training.lm.corpus import Corpus, documents_of, load
 from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.evaluation import document_batches, validation_batches
@@ -162,7 +168,11 @@ class LanguageWorkload(Workload):
         if settings.fit_batch and settings.processes == 1:
             size = len(data.train)
             step_tokens = default_step_tokens(
-                size, batch=settings.batch, sequence=sequence, run_tokens=settings.run_tokens
+                size,
+                batch=settings.batch,
+                sequence=sequence,
+                run_tokens=settings.run_tokens,
+                parameters=count_parameters(settings.model),
             )
             self._batch = max(1, min(settings.batch, size // (EPOCH_STEPS * sequence)))
         least = sequence + 1 if self._masked else 1

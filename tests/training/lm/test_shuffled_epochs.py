@@ -92,6 +92,16 @@ def test_a_short_run_takes_smaller_steps():
     assert sizes == [1, 50, 300]
 
 
+def test_a_large_model_takes_longer_steps_on_little_data():
+    sizes = [
+        default_step_tokens(
+            tokens, batch=batch, sequence=128, run_tokens=10**4, parameters=2 * 10**9
+        )
+        for tokens, batch in ((100, 8), (100, 2))
+    ]
+    assert sizes == [384, 256]
+
+
 def test_data_without_any_answer_is_refused():
     with pytest.raises(TrainingError, match="no token to predict"):
         ShuffledEpochs(corpus_of([(5, 0)] * 3), tokens=8, sequence=SEQUENCE)
