@@ -23,7 +23,7 @@ import torch
 from shoal.training.lm.build import outline
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.plan import plan_adapters, with_tokenizer
-from shoal.training.models.config import as_trained
+from shoal.training.models.config import BY_EPOCHS, as_trained
 from shoal.training.models.inspection import layers_of
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import TrainingSession
@@ -98,7 +98,13 @@ def layer_count(model: Path) -> int:
 
 
 def tuning(
-    model: Path, text: Text, place: Path, *, last: int | None, **settings: Any
+    model: Path,
+    text: Text,
+    place: Path,
+    *,
+    last: int | None,
+    by_epochs: bool = False,
+    **settings: Any,
 ) -> TrainingSession:
     """Set up LoRA training of the top `last` layers, or all if None, as a node does."""
     config = json.loads((model / "config.json").read_text(encoding="utf-8"))
@@ -110,7 +116,7 @@ def tuning(
         (place / name).write_bytes(content)
     return TrainingSession(
         SessionConfig(
-            model=config,
+            model=config | {BY_EPOCHS: True} if by_epochs else config,
             data=written(text, place / "train.jsonl"),
             lora=plan_adapters(request, outline(config), masked=False),
             base=str(model),

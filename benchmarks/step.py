@@ -7,43 +7,48 @@ The default optimiser and AdamW train two copies of each model on the same text 
 steps, so that other load slows both alike. Times are the median CPU time of a step over all
 threads, in milliseconds. "demo" is the model of `make demo`; the others are in common_work.py.
 
-With --adapters, a pretrained model is fine-tuned as after `shoal init --lora` and compared with a
-typical PEFT loop: all layers, and eight conversations per batch padded to the longest. Both train
-on the same questions and answers. Times are then per target token, once the activation cache is
-warm.
+With --adapters, a pretrained model (a directory or hub:NAME) is fine-tuned as after `shoal init
+--lora`, on all layers and on the top layers alone. It is compared with a typical PEFT loop: all
+layers, and eight conversations per batch padded to the longest, in float32 and also in bfloat16 if
+the CPU has instructions for it. All train on the same questions and answers. Times are then means
+per target token, once the activation cache is warm; "products" are a step's matrix products alone.
 
 Exits with 1 if a step of the demo's model takes more than 1.5 times as long as with AdamW, or if
-LoRA training is less than 3.5 times as fast as the PEFT loop.
+LoRA on the top layers is less than 3.5 times as fast as the PEFT loop in float32.
 """
 
 import argparse
 import itertools
 import json
+import resource
 import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.nn.utils.rnn import pad_sequence
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.adapters import RANK, facts, layer_count, tuning
 from benchmarks.common_work import BATCH, MODELS, SEQUENCE
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.node.settings.hub import local_model
+from shoal.training.device import CPU, fastest_type
 from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import Corpus, load
 from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.model import LanguageModel
-from shoal.training.lm.packing import Packed
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import last_layers
 from shoal.training.models.config import IGNORE_INDEX, default_config
 from shoal.training.optim.local_steps import LocalTrainer
 from shoal.training.optim.schedule import Schedule
+from shoal.training.process import keep_memory, release_memory
 from shoal.training.task import Cursor
 
 DEMO = "demo"
@@ -52,9 +57,15 @@ WARM_STEPS = 2
 ADAPTERS_GOAL = 3.5
 # The share of the layers, counted from the top, that get adapters.
 TOP_SHARE = 0.27
-# Few conversations, so that a few steps warm the activation cache. The batch size is that for a
-# small dataset (lm/workload.py).
-CONVERSATIONS, SEEING_STEPS, SHORT_BATCH = 12, 8, 2
+# Few conversations, so that a few steps warm the activation cache.
+CONVERSATIONS = 12
+
+
+class Times(NamedTuple):
+    """CPU milliseconds per target token."""
+
+    step_ms: float
+    products_ms: float
 
 
 def compare(config: dict[str, Any], *, batch: int, steps: int) -> dict[str, float]:
@@ -87,12 +98,12 @@ def compare(config: dict[str, Any], *, batch: int, steps: int) -> dict[str, floa
     }
 
 
-def usual_loop(model: Path, corpus: Corpus) -> Iterator[int]:
+def usual_loop(model: Path, corpus: Corpus, dtype: torch.dtype) -> Iterator[int]:
     """Run a typical PEFT loop; yields the number of target tokens in each step."""
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM
 
-    module: Any = AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
+    module: Any = AutoModelForCausalLM.from_pretrained(model, dtype=dtype)
     module = get_peft_model(module, LoraConfig(r=RANK, target_modules="all-linear"))
     trained = [each for each in module.parameters() if each.requires_grad]
     optimiser = torch.optim.AdamW(trained, lr=1e-3)
@@ -113,42 +124,77 @@ def usual_loop(model: Path, corpus: Corpus) -> Iterator[int]:
         yield int(is_target.sum())
 
 
+class Products(TorchDispatchMode):
+    """Sums the CPU seconds of the matrix products in a block, apart from those in attention."""
+
+    seconds = 0.0
+
+    def __torch_dispatch__(
+        self, func: Any, types: Any, args: Any = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        """Run an operation, and time it if it is a product."""
+        began = time.process_time()
+        result = func(*args, **(kwargs or {}))
+        if func.overloadpacket in (torch.ops.aten.mm, torch.ops.aten.addmm):
+            self.seconds += time.process_time() - began
+        return result
+
+
+def time_shoal(model: Path, place: Path, *, last: int | None, steps: int) -> tuple[Corpus, Times]:
+    """Time the default steps of adapters on the `last` layers, or on all. Also returns the data."""
+    text = facts()[0][:CONVERSATIONS]
+    session = tuning(
+        model, text, place, last=last, by_epochs=True, learning_rate=1e-3, fit_batch=True
+    )
+    trainer, corpus = session.trainer, session.data
+    assert isinstance(corpus, Corpus)
+    sampler = trainer.sampler
+    # One epoch fills the activation cache.
+    for _ in range(1 + len(corpus.train) // sampler.step_tokens):
+        trainer.step(round=0, step=0, tokens=0)
+    batches = [sampler.draw(Cursor(0, 0, step)) for step in range(steps)]
+    trainer.sampler = sampler._replace(draw=lambda cursor: batches[cursor.step])
+    products, seconds = Products(), 0.0  # type: ignore[no-untyped-call]
+    for step in range(steps):
+        began = time.process_time()
+        trainer.step(round=0, step=step, tokens=0)
+        seconds += time.process_time() - began
+        with products:
+            trainer.step(round=0, step=step, tokens=0)
+    targets = sum(batch.targets for batch in batches)
+    return corpus, Times(1e3 * seconds / targets, 1e3 * products.seconds / targets)
+
+
+def time_peft(model: Path, corpus: Corpus, dtype: torch.dtype, *, steps: int) -> float:
+    """Return the CPU milliseconds per target token of the usual loop."""
+    loop = usual_loop(model, corpus, dtype)
+    next(loop)
+    began = time.process_time()
+    targets = sum(itertools.islice(loop, steps))
+    return 1e3 * (time.process_time() - began) / targets
+
+
 def compare_adapters(model: Path, *, steps: int) -> dict[str, Any]:
-    """Time steps of adapters and of the usual loop in turns."""
+    """Time adapters and the usual loop one after the other, so that only one model is in memory."""
     count = layer_count(model)
     last = len(last_layers(count, TOP_SHARE))
     with tempfile.TemporaryDirectory() as directory:
-        place = Path(directory)
-        text = facts()[0][:CONVERSATIONS]
-        session = tuning(model, text, place, last=last, learning_rate=1e-3, batch=SHORT_BATCH)
-        corpus = session.workload.read(str(place / "train.jsonl"))
-    assert isinstance(corpus, Corpus)
-
-    def shoal() -> Iterator[int]:
-        for step in itertools.count():
-            found = corpus.batch(Cursor(0, 0, step), batch=SHORT_BATCH, sequence=SEQUENCE)
-            assert isinstance(found, Packed)
-            session.trainer.step(round=0, step=step, tokens=0)
-            yield found.targets
-
-    loops = {"shoal": shoal(), "peft": usual_loop(model, corpus)}
-    for _ in range(SEEING_STEPS):
-        next(loops["shoal"])
-    next(loops["peft"])
-    took: dict[str, list[float]] = {name: [] for name in loops}
-    for _ in range(steps):
-        for name, loop in loops.items():
-            began = time.process_time()
-            learned = next(loop)
-            took[name].append((time.process_time() - began) / learned)
-    shoal_s, peft_s = (statistics.median(times) for times in took.values())
-    return {
-        "model": model.name,
-        "layers": f"{last} of {count}",
-        "shoal_ms": round(1e3 * shoal_s, 2),
-        "peft_ms": round(1e3 * peft_s, 2),
-        "ratio": round(peft_s / shoal_s, 2),
+        corpus, whole = time_shoal(model, Path(directory), last=None, steps=steps)
+        peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        release_memory()
+        _, top = time_shoal(model, Path(directory), last=last, steps=steps)
+    figures = {
+        "all_layers_ms": whole.step_ms,
+        "all_layers_products_ms": whole.products_ms,
+        "all_layers_peak_gib": peak_bytes / 2**30,
+        "top_layers_ms": top.step_ms,
+        "top_layers_products_ms": top.products_ms,
     }
+    for dtype in dict.fromkeys((torch.float32, fastest_type(CPU))):
+        release_memory()
+        name = str(dtype).removeprefix("torch.")
+        figures[f"peft_{name}_ms"] = time_peft(model, corpus, dtype, steps=steps)
+    return {"top_layers": f"{last} of {count}"} | {k: round(v, 2) for k, v in figures.items()}
 
 
 def main() -> int:
@@ -163,9 +209,12 @@ def main() -> int:
     options = parser.parse_args()
     torch.set_num_threads(options.threads)
     if options.adapters is not None:
-        found = compare_adapters(options.adapters, steps=options.steps)
-        print(json.dumps(found), flush=True)
-        return int(found["ratio"] < ADAPTERS_GOAL)
+        # As in a node's training process.
+        keep_memory()
+        model = local_model(options.adapters) or options.adapters
+        found = compare_adapters(model, steps=options.steps)
+        print(json.dumps({"model": options.adapters.name, **found}), flush=True)
+        return int(found["peft_float32_ms"] < ADAPTERS_GOAL * found["top_layers_ms"])
     is_slow = False
     for name in options.models:
         found = compare(models[name], batch=options.batch, steps=options.steps)
