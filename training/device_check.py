@@ -88,9 +88,10 @@ def fault(found: Outcome, on_cpu: Outcome, settings: Settings) -> str:
         return "evaluation gives a different loss than on the CPU"
     if not found.after < found.before:
         return "training does not lower the loss"
-    # The noise of DP-SGD is different in each run.
-    gain = math.inf if "privacy" in settings else on_cpu.before - on_cpu.after
-    if abs(found.after - on_cpu.after) > GAIN_SHARE * gain:
+    # The noise of DP-SGD is different in each run, and may leave a model that writes only spaces.
+    if "privacy" in settings:
+        return ""
+    if abs(found.after - on_cpu.after) > GAIN_SHARE * (on_cpu.before - on_cpu.after):
         return "training reaches a different loss than on the CPU"
     return "no text is generated" if any(on_cpu.answers) and not any(found.answers) else ""
 
