@@ -124,7 +124,7 @@ def usual_loop(model: Path, corpus: Corpus, dtype: torch.dtype) -> Iterator[int]
         yield int(is_target.sum())
 
 
-class Products(TorchDispatchMode):
+class Products(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Sums the CPU seconds of the matrix products in a block, apart from those in attention."""
 
     seconds = 0.0
