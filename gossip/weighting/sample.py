@@ -48,7 +48,7 @@ class Sample:
         """Return what a delta changes in the sample."""
         kept = self._layout.kept(delta.kept_per_chunk)
         skipped = np.cumsum(kept * ~self._chosen)
-        kept *= self._chosen
+        kept = kept * self._chosen
         inside = np.arange(kept.sum()) + np.repeat(skipped, kept)
         codes = delta.codes[inside]
         per_tensor = np.add.reduceat(kept, self._layout.tensor_chunks[:-1])
