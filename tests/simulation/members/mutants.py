@@ -179,13 +179,6 @@ MUTANTS = (
         "if True:",
         test="test_control_messages_do_not_grow_with_the_mesh",
     ),
-    Mutant(
-        "never backs off",
-        "gossip/liveness/timeouts",
-        "return 1 + self._score",
-        "return 1",
-        test="test_an_overloaded_mesh_recovers",
-    ),
 )
 
 

@@ -19,8 +19,9 @@ from tests.simulation.members.load import VALIDATORS, Load, LoadedMesh
 from tests.simulation.members.sharing import shared_results
 
 ROUND_S = 30.0
-# The links come up before the first round ends.
-START_S = 20.0
+# The links come up before the first round ends. All members dial in the same instant, which would
+# overload the validators, so the processors are faster until then.
+START_S, START_SPEED = 20.0, 100.0
 # The rounds that the last deltas may take to be committed everywhere.
 LATE_ROUNDS = 5
 GROWTH_MAX = 2.0
@@ -47,7 +48,9 @@ def measure(size, *, rounds=1, training=1.0, seed=1):
         for number, each in enumerate(others):
             each.rounds = rounds if number < training * len(others) else 0
         expected = {(each.id, 1 + number) for each in others for number in range(each.rounds)}
+        mesh.set_speed(START_SPEED)
         mesh.run(START_S)
+        mesh.set_speed(1.0)
         periods = []
         while not all(_has_committed(each, expected) for each in mesh.processes()):
             assert len(periods) < rounds + LATE_ROUNDS, "not all deltas are committed everywhere"
