@@ -22,6 +22,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
+from itertools import pairwise
 from math import isqrt
 from statistics import median
 
@@ -29,6 +30,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.compression.codec import SparseDelta
+from shoal.compression.layout import Layout, pieces
 from shoal.gossip.schema import FRACTION_BITS_MAX, ModelSchema
 
 # Fraction bits of a square root, so that kappa is as precise for a tiny model as for a large one.
@@ -84,24 +86,27 @@ def _ratio(
 ) -> Fraction | None:
     """(sum of norms) / (norm of the sum of magnitudes). `scratch`: int32 [P], overwritten with it.
 
-    The square of the sum is updated while deltas are added, from the old and new values at the
-    changed positions only. A sum beyond int32 wraps around, to the same number on every machine.
+    A sum beyond int32 wraps around, to the same number on every machine.
     """
     scratch.fill(0)
     shifts = [2 * (FRACTION_BITS_MAX - tensor.fraction_bits) for tensor in schema.tensors]
     separate = 0
-    square = 0
     for contribution in group:
         delta = contribution.load()
         separate += isqrt(_square_of_one(contribution, delta, shifts) << 2 * ROOT_BITS)
-        starts = np.cumsum(delta.counts.sum(axis=1)) - delta.counts.sum(axis=1)
-        before = scratch[delta.indices]
-        after = before + delta.look_up(np.abs(contribution.increments))
-        scratch[delta.indices] = after
-        square += _weighted(squares_per_tensor(after, starts), shifts)
-        square -= _weighted(squares_per_tensor(before, starts), shifts)
+        delta.add_to(scratch, np.abs(contribution.increments))
+    square = _weighted(_squares_of_sum(scratch, schema.layout), shifts)
     norm = isqrt(square << 2 * ROOT_BITS)
     return Fraction(separate, norm) if norm else None
+
+
+def _squares_of_sum(values: NDArray[np.int32], layout: Layout) -> list[int]:
+    """Exact sums of squares of each tensor, in pieces that fit in the CPU's cache."""
+    whole = np.zeros(1, np.int64)
+    return [
+        sum(squares_per_tensor(values[piece], whole)[0] for piece in pieces(start, end))
+        for start, end in pairwise(layout.offsets.tolist())
+    ]
 
 
 def _square_of_one(contribution: Contribution, delta: SparseDelta, shifts: Sequence[int]) -> int:
