@@ -112,7 +112,7 @@ class Probes:
         state = self._state
         pause_s = SWEEP_S if state.is_large else state.settings.interval_s / state.settings.probes
         # A slow node, or one with slow peers, probes less often.
-        pause_s = max(pause_s * state.health.factor, state.round_trips.usual_s or 0.0)
+        pause_s = max(pause_s * state.health.factor, state.round_trips.latest_s)
         # Jitter, so that nodes that start together do not keep probing in step.
         self._next_at = state.awake + pause_s * state.rng.uniform(0.8, 1.2)
         # Two members take turns, because each message interrupts a core that is training. Both
@@ -184,6 +184,10 @@ class Probes:
     def _ask_relays(self, case: MemberState, flight: Probe) -> None:
         """Ask k other members to probe, preferring those sure to have a link to the subject."""
         state, subject = self._state, case.member
+        if flight.direct and subject not in state.monitored:
+            # The subject or this node is a hub. If the hubs are slow, asking them slows them more.
+            self._fail(case, flight)
+            return
         if not state.may_send(state.settings.relays):
             return
         # In a large mesh, only the hubs are likely to have a link to a given member.

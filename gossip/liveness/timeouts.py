@@ -65,6 +65,11 @@ class RoundTrips:
             self._elsewhere.add(seconds)
 
     @property
+    def latest_s(self) -> float:
+        """The last round trip; 0 before the first."""
+        return self._samples[-1] if self._samples else 0.0
+
+    @property
     def median_s(self) -> float | None:
         """The median; None before the first sample."""
         return median(self._samples) if self._samples else None
