@@ -7,19 +7,19 @@ from typing import Any
 
 import pytest
 
-from shoal.node.network import transfers
+from shoal.node.network.small_deltas import SmallDeltas
 from testing.mesh import found_mesh, running, until
 
 
 def test_a_delta_that_arrives_while_the_node_stops_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fetch = transfers.fetch_delta
+    fetch = SmallDeltas.fetch
     arriving: set[object] = set()
     complaints: list[dict[str, Any]] = []
     late = asyncio.Event()
 
-    async def slow(*where: Any, **how: Any) -> bytes:
+    async def slow(*where: Any, **how: Any) -> bytes | None:
         blob = await fetch(*where, **how)
         task = asyncio.current_task()
         arriving.add(task)
@@ -32,7 +32,7 @@ def test_a_delta_that_arrives_while_the_node_stops_is_dropped(
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: complaints.append(context))
         async with running(found_mesh(tmp_path, nodes=2), rounds=4) as nodes:
-            monkeypatch.setattr(transfers, "fetch_delta", slow)
+            monkeypatch.setattr(SmallDeltas, "fetch", slow)
             await until(lambda: len(arriving) >= 2, nodes)
         late.set()
         await asyncio.sleep(0.2)
