@@ -1,7 +1,8 @@
 """Text generation during training, for sample answers, replay and the solo baseline."""
 
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -15,6 +16,8 @@ from shoal.training.lm.tokenizer import Tokenizer
 from shoal.training.models.inspection import evaluating
 
 ANSWER_TOKENS = 32
+# After this many seconds, sample answers end as soon as they are as long as their references.
+ANSWER_S = 5.0
 PROMPT_TOKENS = 512
 SAMPLE_TOKENS = 200
 # A placeholder that locates the message in a rendered template.
@@ -27,7 +30,14 @@ def answers(model: LanguageModel, tokenizer: Tokenizer, questions: Sequence[Ques
     An answer is "" if the template rejects the question or the model cannot generate text.
     """
     prompts = [prompt(tokenizer, messages) for messages, _ in questions]
-    texts = map(tokenizer.decode, continued(model, tokenizer, prompts, ANSWER_TOKENS))
+    needed = max((len(tokenizer.encode(reference)) for _, reference in questions), default=0)
+    deadline = time.monotonic() + ANSWER_S
+
+    def is_enough(tokens: int) -> bool:
+        return tokens >= needed and time.monotonic() > deadline
+
+    generated = continued(model, tokenizer, prompts, ANSWER_TOKENS, is_enough=is_enough)
+    texts = map(tokenizer.decode, generated)
     return [text.partition(PLAIN_CHAT_STOP)[0].strip() for text in texts]
 
 
@@ -67,11 +77,13 @@ def continued(
     limit: int,
     *,
     temperature: float = 0,
+    is_enough: Callable[[int], bool] = lambda tokens: False,
 ) -> list[list[int]]:
     """Return up to `limit` generated tokens for each prompt, including the stop token.
 
     The result is [] for an empty prompt, and for all prompts if the model cannot generate text.
     Tokens are sampled with torch's global random state, or chosen greedily if `temperature` is 0.
+    `is_enough` gets the number of tokens so far, and may end all prompts early.
     """
     length = max(map(len, prompts), default=0)
     nothing: list[list[int]] = [[] for _ in prompts]
@@ -95,6 +107,11 @@ def continued(
         else {"temperature": None}
     )
     module: Any = model.module
+
+    def stops(tokens: torch.Tensor, *_: object, **__: object) -> torch.Tensor:
+        is_done = is_enough(tokens.shape[1] - length)
+        return torch.full((len(tokens),), is_done, device=tokens.device)
+
     try:
         with evaluating(module), model.autocast():
             if prefix:
@@ -108,6 +125,7 @@ def continued(
                 num_beams=1,
                 eos_token_id=ends,
                 pad_token_id=padding,
+                stopping_criteria=[stops],
                 **options,
             )
     except (AttributeError, RuntimeError, TypeError, ValueError) as error:

@@ -6,8 +6,9 @@ import pytest
 import torch
 
 from shoal.training.errors import TrainingError
+from shoal.training.lm import generation
 from shoal.training.lm.build import build_model
-from shoal.training.lm.generation import continued, sample
+from shoal.training.lm.generation import answers, continued, sample
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
 from tests.training.worker_process import TINY_BERT, TINY_MODEL
@@ -72,6 +73,20 @@ def test_a_model_without_such_a_state_answers_too():
 @pytest.fixture(scope="module")
 def model() -> LanguageModel:
     return LanguageModel(build_model(TINY_MODEL, seed=0))
+
+
+def test_slow_sample_answers_end_at_the_length_of_their_reference(model, monkeypatch):
+    questions = [([{"role": "user", "content": "Who?"}], "Me.")]
+    tokenizer = SimpleNamespace(
+        **vars(TOKENIZER),
+        template=None,
+        begin=(),
+        encode=str.encode,
+        decode=lambda ids: "x" * len(ids),
+    )
+    for seconds, length in ((1e6, generation.ANSWER_TOKENS), (-1.0, len("Me."))):
+        monkeypatch.setattr(generation, "ANSWER_S", seconds)
+        assert answers(model, tokenizer, questions) == ["x" * length]
 
 
 def continuation(
