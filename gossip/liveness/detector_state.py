@@ -80,7 +80,7 @@ class DetectorState:
         return self.settings.patience * (self.slowdown if self.is_large else 1.0)
 
     def may_send(self, messages: int) -> bool:
-        """Charge messages to the budget; False if they have to wait."""
+        """Charge indirect probes to their budget; False if they have to wait."""
         return self.budget.take(messages, self.awake, self.health.factor)
 
     def deadline_s(self, member: bytes) -> float:

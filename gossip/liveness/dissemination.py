@@ -23,6 +23,7 @@ from shoal.gossip.liveness.messages import (
     Suspicion,
 )
 from shoal.gossip.liveness.suspicion import CONFIRMATIONS, CONFIRMATIONS_EXPECTED, MemberState
+from shoal.gossip.liveness.timeouts import Budget
 
 # The minimum time between two refutations, and between two probes of one suspect. These bound the
 # work that Byzantine nodes can cause.
@@ -47,6 +48,8 @@ class Dissemination:
         self._rumours = BroadcastQueue()
         self._news = False
         self._flood_at = 0.0
+        # Its own, so that false suspicions cannot use up the budget for probes.
+        self._budget = Budget()
         self._word = Alive(state.me, incarnation)
         self._refute = False
         self._refuted_at = -REFUTE_S
@@ -109,7 +112,7 @@ class Dissemination:
             self._flood()
             return
         fanout = min(state.settings.fanout, len(state.linked))
-        if self._news and state.may_send(fanout):
+        if self._news and self._budget.take(fanout, state.awake, state.health.factor):
             self._news = False
             for peer in state.rng.sample(sorted(state.linked), fanout):
                 if len(self._rumours):

@@ -39,7 +39,7 @@ LATE_S = 0.2
 HEALTH_MAX = 8
 # Health improves by one step after this long without a sign of trouble.
 RECOVERY_S = 5.0
-# The messages that a healthy node may send beyond its routine probes and its replies.
+# The indirect probes that a healthy node may send, and likewise its messages with news.
 BUDGET_PER_S = 40.0
 BUDGET_BURST_S = 3.0
 

@@ -127,21 +127,25 @@ class Link:
     ) -> None:
         while isinstance(read := await self._stream.read(), Frame | PeerError):
             self.heard_at, self._pings, wait_s = self._loop.time(), 0, 0.0
-            try:
-                for frame in unpack(sound(read)):
-                    size = frame.ByteSize()
-                    self._record.received_bytes += size
-                    self._meters.received_bytes[kind_of(frame)] += size
-                    message = parse_frame(frame)
-                    owed_s = self._limits.spend(self.peer, message, size, self.heard_at)
-                    wait_s = max(wait_s, owed_s)
-                    on_message(None if self._handle(message) else message)
-            except PeerError as error:
-                self._meters.rejected[error.reason] += 1
-                blame(error.reason)
-                self._limits.require_welcome(self.peer, self.heard_at)
+            for frame in unpack(read):
+                try:
+                    wait_s = max(wait_s, self._receive(sound(frame), on_message))
+                except PeerError as error:
+                    self._meters.rejected[error.reason] += 1
+                    blame(error.reason)
+                    self._limits.require_welcome(self.peer, self.heard_at)
             if wait_s > 0:
                 await asyncio.sleep(wait_s)
+
+    def _receive(self, frame: Frame, on_message: Callable[[LinkMessage | None], None]) -> float:
+        """Handle one frame; returns for how many seconds to stop reading."""
+        size = frame.ByteSize()
+        self._record.received_bytes += size
+        self._meters.received_bytes[kind_of(frame)] += size
+        message = parse_frame(frame)
+        wait_s = self._limits.spend(self.peer, message, size, self.heard_at)
+        on_message(None if self._handle(message) else message)
+        return wait_s
 
     def _handle(self, message: LinkMessage) -> bool:
         """Handle a message that concerns only the link; returns whether it is one."""

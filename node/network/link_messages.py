@@ -4,7 +4,7 @@ Every bound on the content of a frame is a constant and a check here; those of b
 transfer_messages.py.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
@@ -208,15 +208,11 @@ def _parse_sent(sent: mesh_pb2.SentDelta) -> SentDelta:
     return SentDelta(parse_reference(sent.reference, id_required=False), sent.blob, sent.is_large)
 
 
-def unpack(frame: Frame) -> Iterator[Frame]:
-    """Yield the frames of a batch, or else the frame itself; raises PeerError."""
-    if not frame.batch:
-        yield frame
-        return
-    is_alone = frame.WhichOneof("kind") is None and not frame.consensus
-    require(is_alone, "a frame contains two types of message")
-    for part in frame.batch:
-        yield FRAMES.read(part)
+def unpack(read: Frame | PeerError) -> Iterable[Frame | PeerError]:
+    """Return the frames of a batch, as `Screen.receive` does, or else what was read."""
+    if isinstance(read, Frame) and read.batch and not (read.WhichOneof("kind") or read.consensus):
+        return map(FRAMES.receive, read.batch)
+    return (read,)
 
 
 def pack(frames: Sequence[Frame]) -> Frame:
@@ -229,7 +225,7 @@ def pack(frames: Sequence[Frame]) -> Frame:
 def parse_frame(frame: Frame) -> LinkMessage:
     """Check one frame of a link; raises PeerError if it is invalid."""
     kind = frame.WhichOneof("kind")
-    require(not frame.batch, "a batch is inside another batch, or part of the handshake")
+    require(not frame.batch, "a batch is nested, shares its frame, or is part of the handshake")
     if frame.consensus:
         require(kind is None, "a frame contains two types of message")
         return _parse_consensus(tuple(frame.consensus))

@@ -120,7 +120,7 @@ def test_a_link_begins_again_with_the_next_leaf() -> None:
             await within(10, lambda: bool(theirs.connected and here.links.connected))
             first, leaf = theirs._links[OWN.node_id][0], theirs.admitted.leaf
             clock.ahead_s = 0.2 * HOUR_S
-            await within(10, lambda: bool(theirs.connected) and first.cut.done())
+            await within(10, lambda: bool(theirs.connected) and first.is_cut)
             await within(10, lambda: first not in theirs._links.get(OWN.node_id, [first]))
             assert theirs.admitted.leaf is not leaf
             assert theirs.admitted.leaf.not_after > leaf.not_after

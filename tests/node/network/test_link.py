@@ -142,5 +142,5 @@ def test_a_link_ends_after_unanswered_pings_however_long_the_silence_was():
 def test_a_batch_holds_neither_a_batch_nor_anything_beside_it():
     ping = make_frame(Ping(1))
     for frame in (pack([pack([ping, ping]), ping]), Frame(batch=[b""], ping=ping.ping)):
-        with pytest.raises(PeerError, match=r"batch|two types"):
+        with pytest.raises(PeerError, match="a batch is nested"):
             [*map(parse_frame, unpack(frame))]

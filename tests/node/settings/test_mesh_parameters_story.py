@@ -87,8 +87,8 @@ async def a_quorum_decides(nodes: list[RunningNode]) -> None:
     for node in nodes:
         assert node.model.terms.kept_per_chunk == 16
         assert node.model.mesh_now.local_steps == 10
-        schedule = node.training.schedule
-        assert schedule is not None and schedule["learning_rate"] == 0.002
+    # A slow node may still be in a round that began before the change.
+    await until(lambda: all(n.training.schedule["learning_rate"] == 0.002 for n in nodes), nodes)
     assert nodes[0].training.steps[-1] == 10
     await old_deltas_can_still_be_read(nodes)
 
