@@ -49,8 +49,9 @@ from shoal.gossip.weighting.sample import DENSE_PARAMETERS
 from shoal.node.identity.identity import Identity, verify
 from shoal.node.settings.run_length import CHECKPOINTS, WARMUP_SHARE
 from shoal.training.data.partition import partition
-from shoal.training.optim.local_steps import GRADIENT_NORM_MAX, Schedule
+from shoal.training.optim.local_steps import GRADIENT_NORM_MAX
 from shoal.training.optim.optimiser import BETAS, FINE_TUNING_MOMENTUM_STEPS
+from shoal.training.optim.schedule import Schedule
 from shoal.training.tasks.shuffled_examples import shuffled_batches
 
 BATCH, WEIGHT_DECAY = 8, 0.1

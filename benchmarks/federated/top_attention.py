@@ -57,10 +57,10 @@ class FlatClassifier:
         states, heads = batch["activations"], (config.num_attention_heads, -1)
         first = states[:, 0]
         queries = torch.unflatten(linear(first, query, query_bias), 1, heads)
-        directions = torch.einsum("bhd,hdw->bhw", queries, key.unflatten(0, heads))
+        directions = torch.einsum("bhd,hdw->bhw", queries, torch.unflatten(key, 0, heads))
         scores = directions @ states.mT / queries.shape[-1] ** 0.5
         shares = scores.masked_fill(batch["attention_mask"][:, None] == 0, -torch.inf).softmax(-1)
-        mixed = torch.einsum("bhw,hdw->bhd", shares @ states, value.unflatten(0, heads))
+        mixed = torch.einsum("bhw,hdw->bhd", shares @ states, torch.unflatten(value, 0, heads))
         attended = first + linear(mixed.flatten(1) + value_bias, out, out_bias)
         attended = layer_norm(attended, first.shape[1:], norm[0], norm[1], config.layer_norm_eps)
         hidden = self._layer.output(self._layer.intermediate(attended), attended)
