@@ -1,6 +1,6 @@
 """Detection time and false positives of the failure detector. Prints JSON lines.
 
-    python -m benchmarks.detector deaths      whole members on a simulated network, up to 100
+    python -m benchmarks.detector deaths      whole members on a simulated network, up to 60
     python -m benchmarks.detector troubles    the same, with disturbances but no failures
     python -m benchmarks.detector real        four real processes on this machine: repeated kill -9
                                               and SIGSTOP, then five minutes with one event loop
@@ -22,10 +22,11 @@ from statistics import median, quantiles
 from typing import Any
 
 from shoal.gossip.liveness.messages import State
+from shoal.gossip.relay.topology import is_large
 from testing.watching import WatchedMesh
 from tests.simulation.members.verdicts import LAN, IdleMesh
 
-SIZES = (2, 3, 4, 8, 16, 31, 60, 100)
+SIZES = (4, 16, 60)
 # Fields of a simulated mesh's plan.
 Links = dict[str, float]
 WAN = {"loss": 0.02, "least_delay_s": 0.02, "delay_s": 0.15}
@@ -67,7 +68,7 @@ def deaths(size: int, how: str, links: Links, seeds: int) -> dict[str, Any]:
                 mesh.kill(victim)
             else:
                 mesh.network.cut_off([victim])
-            mesh.run(15)
+            mesh.run(45 if is_large(size) else 15)
             found = mesh.took_for_dead(victim)
             times += [at - since for at in found.values()]
             missed += size - 1 - len(found)
