@@ -8,11 +8,12 @@ import pytest
 from shoal.gossip.masking import groups, member, ring
 from shoal.gossip.masking import round as rounds
 from shoal.gossip.masking.shares import SHARE_BYTES
-from tests.simulation.members.plan import draw_plan
+from tests.simulation.members.mesh import Mesh
+from tests.simulation.members.plan import Plan, draw_plan
 from tests.simulation.members.schedule import simulate
 
-# Seeds and mesh sizes of short schedules that show every planted mistake.
-SCHEDULES = ((1, 5), (1, 4), (2, 4), (3, 4), (5, 5))
+# Seeds and mesh sizes of short schedules that show the planted mistakes which need no absence.
+SCHEDULES = ((1, 5), (1, 4), (2, 4), (3, 4))
 
 
 def masked(seed, initial_members):
@@ -23,6 +24,24 @@ def masked(seed, initial_members):
 @pytest.mark.parametrize(("seed", "initial_members"), [*SCHEDULES, (4, 3), (5, 7), (6, 7), (7, 10)])
 def test_no_sum_is_wrong_and_sums_are_opened_again(seed, initial_members) -> None:
     assert simulate(masked(seed, initial_members), raises=True).counts["sums"]
+
+
+def fails_when_absent(absent) -> bool:
+    """Five members deal their keys, and some of them never send an update."""
+    with Mesh(Plan(seed=1, initial_members=5, masked=True)) as mesh:
+        for each in mesh.initial_members[:absent]:
+            each.rounds = 0
+        try:
+            mesh.run(30)
+        except AssertionError:
+            return True
+        # Four of five are enough for a sum, and three are not.
+        return bool(mesh.counts["sums"]) != (absent == 1)
+
+
+@pytest.mark.parametrize("absent", [1, 2])
+def test_a_sum_is_opened_only_if_enough_members_send_an_update(absent) -> None:
+    assert not fails_when_absent(absent)
 
 
 def everywhere(patch, module, name, value) -> None:
@@ -89,4 +108,6 @@ MISTAKES = {
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_planted_mistakes_are_seen(mistake, monkeypatch) -> None:
     MISTAKES[mistake](monkeypatch)
-    assert any(simulate(masked(*each)).failure for each in SCHEDULES)
+    assert any(map(fails_when_absent, (1, 2))) or any(
+        simulate(masked(*each)).failure for each in SCHEDULES
+    )
