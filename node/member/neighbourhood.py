@@ -23,9 +23,9 @@ from shoal.node.settings.node_settings import Settings
 
 # Changes of members that follow each other closely lead to one new graph.
 SETTLE_S = 0.5
-# A node that is not a member yet dials one more configured peer after each such time. Every dial
-# costs its target a TLS handshake, which fails until the join has been ordered.
-WIDEN_S = 5.0
+# A node that is not a member yet dials only this many peers, and other ones after this time. Every
+# dial costs its target a TLS handshake, which fails until the validators have ordered the join.
+CONTACTS, CONTACTS_S = 2, 10.0
 # The pause between two turns of gossip, as a share of this member's round, and its range. A member
 # that does not train uses the idle pause.
 PAUSE_SHARE, PAUSE_S, IDLE_PAUSE_S = 0.6, (0.1, 10.0), 2.0
@@ -73,7 +73,7 @@ class Neighbourhood:
         self._configured = dict(map(split_peer, settings.node.peers))
         self._basis: tuple[int, ...] = ()
         self._followed_at = -math.inf
-        self._began_at = math.inf
+        self._began_at, self._has_joined = math.inf, False
         self._dial: Dial | None = None
         self._members = Members(frozenset(), frozenset())
         self._paced = Paced(None)
@@ -87,11 +87,11 @@ class Neighbourhood:
 
     def _current_basis(self) -> tuple[int, ...]:
         replica = self._voting.replica
-        waited = 0 if self._me in replica.ledger.members else self._waited()
+        waited = 0 if self._has_joined else self._waited()
         return replica.ledger.sequence, replica.validators.epoch, self._liveness.changes, waited
 
     def _waited(self) -> int:
-        return int(max(0.0, self._run.now - self._began_at) / WIDEN_S)
+        return int(max(0.0, self._run.now - self._began_at) / CONTACTS_S)
 
     def follow(self) -> None:
         """Apply the changes of the ledger, the verdicts, the links and the length of a round."""
@@ -119,15 +119,12 @@ class Neighbourhood:
         near = graph_neighbours(
             members, dead, me=me, mesh_id=replica.validators.mesh_id, degree=self._degree
         )
-        wanted = addresses(members, (near | validators) - {me}, dead)
-        large = is_large(len(members))
-        configured = [peer for peer in self._configured if peer != me]
-        needed = (
-            near | validators if me in members else {*validators, *configured[: 1 + self._waited()]}
-        )
-        for peer in configured:
-            if peer in needed:
-                wanted.setdefault(self._configured[peer], peer)
+        self._has_joined |= me in members or me in validators
+        needed = near | validators if self._has_joined else self._contacts(validators)
+        wanted, large = addresses(members, needed - {me}, dead), is_large(len(members))
+        for peer, address in self._configured.items():
+            if peer in needed and peer != me:
+                wanted.setdefault(address, peer)
         if (dial := Dial(wanted, large)) != self._dial:
             self._dial = dial
             self._run.emit(dial)
@@ -135,6 +132,13 @@ class Neighbourhood:
         if (now := Members(frozenset(members), validators, monitored)) != self._members:
             self._members = now
             self._liveness.follow(now, self._voting.linked)
+
+    def _contacts(self, validators: frozenset[bytes]) -> frozenset[bytes]:
+        """The peers that a newcomer dials. Its id decides where it starts, to spread the load."""
+        known = sorted(validators.union(self._configured) - {self._me})
+        first = self._me[0] + CONTACTS * self._waited()
+        chosen = {known[(first + step) % len(known)] for step in range(CONTACTS)}
+        return frozenset(chosen | self._voting.linked.intersection(known))
 
     def _pace(self) -> Paced:
         near, validators = self._members.monitored, self._members.hubs

@@ -25,6 +25,9 @@ from shoal.node.member.views import Model, Training
 log = structlog.get_logger()
 
 ASK_AGAIN_S = 1.0
+# The validators refuse a newcomer until its join is ordered, and each refusal costs them a TLS
+# handshake. It still asks now and then, since a key that has run before may get no link otherwise.
+NEWCOMER_ASK_S = 20.0
 # Sequence numbers skipped above the newest known delta, in case no responder has seen the latest.
 SKIPPED = 16
 
@@ -58,6 +61,7 @@ class Recalling:
             )
         while True:
             if not self._is_certain:
+                yield from self.run.until(self._is_member, NEWCOMER_ASK_S)
                 self._ask_all()
                 self._decide()
             # What this node learns of its own deltas while it catches up.
@@ -65,6 +69,9 @@ class Recalling:
             if self._is_certain:
                 yield from self.run.until(lambda: self._floor() > self.training.sequence)
             yield from self.run.sleep(ASK_AGAIN_S)
+
+    def _is_member(self) -> bool:
+        return self.me in self.replica.ledger.members or self.me in self.replica.validators.keys
 
     def _floor(self) -> int:
         return self.model.index.settled.floor(self.me)

@@ -41,8 +41,8 @@ CHANNEL_OPTIONS = (
     # Without calls, a channel closes its connection and stops reconnecting until the next call.
     ("grpc.client_idle_timeout_ms", 20_000),
     ("grpc.http2.bdp_probe", 0),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 2_000),
+    ("grpc.initial_reconnect_backoff_ms", 1_000),
+    ("grpc.max_reconnect_backoff_ms", 5_000),
 )
 
 

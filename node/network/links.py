@@ -73,7 +73,9 @@ LARGE_MESH = Timing(
     handshake_s=20.0, ping_s=LARGE_PING_INTERVAL_S, backoff_max_s=30.0, relay_after_s=15.0
 )
 ANSWERS_S = 2.5 * PING_INTERVAL_S
-BACKOFF_S = 0.1
+# The first pause between dials. It is longer without any link, since no peer may accept this node
+# yet, and many newcomers together would overload the members that have to admit them.
+BACKOFF_S, ALONE_BACKOFF_S = 0.1, 0.5
 POLITE_DELAY_S = 1.0
 # The timeout after which a peer counts as unreachable at its address, and the first and longest
 # pause before trying again. Generous, since a direct connection is better than a relayed one.
@@ -231,7 +233,7 @@ class Links:
 
     async def _dial_forever(self, address: str, peer: bytes) -> None:
         loop = asyncio.get_running_loop()
-        backoff_s, linked_at = BACKOFF_S, loop.time()
+        backoff_s, linked_at = self._first_backoff_s(), loop.time()
         if self._identity.node_id > peer:
             await asyncio.sleep(POLITE_DELAY_S)
         while True:
@@ -245,10 +247,13 @@ class Links:
                 backoff_s, linked_at = BACKOFF_S, loop.time()
             try:
                 await asyncio.wait_for(self._hurry.wait(), backoff_s * random.uniform(0.8, 1.2))
-                backoff_s = BACKOFF_S
+                backoff_s = self._first_backoff_s()
                 await asyncio.sleep(backoff_s)
             except TimeoutError:
                 backoff_s = min(backoff_s * 1.6, self._timing.backoff_max_s)
+
+    def _first_backoff_s(self) -> float:
+        return BACKOFF_S if self._links else ALONE_BACKOFF_S
 
     async def _dial_any_route(self, address: str, peer: bytes, *, may_relay: bool) -> bool:
         """Dial a peer where it answered last, at the address, and through a relay.
