@@ -45,6 +45,8 @@ T = TypeVar("T")
 ROW_VALUES_MAX = 3 * 256
 # SQLite copies the WAL to the database and restarts it at 1000 pages.
 WAL_BYTES = 1024 * 4096
+# `deltas` has row ids, or SQLite would read a whole blob for each comparison of keys. Databases
+# of earlier releases keep their table without them, on which the same statements work.
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS rows (key TEXT PRIMARY KEY, value BLOB NOT NULL, crc INTEGER NOT NULL)
@@ -52,7 +54,7 @@ CREATE TABLE IF NOT EXISTS rows (key TEXT PRIMARY KEY, value BLOB NOT NULL, crc 
 CREATE TABLE IF NOT EXISTS deltas (
     member BLOB NOT NULL, sequence INTEGER NOT NULL, delta_id BLOB NOT NULL,
     height INTEGER NOT NULL, settled_at INTEGER NOT NULL DEFAULT 0, blob BLOB NOT NULL,
-    PRIMARY KEY (member, sequence, delta_id)) WITHOUT ROWID;
+    PRIMARY KEY (member, sequence, delta_id));
 CREATE INDEX IF NOT EXISTS deltas_by_id ON deltas (delta_id);
 CREATE TABLE IF NOT EXISTS cuts (
     height INTEGER PRIMARY KEY, operation BLOB NOT NULL, certificate BLOB NOT NULL);
