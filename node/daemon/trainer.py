@@ -15,7 +15,7 @@ import json
 import math
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -30,7 +30,7 @@ from shoal.compression.vectors import Array
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.errors import UserError
-from shoal.node.daemon.trainer_process import LINE_BYTES_MAX, Trainer, command_line
+from shoal.node.daemon.trainer_process import LINE_BYTES_MAX, ProgramThread, Trainer, command_line
 from shoal.training.scores import Score
 from shoal.training.worker.shared_vectors import (
     DELTA_OUT,
@@ -114,6 +114,7 @@ class TrainerProcess:
     def __init__(self, child: Trainer, size: int) -> None:
         child.memory.truncate(file_bytes(size))
         self._vectors = SharedVectors(child.memory.fileno(), size)
+        self._is_program = isinstance(child, ProgramThread)
         self.ready: dict[str, Any] = {}
         # Whether members share one dataset (shared_text.py); set by `shard_tokens`.
         self.shares_text = False
@@ -308,7 +309,8 @@ class TrainerProcess:
             weights: The checkpoint's file, or None for the child's current weights.
             full: Use all validation data instead of the usual sample.
         """
-        with _busy("evaluating on the validation data"):
+        # With a user program, this only waits for the end of its round.
+        with nullcontext() if self._is_program else _busy("evaluating on the validation data"):
             event = await self._answer("evaluate", tag, weights=weights and str(weights), full=full)
         return Evaluated(Score.from_json(event["score"]), event["seconds"])
 
