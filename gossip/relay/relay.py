@@ -398,7 +398,7 @@ class Relay:
         per_request = self._per_request()
         window = self._settings.fetch_parallel * per_request
         if peer.fetching > window - per_request:
-            # Wait until there is room for a whole request.
+            # Wait until a whole request fits.
             return []
         items = []
         while peer.queue and peer.fetching < window:
