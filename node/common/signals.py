@@ -4,13 +4,12 @@ import asyncio
 from contextlib import suppress
 from weakref import WeakSet
 
-# Up to this many members, background work runs at its full rate.
-SMALL_MESH = 16
+from shoal.gossip.relay.topology import FULL_MESH_MAX
 
 
 def scaled(seconds: float, members: int) -> float:
     """Return the interval for work whose cost grows with the mesh, so its CPU share does not."""
-    return seconds * max(1.0, members / SMALL_MESH)
+    return seconds * max(1.0, members / FULL_MESH_MAX)
 
 
 class Signal:

@@ -25,10 +25,11 @@ from shoal.consensus.replica import Replica
 from shoal.gossip.chunks.placement import copies, ranking
 from shoal.gossip.chunks.tree import CHUNK_BYTES
 from shoal.gossip.errors import GossipError
+from shoal.gossip.relay.topology import FULL_MESH_MAX
 from shoal.node.common.atomic_files import settle, sync
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
-from shoal.node.common.signals import SMALL_MESH, Signal, Watch, scaled
+from shoal.node.common.signals import Signal, Watch, scaled
 from shoal.node.common.token_bucket import TokenBucket
 from shoal.node.identity.identity import short
 from shoal.node.network import transfers
@@ -192,7 +193,7 @@ class Repair:
         """
         ranked = ranking(Piece(height, DELTA_LOG).key, now.members - {self._me})
         linked = [member for member in ranked if member in now.linked]
-        for member in dict.fromkeys((*linked[:SMALL_MESH], *ranked[:SMALL_MESH])):
+        for member in dict.fromkeys((*linked[:FULL_MESH_MAX], *ranked[:FULL_MESH_MAX])):
             stub = self._stub(member)
             if stub is None:
                 continue
