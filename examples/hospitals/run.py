@@ -120,7 +120,12 @@ def train(place: Path, model: Path, args: argparse.Namespace) -> dict[str, Any]:
         newest = int(newest_checkpoint(nodes[0]).name)
         while not (ward / "checkpoints" / str(newest)).exists():
             time.sleep(0.5)
-    relayed = [each for each in statuses if each.get("reached_through")]
+    # Of two members behind firewalls, one dials through a relay and the other is reached by it.
+    relayed = [
+        each
+        for each in statuses[1:]
+        if each.get("reached_through") or any(peer.get("through") for peer in each["peers"])
+    ]
     return {
         "checkpoints": newest,
         "behind_firewalls": len(relayed),
