@@ -99,7 +99,7 @@ MUTANTS = (
         "sends before the disk has it",
         DRIVER,
         "await self._database.persist(rows.items())",
-        "self._beside(self._database.persist(rows.items()))",
+        "self._spawn(self._database.persist(rows.items()))",
     ),
     Mutant("stores no cut", DRIVER, "await self._database.put_cut(", "("),
     Mutant(
