@@ -1,8 +1,8 @@
 """Chooses the peers that a member dials, monitors and gossips with, from the ledger.
 
 In a small mesh these are all members. In a large one they are the member's neighbours in the graph
-of the living members (gossip/relay/topology.py), so its cost does not grow with the mesh. It also
-keeps a link to every validator, but those links carry little besides consensus.
+of the living members (gossip/relay/topology.py), so its control traffic does not grow with the
+mesh. It also keeps a link to every validator, but those links carry little besides consensus.
 """
 
 import math

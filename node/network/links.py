@@ -440,7 +440,7 @@ class Links:
         return theirs.address
 
     async def _still_answers(self, peer: bytes, boot: bytes) -> bool:
-        """Whether the process of this peer that is linked already is running."""
+        """Whether the peer's process that already has a link is still running."""
         links = self._links.get(peer, ())
         is_idle = self._timing is LARGE_MESH and not self._answers(peer)
         if links and is_idle and boot != self.boots.newest(peer):
