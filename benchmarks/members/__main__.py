@@ -20,6 +20,7 @@ The scenarios stand for these phases:
 """
 
 import argparse
+import logging
 import math
 import os
 import platform
@@ -115,6 +116,8 @@ def run(phases: Sequence[tuple[str, float]], arguments: argparse.Namespace) -> N
     context = {"commit": current_commit(), "began": began.isoformat(timespec="seconds")}
     context |= machine() | {"seed": arguments.seed}
     print(f"the nodes and their logs are in {directory}", file=sys.stderr)
+    # The programs warn whenever a daemon is slow, which the benchmark causes on purpose.
+    logging.getLogger("shoal").setLevel(logging.ERROR)
     for each in STOP_SIGNALS:
         if signal.getsignal(each) is not signal.SIG_IGN:
             signal.signal(each, lambda number, _: sys.exit(128 + number))

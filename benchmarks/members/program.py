@@ -1,6 +1,5 @@
 """The workload: a NumPy program that moves the model towards a target of its member's own."""
 
-import logging
 import random
 import threading
 from collections.abc import Callable
@@ -15,9 +14,6 @@ from shoal.training.client.arrays import ArrayTraining, Diverged
 
 TARGET = np.random.default_rng(0).normal(0, 0.1, (512, 512)).astype(np.float32)
 ROUNDS_PER_CHECKPOINT = 2
-
-# The client warns whenever a daemon is slow, which the benchmark causes on purpose.
-logging.getLogger("shoal").setLevel(logging.ERROR)
 
 
 def train(node: Path, seed: int, round_s: Callable[[], float], stopped: threading.Event) -> None:

@@ -73,9 +73,9 @@ class Member:
         indices = Cursor(0, 0, 0).sample(len(self.session.data.train), 4)
         self.batch = [self.session.data.train[index] for index in indices]
 
-    def train(self, steps):
+    def train(self, steps, rate=1e-2):
         # As in a real run, the learning rate warms up and decays.
-        schedule = Schedule(learning_rate=1e-2, warmup_tokens=steps // 20, schedule_tokens=steps)
+        schedule = Schedule(learning_rate=rate, warmup_tokens=steps // 20, schedule_tokens=steps)
         order = RoundOrder(
             round=1, steps=steps, tokens_done=0, tokens_per_step=1, schedule=schedule
         )

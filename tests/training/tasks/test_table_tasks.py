@@ -95,7 +95,8 @@ def test_scores_may_have_any_scale(tmp_path, monkeypatch, name, offset, step, op
     options = ("--layers", 0, *options)
     member = member_of(tmp_path, monkeypatch, "text-regression", *options, name=name, score=score)
     member.model.in_bfloat16 = True
-    member.train(STEPS)
+    # At a higher rate, a tiny model sometimes collapses to predicting the mean.
+    member.train(STEPS, rate=3e-3)
     assert member.session.evaluate_file(None)["rmse"] < 0.45 * step, "the deviation is 0.8 steps"
 
 
