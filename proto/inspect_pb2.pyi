@@ -961,6 +961,7 @@ class Checkpoint(_message.Message):
     RECORD_FIELD_NUMBER: _builtins.int
     MATERIALISED_FIELD_NUMBER: _builtins.int
     SIGNERS_FIELD_NUMBER: _builtins.int
+    STORED_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     round: _builtins.int
     root: _builtins.str
@@ -975,6 +976,8 @@ class Checkpoint(_message.Message):
     """hex digest of the checkpoint record"""
     materialised: _builtins.bool
     """the anchor was rebuilt here and its root is equal"""
+    stored: _builtins.bool
+    """it is evaluated and on this node's disk, so it may be the best"""
     @_builtins.property
     def signers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """hex ids, as many as signatures"""
@@ -993,10 +996,11 @@ class Checkpoint(_message.Message):
         record: _builtins.str = ...,
         materialised: _builtins.bool = ...,
         signers: _abc.Iterable[_builtins.str] | None = ...,
+        stored: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deltas", b"deltas", "height", b"height", "held_out_loss", b"held_out_loss", "materialised", b"materialised", "record", b"record", "root", b"root", "round", b"round", "signatures", b"signatures", "signers", b"signers", "tokens", b"tokens", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deltas", b"deltas", "height", b"height", "held_out_loss", b"held_out_loss", "materialised", b"materialised", "record", b"record", "root", b"root", "round", b"round", "signatures", b"signatures", "signers", b"signers", "stored", b"stored", "tokens", b"tokens", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

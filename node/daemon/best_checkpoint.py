@@ -2,30 +2,34 @@
 
 Each member scores checkpoints on the same sample of its own data (evaluation.py), and shares the
 losses unless the mesh uses privacy. A model soon overfits a small dataset, so the newest checkpoint
-is not always the best.
+is not always the best. But a small sample is noisy, so an earlier one must be significantly better.
 """
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from math import inf
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from math import inf, sqrt
 from pathlib import Path
 from statistics import fmean
 
 import structlog
 
 from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories, name_best
+from shoal.node.storage.database import Database
 from shoal.node.telemetry.status_client import StatusReply
 
 log = structlog.get_logger()
 
-# Among the checkpoints whose loss is this close to the lowest, the newest is chosen.
+# Losses this close count as equal, however large the samples are.
 NEAR = 0.01
+# So do losses within two standard errors. Members report only means, so this assumes that the loss
+# of one token or example differs between two checkpoints with this standard deviation.
+STANDARD_ERRORS, DEVIATION = 2, 1.0
 # The difference between two losses of one member is clipped to this, to limit its influence.
 DIFFERENCE_MAX = 1.0
 HEIGHTS_MAX = 64
-# The database key of the losses.
-FOUND = "held-out losses"
+# The database keys of the losses, and of the sizes of the members' samples.
+FOUND, SIZES = "held-out losses", "held-out sizes"
 
 # Losses by height, and then by member.
 Losses = dict[int, dict[str, float]]
@@ -37,16 +41,24 @@ def difference(one: Mapping[str, float], other: Mapping[str, float]) -> float:
     return fmean([max(-DIFFERENCE_MAX, min(value, DIFFERENCE_MAX)) for value in each] or [0.0])
 
 
-def best_of(losses: Mapping[int, Mapping[str, float]]) -> int | None:
-    """Return the height of the best checkpoint that any member has scored, or None."""
-    lowest: int | None = None
-    for height in sorted(losses):
-        if lowest is None or difference(losses[height], losses[lowest]) <= 0:
-            lowest = height
-    if lowest is None:
-        return None
-    near = (h for h in losses if difference(losses[h], losses[lowest]) <= NEAR)
-    return max(height for height in near if height >= lowest)
+def tolerance(sizes: Collection[int]) -> float:
+    """Return the largest `difference` that may be chance, given each member's sample size."""
+    # Weighted by size, so that one member with a tiny sample cannot switch the selection off.
+    return max(NEAR, STANDARD_ERRORS * DEVIATION / sqrt(sum(sizes) or inf))
+
+
+def best_of(losses: Losses, candidates: Collection[int], near: float = NEAR) -> int | None:
+    """Return the newest candidate within `near` of the lowest loss, or else the nearest one.
+
+    The order of two candidates does not depend on the others, so members that have different
+    checkpoints on disk still agree.
+    """
+    lowest: dict[str, float] = {}
+    for _, each in sorted(losses.items()):
+        if difference(each, lowest) <= 0:
+            lowest = each
+    scored = losses.keys() & candidates
+    return min(scored, key=lambda h: (max(near, difference(losses[h], lowest)), -h), default=None)
 
 
 class BestCheckpoint:
@@ -67,49 +79,84 @@ class BestCheckpoint:
         self._measures_all = measures_all
         self._lock = asyncio.Lock()
         self.losses: Losses = {}
+        self._sizes: dict[str, int] = {}
         self.height = best_height(directory)
+        # The evaluated checkpoints on this node's disk, and on those of its peers.
+        self.stored = frozenset[int]()
+        self._elsewhere: dict[bytes, set[int]] = {}
 
-    def restore(self, stored: bytes | None) -> None:
-        """Load the losses that were stored before this start."""
-        self.losses = {int(height): each for height, each in json.loads(stored or b"{}").items()}
+    async def restore(self, database: Database) -> None:
+        """Load what was stored before this start."""
+        losses = json.loads(await database.get_meta(FOUND) or b"{}")
+        self.losses = {int(height): each for height, each in losses.items()}
+        self._sizes = json.loads(await database.get_meta(SIZES) or b"{}")
+        self.stored = await asyncio.to_thread(self._on_disk)
 
     @property
     def own(self) -> dict[int, float]:
         """This node's own losses by height."""
         return {height: s[self._me] for height, s in self.losses.items() if self._me in s}
 
-    async def found(self, height: int, loss: float) -> None:
-        """Record this node's loss for a checkpoint."""
-        async with self._lock:
-            await self._note({height: {self._me: loss}})
+    def better_elsewhere(self, peers: Iterable[bytes]) -> tuple[int, list[bytes]] | None:
+        """Return the best checkpoint and the `peers` that have it, if this node does not.
 
-    async def add_reported(self, replies: Mapping[bytes, StatusReply]) -> None:
-        """Record the losses in the status of peers."""
-        here = await asyncio.to_thread(checkpoint_directories, self._directory)
+        A node may have deleted it before the other members' losses arrived, or have joined later.
+        """
+        held = {peer: self._elsewhere.get(peer, set()) for peer in peers}
+        best = self._best_of(self.stored.union(*held.values()))
+        if best is None or best in self.stored:
+            return None
+        return best, [peer for peer, heights in held.items() if best in heights]
+
+    async def found(self, height: int, loss: float, size: int = 0) -> None:
+        """Record this node's loss for a checkpoint, on `size` tokens or examples if known."""
+        await self._note({height: {self._me: loss}}, {self._me: size})
+
+    async def add_reported(self, replies: Mapping[bytes, StatusReply], newest: int) -> None:
+        """Record the losses in the status of peers, up to this node's newest checkpoint."""
         news = _merged(
             {each.height: {peer.hex(): each.held_out_loss}}
             for peer, reply in replies.items()
             for each in reply.checkpoints
-            if 0 < each.held_out_loss < inf and (each.height in here or each.height in self.losses)
+            if 0 < each.held_out_loss < inf and 0 < each.height <= newest
         )
-        async with self._lock:
-            await self._note(news)
+        sizes: dict[str, int] = {}
+        for peer, reply in replies.items():
+            self._elsewhere[peer] = {each.height for each in reply.checkpoints if each.stored}
+            sizes |= {peer.hex(): each.count for each in reply.scores if not each.full}
+        await self._note(news, sizes)
 
-    async def _note(self, news: Losses) -> None:
-        before = {height: dict(each) for height, each in self.losses.items()}
-        self.losses = _merged((self.losses, news))
-        for height in sorted(self.losses)[:-HEIGHTS_MAX]:
-            if height != self.height:
-                del self.losses[height]
-        if self.losses == before:
-            return
-        await self._remember(FOUND, json.dumps(self.losses).encode())
-        await asyncio.to_thread(self._choose)
+    async def choose(self) -> None:
+        """Point the link at the best checkpoint on disk."""
+        async with self._lock:
+            await asyncio.to_thread(self._choose)
+
+    async def _note(self, news: Losses, sizes: dict[str, int]) -> None:
+        async with self._lock:
+            if (sizes := self._sizes | sizes) != self._sizes:
+                self._sizes = sizes
+                await self._remember(SIZES, json.dumps(sizes).encode())
+            losses = _merged((self.losses, news))
+            kept = {*sorted(losses)[-HEIGHTS_MAX:], self.height}
+            losses = {height: each for height, each in losses.items() if height in kept}
+            if losses != self.losses:
+                self.losses = losses
+                await self._remember(FOUND, json.dumps(losses).encode())
+            if losses:
+                await asyncio.to_thread(self._choose)
+
+    def _on_disk(self) -> frozenset[int]:
+        return frozenset(checkpoint_directories(self._directory).keys() & self.losses.keys())
+
+    def _best_of(self, candidates: Collection[int]) -> int | None:
+        # Height 0 is the initial model, which is no checkpoint.
+        losses = {height: each for height, each in self.losses.items() if height}
+        return best_of(losses, candidates, tolerance(self._sizes.values()))
 
     def _choose(self) -> None:
-        here = checkpoint_directories(self._directory).keys() & self.losses.keys()
-        best = best_of({height: self.losses[height] for height in here})
-        if not self._measures_all() and best == max(here, default=None):
+        self.stored = self._on_disk()
+        best = self._best_of(self.stored)
+        if not self._measures_all() and best == max(self.stored, default=None):
             # While the loss keeps falling, use the newest checkpoint even if it has no score.
             best = None
         if best == self.height:

@@ -7,7 +7,8 @@ secure aggregation no score leaves its node, so each node shows only its own.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from statistics import fmean
@@ -22,6 +23,7 @@ from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
 from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainingFailed
+from shoal.node.network.transfers import FetchFailed
 from shoal.node.storage.checkpoints import model_file
 from shoal.node.telemetry.mesh_view import clean
 from shoal.node.telemetry.run_events import Row
@@ -46,6 +48,8 @@ STRAGGLER_S = 15.0
 # The loss is falling fast if it dropped by this share during about the last quarter of the run.
 FAST_DROP, LAST_PART = 0.05, 0.25
 MEMBERS_SHOWN = 1024
+# Attempts to download the best checkpoint, after which this node keeps the best one that it has.
+FETCHES_MAX = 3
 # The database key of the full scores.
 STORED = "validation scores"
 
@@ -117,8 +121,11 @@ class MeshValidation:
         state: NodeState,
         tell: Callable[[Row], None],
         remember: Callable[[str, bytes], Awaitable[None]],
+        fetch: Callable[[int, Sequence[bytes]], Awaitable[None]],
     ) -> None:
-        self._state, self._remember = state, remember
+        """`fetch` downloads the checkpoint of a height from some peers; it raises FetchFailed."""
+        self._state, self._remember, self._fetch = state, remember, fetch
+        self._fetches = Counter[int]()
         self.evaluation = Evaluation(
             state.facts,
             tell,
@@ -144,7 +151,7 @@ class MeshValidation:
     async def _sampled(self, height: int, score: Score) -> None:
         if height:
             self.scores.add_own(ScoreKey(height, False), score)
-        await self._state.best.found(height, score["loss"])
+        await self._state.best.found(height, score["loss"], score.count)
         self.news()
 
     async def run(self) -> None:
@@ -158,6 +165,8 @@ class MeshValidation:
             self._has_ended = bool(last)
             if self._shares and (peers := self._peers_to_ask(last, now)):
                 await self._ask_peers(peers)
+            if self._last_height():
+                await self._fetch_best()
             last = self._last_height()
             self._summarise()
             if last and (height := self._unscored(last)):
@@ -169,6 +178,20 @@ class MeshValidation:
             else:
                 idle_s = ASK_S if self._is_recent(now) else IDLE_S
                 await watch.wait(state.scaled(idle_s), settle_s=TICK_S)
+
+    async def _fetch_best(self) -> None:
+        """Download the best checkpoint if only other members still have it."""
+        state = self._state
+        while better := state.best.better_elsewhere(state.links.connected):
+            height, holders = better
+            self._fetches[height] += 1
+            if self._fetches[height] > FETCHES_MAX:
+                return
+            try:
+                await self._fetch(height, holders)
+            except FetchFailed as error:
+                log.warning("checkpoint.fetch-failed", height=height, why=str(error))
+            await state.best.choose()
 
     def _is_recent(self, now: float) -> bool:
         return now < self._news_at + ASK_FOR_S
@@ -286,7 +309,7 @@ class MeshValidation:
         state, version = self._state, self.scores.version
         replies = await asyncio.gather(*map(self._ask, peers))
         answered = {peer: each for peer, each in zip(peers, replies, strict=True) if each}
-        await state.best.add_reported(answered)
+        await state.best.add_reported(answered, state.model.height)
         if self.scores.version != version and self._last_height():
             await self._remember(STORED, self.scores.to_bytes())
 

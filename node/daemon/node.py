@@ -27,7 +27,7 @@ from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch
-from shoal.node.daemon.best_checkpoint import FOUND, BestCheckpoint
+from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
 from shoal.node.daemon.mesh_validation import STORED, MeshValidation
@@ -128,7 +128,9 @@ class Node:
         self._spot_checks = SpotChecks(
             identity, model, stored.replica, self.state.strikes, self.driver.submit
         )
-        self._validation = MeshValidation(self.state, self.rows.tell, database.put_meta)
+        self._validation = MeshValidation(
+            self.state, self.rows.tell, database.put_meta, self._worker.fetch_earlier
+        )
         self._evaluation = self._validation.evaluation
 
         size = 4 * genesis.schema.layout.total
@@ -232,7 +234,7 @@ class Node:
 
     async def run(self, trainer: TrainerProcess | None) -> None:
         """Run until cancelled. Raises UserError if training cannot start; other errors are bugs."""
-        self.state.best.restore(await self._database.get_meta(FOUND))
+        await self.state.best.restore(self._database)
         self.state.questions.restore(await self._database.get_meta(ANSWERS))
         self._validation.scores.restore(await self._database.get_meta(STORED))
         self.state.facts.evaluations.update(self.state.best.own)

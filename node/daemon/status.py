@@ -236,7 +236,7 @@ def without_private_facts(reply: StatusReply) -> StatusReply:
     reply.training.residual_norm = 0.0
     reply.training.shard_tokens = 0
     for checkpoint in reply.checkpoints:
-        checkpoint.held_out_loss = 0.0
+        checkpoint.held_out_loss, checkpoint.stored = 0.0, False
     return reply
 
 
@@ -381,6 +381,7 @@ def _checkpoint(state: NodeState, height: int, brief: bool) -> inspect_pb2.Check
         tokens=facts.tokens,
         record=facts.record.hex(),
         materialised=facts.materialised,
+        stored=height in state.best.stored,
     )
 
 

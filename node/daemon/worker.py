@@ -4,7 +4,7 @@ import asyncio
 import random
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +23,8 @@ from shoal.node.member import jobs
 from shoal.node.member.events import CountOn, Event, MaySign, Notice, StageEnded
 from shoal.node.member.voting import checkpoint_of
 from shoal.node.network import transfers
-from shoal.node.replication.chunk_store import assemble
-from shoal.node.replication.fetch import fetch_checkpoint
+from shoal.node.replication.chunk_store import ChunkDirectory, assemble
+from shoal.node.replication.fetch import NEWEST, fetch_checkpoint
 from shoal.node.storage.certified_checkpoint import (
     CertificateCache,
     CertifiedCheckpoint,
@@ -116,7 +116,9 @@ class NodeWorker:
                     return self._model.parse(blob)
                 return await self._download(peer, item, feed)
             case jobs.FetchNewest(holders, above):
-                return await self._fetch(holders, above)
+                if (part := await self._fetch(holders, above)) is not None:
+                    self._fetched = part.path
+                    return await self._checked(part)
             case jobs.AskWhatIsHeld(peer, address):
                 return await transfers.recall(self._links.stub(peer, address), ASK_TIMEOUT_S)
             case jobs.CountStart(boot):
@@ -145,12 +147,20 @@ class NodeWorker:
         self._state.meters.received_bytes["bulk"] += len(blob)
         return await self._model.compute(lambda: self._model.parse(blob))
 
+    async def fetch_earlier(self, height: int, holders: Sequence[bytes]) -> None:
+        """Download and store a checkpoint that this node has passed; raises FetchFailed."""
+        if (part := await self._fetch(holders, height - 1, height)) is None:
+            raise transfers.FetchFailed(f"no member has checkpoint {height} any more")
+        found, outcome = await self._checked(part)
+        await self._put_on_disk(found, outcome, await self._model.blobs(found.cut))
+        await asyncio.to_thread(shutil.rmtree, part.path, ignore_errors=True)
+
     async def _fetch(
-        self, holders: tuple[bytes, ...], above: int
-    ) -> tuple[CertifiedCheckpoint, Outcome] | None:
+        self, holders: Sequence[bytes], above: int, height: int = NEWEST
+    ) -> ChunkDirectory | None:
         genesis = self._state.genesis
         asked = random.sample(holders, min(len(holders), HOLDERS_MAX))
-        part = await fetch_checkpoint(
+        return await fetch_checkpoint(
             mesh_id=genesis.mesh_id,
             holders={short(peer): self._links.stub(peer) for peer in asked},
             certify=self.certificates.check,
@@ -158,22 +168,28 @@ class NodeWorker:
             anchor_bytes=4 * genesis.schema.layout.total,
             above=above,
             meters=self._state.meters,
+            height=height,
         )
-        if part is None:
-            return None
+
+    async def _checked(self, part: ChunkDirectory) -> tuple[CertifiedCheckpoint, Outcome]:
         described, data = await asyncio.to_thread(assemble, part)
-        found, self._fetched = self.certificates.check(described), part.path
+        found, genesis = self.certificates.check(described), self._state.genesis
         return found, await self._model.compute(
             lambda: check_state(found, described.settled, data, genesis)
         )
 
-    async def _write(
+    async def _put_on_disk(
         self, found: CertifiedCheckpoint, outcome: Outcome, deltas: list[bytes | None]
     ) -> None:
         genesis, epochs = self._state.genesis, self._state.member.replica.epochs
         await asyncio.to_thread(
             write_checkpoint, self._store, found, outcome, genesis, self._tokenizer, epochs, deltas
         )
+
+    async def _write(
+        self, found: CertifiedCheckpoint, outcome: Outcome, deltas: list[bytes | None]
+    ) -> None:
+        await self._put_on_disk(found, outcome, deltas)
         self._model.written(found.height)
         self._state.remember(found, materialised=True)
         self._on_written(found, self._store.path(found.height))

@@ -224,30 +224,32 @@ async def fetch_checkpoint(
     above: int,
     meters: Meters,
     settings: FetchSettings | None = None,
+    height: int = NEWEST,
 ) -> ChunkDirectory | None:
     """Fetch the newest checkpoint that `holders` have, in chunks, into `.<height>.part`.
 
     certify: called in a thread, raises PeerError, GossipError or ConsensusError for a description
     that is not certified (its addresses included); directory: of the checkpoints;
-    anchor_bytes: size of an anchor of this mesh; above: ignore this height and lower ones.
+    anchor_bytes: size of an anchor of this mesh; above: ignore this height and lower ones;
+    height: fetch this one instead of the newest.
 
     Returns the directory with every chunk in it, None if nobody has a newer checkpoint. Raises
     FetchFailed if none of `holders` answers, or with the chunk that none of them has.
     """
     parts = _parts(directory)
-    found = await _describe(mesh_id, holders, NEWEST, certify, meters)
+    found = await _describe(mesh_id, holders, height, certify, meters)
     offers = {each.height: each for each in found.values() if each.height > above}
     if not offers:
         return None
     newest = max(offers)
-    for height in sorted(parts, reverse=True):
-        if max(above, newest - RESUME_BEHIND - 1) < height < newest and height not in offers:
-            again = await _describe(mesh_id, holders, height, certify, meters, required=False)
+    for begun in sorted(parts, reverse=True):
+        if max(above, newest - RESUME_BEHIND - 1) < begun < newest and begun not in offers:
+            again = await _describe(mesh_id, holders, begun, certify, meters, required=False)
             offers.update((each.height, each) for each in again.values())
-    chosen = offers[max((height for height in parts if height in offers), default=newest)]
-    for height in parts:
-        if height < chosen.height:
-            await asyncio.to_thread(shutil.rmtree, parts[height], ignore_errors=True)
+    chosen = offers[max(parts.keys() & offers.keys(), default=newest)]
+    for begun, path in parts.items():
+        if begun < chosen.height:
+            await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)
     part = ChunkDirectory(part_path(directory, chosen.height), chosen.height, anchor_bytes)
     sizes = sizes_of(chosen)
     here = await asyncio.to_thread(_prepare, part, chosen, sizes)

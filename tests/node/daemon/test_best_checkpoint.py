@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shoal.node.daemon.best_checkpoint import NEAR, BestCheckpoint, best_of
+from shoal.node.daemon.best_checkpoint import NEAR, BestCheckpoint, best_of, tolerance
 from shoal.node.storage.checkpoint_dirs import best_height
 
 A, B, C = "a", "b", "c"
@@ -30,7 +30,18 @@ A, B, C = "a", "b", "c"
     ],
 )
 def test_the_best_one_is_that_of_the_lowest_loss_for_all(losses, best) -> None:
-    assert best_of(losses) == best
+    assert best_of(losses, losses) == best
+
+
+@pytest.mark.parametrize(("sizes", "best"), [((22,), 3), ((0,), 2), ((4000, 4000, 1), 2)])
+def test_a_small_sample_must_show_a_large_difference(sizes, best) -> None:
+    losses = {1: {A: 1.9}, 2: {A: 1.06}, 3: {A: 1.11}}
+    assert best_of(losses, losses, tolerance(sizes)) == best
+
+
+def test_deleting_a_checkpoint_does_not_change_the_order_of_the_others() -> None:
+    losses = {height: {A: 2.0 + 0.006 * height} for height in range(1, 5)}
+    assert best_of(losses, [1, 2, 3, 4]) == best_of(losses, [2, 3, 4]) == 2
 
 
 @pytest.mark.parametrize(("measures_all", "names"), [(True, [1, 2, 2, 4]), (False, [0, 0, 2, 0])])

@@ -2,16 +2,19 @@
 
 import asyncio
 import math
+import shutil
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
 
+from shoal.node.commands.main import main
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey
 from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
 from shoal.node.daemon.model_card import CARD
+from shoal.node.storage.checkpoint_dirs import best_height
 from shoal.node.telemetry.status_client import STATUSES, StatusReply
 from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
@@ -114,6 +117,30 @@ def test_members_exchange_full_scores_and_can_extend_the_run(tmp_path):
     assert "on 3,000 validation tokens from 3 of 3" in (tmp_path / "node0" / CARD).read_text()
 
 
+def test_a_member_that_has_deleted_the_best_checkpoint_downloads_it(tmp_path):
+    async def story():
+        mesh = found_mesh(tmp_path, nodes=2, ends=True, epochs=0.02)
+        async with running(mesh, rounds=0) as nodes:
+            states = [each.node.state for each in nodes]
+            await until(lambda: all(s.validation.stage == "exchanged" for s in states), nodes)
+            best = states[0].model.height - 1
+            shutil.rmtree(tmp_path / "node1" / "checkpoints" / str(best))
+            for state in states:
+                for height in range(1, best + 2):
+                    state.facts.evaluations[height] = loss = 0.001 if height == best else 99.0
+                    await state.best.found(height, loss)
+
+            def is_shown(validation):
+                return (validation.height, validation.members, validation.full) == (best, 2, True)
+
+            await until(lambda: all(is_shown(each.validation) for each in states), nodes)
+            return best
+
+    best = asyncio.run(story())
+    assert best_height(tmp_path / "node0") == best_height(tmp_path / "node1") == best
+    assert main(["verify", str(tmp_path / "node1" / "best")]) == 0
+
+
 def test_with_secure_aggregation_no_score_leaves_a_node(tmp_path, monkeypatch):
     monkeypatch.setattr(mesh_validation, "ASK_S", 0.0)
     privacy = Privacy(mode="none", aggregation="masked")
@@ -145,7 +172,7 @@ def test_a_peer_that_does_not_evaluate_is_asked_ever_more_rarely(monkeypatch):
     monkeypatch.setattr(mesh_validation, "asyncio", SimpleNamespace(get_running_loop=lambda: clock))
     state = MagicMock(neighbours=[A, B], scaled=lambda seconds: seconds)
     state.links.channel, state.best.losses = lambda peer: peer, {}
-    validation = mesh_validation.MeshValidation(state, MagicMock(), MagicMock())
+    validation = mesh_validation.MeshValidation(state, MagicMock(), MagicMock(), MagicMock())
     for now in range(5, 200, 5):
         validation.news()
         for peer in validation._peers_to_ask(0, now):
