@@ -7,6 +7,8 @@ frame.py, the compressed streams in streams.py, the choice of values in select.p
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import lru_cache
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -79,7 +81,8 @@ class SparseDelta:
             if self.kept_per_chunk == CHUNK:
                 vector[piece] += part
             else:
-                np.add.at(vector, self.indices[piece], part)
+                # `add.at` converts other index types at half the speed.
+                np.add.at(vector, self.indices[piece].astype(np.intp, copy=False), part)
 
     def _pieces(self, table: NDArray[Any]) -> Iterator[tuple[slice, NDArray[Any]]]:
         for row, (start, end) in zip(table, spans(self.counts.sum(axis=1)), strict=True):
@@ -155,12 +158,24 @@ def count_codes(codes: NDArray[np.uint8], per_tensor: NDArray[np.int64]) -> NDAr
 
     codes: uint8 [K], in the order of the tensors; per_tensor: int64 [T], how many each has.
     """
-    counts = np.zeros((per_tensor.size, 4), dtype=np.int64)
-    for row, span in zip(counts, spans(per_tensor), strict=True):
-        for piece in pieces(*span):
+    counts = []
+    for start, end in spans(per_tensor):
+        above = [0, 0, 0]
+        for piece in pieces(start, end):
             # Count booleans, which numpy does many times faster than it bins integers.
-            row += [np.count_nonzero(codes[piece] == code) for code in range(4)]
-    return counts
+            part = codes[piece]
+            for code, found in enumerate((part, part > 1, part > 2)):
+                above[code] += int(np.count_nonzero(found))
+        counts.append([more - fewer for more, fewer in pairwise((end - start, *above, 0))])
+    return np.array(counts, dtype=np.int64)
+
+
+@lru_cache(maxsize=8)
+def _chunk_ends(layout: Layout, kept_per_chunk: int) -> tuple[Positions, Positions]:
+    """Return the numbers of the first and of the last kept value of each chunk."""
+    kept = layout.kept(kept_per_chunk)
+    ends = np.cumsum(kept)
+    return ends - kept, ends - 1
 
 
 def _check_chunks(delta: SparseDelta) -> None:
@@ -170,9 +185,8 @@ def _check_chunks(delta: SparseDelta) -> None:
     inside the chunk.
     """
     offsets = delta.layout.chunk_offsets
-    ends = np.cumsum(delta.layout.kept(delta.kept_per_chunk))
-    starts = np.concatenate(([0], ends[:-1]))
-    inside = (delta.indices[starts] >= offsets[:-1]) & (delta.indices[ends - 1] < offsets[1:])
+    first, last = _chunk_ends(delta.layout, delta.kept_per_chunk)
+    inside = (delta.indices[first] >= offsets[:-1]) & (delta.indices[last] < offsets[1:])
     if not inside.all():
         raise FrameError(
             "bad-chunk",

@@ -10,7 +10,7 @@ receiver's own layout is refused before anything is allocated for it.
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -39,7 +39,7 @@ def kept_of_chunk(size: int, per_chunk: int) -> int:
 
 def spans(sizes: NDArray[np.int64]) -> Iterator[tuple[int, int]]:
     """Where groups of these sizes start and end, one after the other."""
-    return pairwise([0, *np.cumsum(sizes).tolist()])
+    return pairwise(accumulate(sizes.tolist(), initial=0))
 
 
 def pieces(start: int, end: int) -> list[slice]:

@@ -8,6 +8,8 @@ random bits and stay raw; only about one kept value in five is large, so the pla
 shrinks to three quarters (docs/adr/0004-value-streams.md has the figures).
 """
 
+import threading
+
 import numpy as np
 import zstandard
 from numpy.typing import NDArray
@@ -23,6 +25,16 @@ COMPRESSION = zstandard.ZstdCompressionParameters.from_level(
 )
 WINDOW_BYTES_MAX = 8 << 20
 ESCAPE = 255
+
+
+class _Contexts(threading.local):
+    """Creating a context costs as much as decompressing a small delta. Threads cannot share one."""
+
+    def __init__(self) -> None:
+        self.decompressor = zstandard.ZstdDecompressor()
+
+
+_contexts = _Contexts()
 
 
 def gaps_to_bytes(indices: Positions) -> bytes:
@@ -63,11 +75,10 @@ def bytes_to_gaps(stream: bytes, kept: int, total: int) -> Positions:
     positions, filled, last = np.empty(kept, dtype=position_type(total)), 0, -1
     for span in pieces(0, raw.size):
         ends = finishes[span]
-        distances = raw[span].astype(np.int32)
-        distances += ends
-        np.cumsum(distances, out=distances)
-        # Where many values are kept, most pieces have no escape.
-        here, end = distances if ends.all() else distances[ends], last + int(distances[-1])
+        distances = (raw[span] + ends.view(np.uint8)).astype(np.int32)
+        np.add.accumulate(distances, out=distances)
+        # Where many values are kept, there is no escape.
+        here, end = distances if raw.size == kept else distances[ends], last + int(distances[-1])
         if end >= total:
             raise FrameError(
                 "index-out-of-range",
@@ -103,7 +114,7 @@ def planes_to_codes(magnitude_plane: bytes, sign_plane: bytes, kept: int) -> NDA
     codes = np.empty(kept, dtype=np.uint8)
     for piece in pieces(0, kept):
         large, signs = (_unpack(plane, piece) for plane in (magnitude_plane, sign_plane))
-        codes[piece] = (large ^ signs ^ 1) | 2 * signs
+        codes[piece] = large ^ 1 ^ 3 * signs
     return codes
 
 
@@ -139,7 +150,7 @@ def decompress(data: bytes, *, at_least: int, at_most: int) -> bytes:
             f"bytes; the limit is {WINDOW_BYTES_MAX}",
         )
     try:
-        stream = zstandard.ZstdDecompressor().decompress(
+        stream = _contexts.decompressor.decompress(
             data, read_across_frames=False, allow_extra_data=False
         )
     except zstandard.ZstdError as error:
