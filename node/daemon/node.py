@@ -18,7 +18,7 @@ import structlog
 
 from shoal.consensus.ledger.epochs import join_links
 from shoal.consensus.replica import Replica
-from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, DeltaReference
+from shoal.gossip.delta import DeltaReference
 from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
 from shoal.gossip.rule.senders import sender_of
@@ -275,6 +275,7 @@ class Node:
         if self.state.trainer is not None:
             await self.state.trainer.stop()
         await self._evaluation.close()
+        await self._model.deltas.flush()
 
     async def _join_and_train(self, trainer: TrainerProcess | None) -> None:
         """Join the mesh once the size of the training data is known, and train."""
@@ -350,12 +351,12 @@ class Node:
 
     async def delta_blob(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
         """Return a stored delta, or None."""
-        (blob,) = await self._model.blobs([DeltaReference(member, sequence, delta_id)])
+        (blob,) = await self._model.deltas.blobs([DeltaReference(member, sequence, delta_id)])
         return blob
 
     async def recall(self, member: bytes) -> Recalled:
         """Return the newest messages signed by this member that this node holds."""
-        delta = await self._database.newest_delta(member, BLOB_OVERHEAD_BYTES)
+        delta = await self._model.deltas.newest_header(member)
         return Recalled(
             votes=self.member.voting.seen_votes.of(member),
             delta=header_statement(delta) if delta else b"",

@@ -21,6 +21,7 @@ from shoal.gossip.delta import Delta, DeltaHeader, DeltaReference
 from shoal.gossip.errors import DeltaError, GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
+from shoal.gossip.relay.topology import is_large
 from shoal.gossip.rule.mesh_parameters import MeshParameters, most_kept_per_chunk
 from shoal.gossip.rule.rule import Change, Cut, Earlier, Outcome, Roster, Rule
 from shoal.gossip.schema import ModelSchema
@@ -28,11 +29,11 @@ from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
 )
 from shoal.node.common.errors import PeerError
-from shoal.node.daemon.recent_deltas import RecentDeltas
 from shoal.node.identity.identity import verify
 from shoal.node.member.jobs import MissingDeltas
 from shoal.node.storage.certified_checkpoint import cut_of
-from shoal.node.storage.database import Database, StoredDelta
+from shoal.node.storage.database import Database
+from shoal.node.storage.delta_store import DeltaStore
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -40,8 +41,6 @@ T = TypeVar("T")
 # Maximum size of deltas that wait for their height to be committed here; others are fetched
 # again later.
 WAITING_BYTES_MAX = 64 << 20
-# Heights for which settled deltas stay on disk, for nodes that are behind.
-RETAINED_HEIGHTS = 8
 # A sparse delta of up to this size takes about a millisecond to add, and handing it to a thread and
 # back would add half as much again.
 INLINE_BYTES = 128 << 10
@@ -104,7 +103,9 @@ class SharedModel:
         self._lock, self._candidate_lock = asyncio.Lock(), asyncio.Lock()
         self._changed = asyncio.Condition()
         self._waiting: dict[bytes, Delta] = {}
-        self._recent = RecentDeltas()
+        self.deltas = DeltaStore(database, self._parse_own)
+        # Whether this node has computed a candidate, as only validators do.
+        self._attests = False
         self._cuts: Earlier = {}
         # Only the newest, since each holds a whole anchor.
         self._last_outcome: _CachedOutcome | None = None
@@ -212,7 +213,7 @@ class SharedModel:
         async with self._lock:
             if not self.index.admit(header):
                 return False
-            await self._store(delta, own=own)
+            await self.deltas.put(delta, own=own, may_wait=is_large(len(self.terms.members)))
             await self._compute_for(header, lambda: self._emit_changes(self.tally.add(opened)))
         self.applied += 1
         for watcher in self.on_pending:
@@ -228,15 +229,7 @@ class SharedModel:
     async def keep(self, delta: Delta) -> None:
         """Store a signed delta without adding it: a conflicting one, or one in a peer's cut."""
         await self.compute(lambda: delta.require_signature(verify))
-        await self._store(delta)
-
-    async def _store(self, delta: Delta, *, own: bool = False) -> None:
-        header = delta.header
-        blob = delta.to_bytes()
-        await self._database.put_delta(
-            StoredDelta(header.sender, header.sequence, header.id, header.height, blob), own=own
-        )
-        self._recent.add(delta)
+        await self.deltas.put(delta)
 
     async def _keep_waiting(self, delta: Delta) -> None:
         if delta.header.height > self.height + 1 + self.index.settled.staleness:
@@ -249,19 +242,6 @@ class SharedModel:
         waiting = sum(len(other.frame) for other in self._waiting.values())
         if waiting + len(delta.frame) <= WAITING_BYTES_MAX:
             self._waiting[delta.header.id] = delta
-
-    async def blobs(self, references: Sequence[DeltaReference]) -> list[bytes | None]:
-        """Return stored deltas as bytes, with None for each that is missing."""
-        recent = [*filter(None, map(self._recent.get, references))]
-        if len(recent) == len(references):
-            return [delta.to_bytes() for delta in recent]
-        return await self._database.get_deltas(references)
-
-    async def load(self, reference: DeltaReference) -> Delta | None:
-        """Return a delta from disk, or None."""
-        blob = await self._database.get_delta(*reference)
-        # In a thread, because parsing hashes the whole delta.
-        return await asyncio.to_thread(self._parse_own, blob) if blob is not None else None
 
     def _parse_own(self, blob: bytes) -> Delta:
         """Parse a stored delta, whose height may have allowed larger frames than now."""
@@ -312,8 +292,10 @@ class SharedModel:
         # Its memory is needed for the next one.
         self._last_outcome = known = None
         outcome = await self._compute_outcome(base, cut, basis)
-        # An attestation promises that this node can serve the deltas of the cut.
-        await self._database.sync()
+        if isinstance(basis, Roster):
+            # An attestation promises that this node can serve the deltas of the cut.
+            self._attests = True
+            await self.deltas.sync()
         self._last_outcome = _CachedOutcome(key, basis, outcome)
         return outcome
 
@@ -372,19 +354,11 @@ class SharedModel:
         return await asyncio.get_running_loop().run_in_executor(self._cut_thread, work)
 
     async def _load_all(self, references: Sequence[DeltaReference]) -> list[Delta]:
-        """Load deltas from disk; raises MissingDeltas."""
-        recent = [*filter(None, map(self._recent.get, references))]
-        if len(recent) == len(references):
-            return recent
-        blobs = await self._database.get_deltas(references)
-        if missing := [each for each, blob in zip(references, blobs, strict=True) if blob is None]:
+        """Load stored deltas; raises MissingDeltas."""
+        found = await self.deltas.load(references)
+        if missing := [each for each, it in zip(references, found, strict=True) if it is None]:
             raise MissingDeltas(missing)
-
-        def parse() -> list[Delta]:
-            # Each blob is released once it is parsed, because a cut may be large.
-            return [self._parse_own(blobs.pop() or b"") for _ in references][::-1]
-
-        return await asyncio.to_thread(parse)
+        return [*filter(None, found)]
 
     async def committed(self) -> Anchor:
         """Return a copy of the anchor of the newest committed height."""
@@ -430,7 +404,7 @@ class SharedModel:
                 )
             )
             done = [header.id for header in (*settled.included, *settled.expired)]
-            await self._database.settle_deltas(done, self.height, self.height - RETAINED_HEIGHTS)
+            await self._settle(done)
 
     async def adopt(self, anchor: Anchor, settled: SettledState) -> None:
         """Jump to a later certified state that was downloaded in full."""
@@ -443,8 +417,13 @@ class SharedModel:
             deltas = await self._load_all([header.reference for header in self.index.pending()])
             await self.compute(lambda: self.tally.begin(anchor.copy(), deltas, earlier))
             done = [header.id for header in gone]
-            await self._database.settle_deltas(done, self.height, self.height - RETAINED_HEIGHTS)
+            await self._settle(done)
         await self.after_commit()
+
+    async def _settle(self, delta_ids: Sequence[bytes]) -> None:
+        # Secure aggregation needs earlier cuts again.
+        retain = self._attests or bool(self.rule.looks_back_to(self.height))
+        await self.deltas.settle(delta_ids, self.height, retain=retain)
 
     async def after_commit(self) -> None:
         """Add the deltas that waited for this height, and notify waiters."""

@@ -141,7 +141,7 @@ class SpotChecks:
     ) -> Comparison | None:
         """Compare the model with and without a member's deltas and, if they harm, also their effect
         alone; None if that cannot be measured."""
-        deltas = [delta for entry in own if (delta := await self._model.load(entry)) is not None]
+        deltas = [*filter(None, await self._model.deltas.load(own))]
         if len(deltas) < len(own):
             return None
 

@@ -50,7 +50,7 @@ async def perform_here(job: jobs.Job[Any], model: SharedModel, database: Databas
         case jobs.Add(delta):
             return await model.add(delta)
         case jobs.Load(reference):
-            return await model.load(reference)
+            return (await model.deltas.load([reference]))[0]
         case jobs.AddUp(cut, basis):
             return await model.outcome(cut, basis)
         case jobs.LoadCut(height):
@@ -125,7 +125,7 @@ class NodeWorker:
                 if started := self._links.boots.behind(boot):
                     self._links.boots.begin(await self._database.count_on(started))
             case jobs.Write(found, outcome, is_kept):
-                deltas = await self._model.blobs(found.cut)
+                deltas = await self._model.deltas.blobs(found.cut)
                 if is_kept:
                     await self._write(found, outcome, deltas)
                 await self._reached(found, sum(len(blob or b"") for blob in deltas))
@@ -152,7 +152,7 @@ class NodeWorker:
         if (part := await self._fetch(holders, height - 1, height)) is None:
             raise transfers.FetchFailed(f"no member has checkpoint {height} any more")
         found, outcome = await self._checked(part)
-        await self._put_on_disk(found, outcome, await self._model.blobs(found.cut))
+        await self._put_on_disk(found, outcome, await self._model.deltas.blobs(found.cut))
         await asyncio.to_thread(shutil.rmtree, part.path, ignore_errors=True)
 
     async def _fetch(

@@ -52,7 +52,7 @@ RETRY_S = 1.0
 # commits, a cut of everything would exceed the proposer's deadline, and the next one even more so.
 CUT_ROUNDS = 4
 # A node that is catching up writes at least every fourth height, because the others keep deltas for
-# only a few heights (shared_model.py) and it would need them after a crash.
+# only a few heights (delta_store.py) and it would need them after a crash.
 UNWRITTEN_MAX = 3
 # Computing a cut takes 0.1 to 0.2 s per million parameters on a slow core, which for large models
 # exceeds the deadlines set for small ones (benchmarks/sizes.py).

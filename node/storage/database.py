@@ -16,7 +16,7 @@ records. Losses that no local file reveals are detected by asking the other memb
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -213,24 +213,28 @@ class Database:
         """Return all consensus rows; raises DamagedError if a checksum does not match."""
         return await self._run(lambda: read_rows(self._connection, self._path))
 
-    async def put_delta(self, delta: StoredDelta, *, own: bool = False) -> None:
-        """Store a delta; an own one updates this key's sequence number in the same transaction.
+    async def put_deltas(self, deltas: Iterable[StoredDelta], *, own: bool = False) -> None:
+        """Store deltas; own ones update this key's sequence number in the same transaction.
 
-        Another member's delta survives a power failure only after `sync` or any other write,
+        Other members' deltas survive a power failure only after `sync` or any other write,
         because an fsync would cost more CPU time than verifying and adding a small delta.
         """
 
         def work() -> None:
-            with transaction(self._connection) if own else self._without_fsync():
-                self._connection.execute(
-                    "INSERT OR IGNORE INTO deltas (member, sequence, delta_id, height, blob)"
-                    " VALUES (?, ?, ?, ?, ?)",
-                    (delta.member, delta.sequence, delta.delta_id, delta.height, delta.blob),
-                )
-                if own:
-                    self._put_meta("sequence", delta.sequence.to_bytes(8, "big"))
+            with nullcontext() if own else self._without_fsync(), transaction(self._connection):
+                for delta in deltas:
+                    self._insert(delta)
+                    if own:
+                        self._put_meta("sequence", delta.sequence.to_bytes(8, "big"))
 
         await self._run(work)
+
+    def _insert(self, delta: StoredDelta, settled_at: int = 0) -> None:
+        self._connection.execute(
+            "INSERT INTO deltas VALUES (?, ?, ?, ?, ?, ?)"
+            " ON CONFLICT DO UPDATE SET settled_at=excluded.settled_at WHERE excluded.settled_at",
+            (delta.member, delta.sequence, delta.delta_id, delta.height, settled_at, delta.blob),
+        )
 
     @contextmanager
     def _without_fsync(self) -> Iterator[None]:
@@ -259,14 +263,10 @@ class Database:
         stored = await self.get_meta("sequence")
         return int.from_bytes(stored, "big") if stored else 0
 
-    async def get_delta(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
-        """Return a delta's blob; an empty `delta_id` matches any delta with that sequence."""
-        return await self._run(lambda: self._delta(member, sequence, delta_id))
-
     async def get_deltas(
         self, references: Sequence[tuple[bytes, int, bytes]]
     ) -> list[bytes | None]:
-        """Return `get_delta` of each reference, with a single hand-off to the database's thread."""
+        """Return the blob of each (member, sequence, id), or None. An empty id matches any."""
         return await self._run(lambda: [self._delta(*each) for each in references])
 
     def _delta(self, member: bytes, sequence: int, delta_id: bytes) -> bytes | None:
@@ -301,8 +301,17 @@ class Database:
 
         return await self._run(work)
 
-    async def settle_deltas(self, delta_ids: Iterable[bytes], height: int, keep_from: int) -> None:
-        """Mark deltas as settled at `height`; delete those that were settled below `keep_from`."""
+    async def settle_deltas(
+        self,
+        delta_ids: Iterable[bytes],
+        height: int,
+        keep_from: int,
+        new: Iterable[StoredDelta] = (),
+    ) -> None:
+        """Mark stored deltas, and store `new` ones, as settled at `height`.
+
+        Deltas that were settled below `keep_from` are deleted.
+        """
         bindings = [(height, delta_id) for delta_id in delta_ids]
 
         def work() -> None:
@@ -313,6 +322,8 @@ class Database:
                 self._connection.execute(
                     "DELETE FROM deltas WHERE settled_at>0 AND settled_at<?", (keep_from,)
                 )
+                for delta in new:
+                    self._insert(delta, height)
 
         await self._run(work)
 

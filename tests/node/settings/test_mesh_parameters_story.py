@@ -104,7 +104,7 @@ async def old_deltas_can_still_be_read(nodes: list[RunningNode]) -> None:
     await until(
         lambda: all(e.kept_per_chunk == 16 for e in model.index.settled.recent_terms), nodes
     )
-    read = [delta for each in old if (delta := await model.load(each)) is not None]
+    read = [*filter(None, await model.deltas.load(old))]
     assert max(len(delta.frame) for delta in read) > model.frame_bytes_max
 
 

@@ -101,8 +101,8 @@ def test_an_own_delta_moves_the_sequence_and_others_do_not(tmp_path: Path) -> No
     async def story() -> None:
         database = Database(tmp_path / "safety.db")
         assert await database.own_sequence() == 0
-        await database.put_delta(delta(3), own=True)
-        await database.put_delta(delta(9, member=bytes([1]) * 32))
+        await database.put_deltas([delta(3)], own=True)
+        await database.put_deltas([delta(9, member=bytes([1]) * 32)])
         assert await database.own_sequence() == 3
         await database.close()
 
@@ -113,14 +113,14 @@ def test_settled_deltas_are_served_for_a_while_and_then_forgotten(tmp_path: Path
     async def story() -> None:
         database = Database(tmp_path / "safety.db")
         for sequence in (1, 2, 3):
-            await database.put_delta(delta(sequence))
+            await database.put_deltas([delta(sequence)])
         await database.settle_deltas([delta(1).delta_id], 1, -7)
         assert [d.sequence for d in await database.unsettled_deltas()] == [2, 3]
-        assert await database.get_delta(bytes(32), 1, b"") == delta(1).blob
+        assert await database.get_deltas([(bytes(32), 1, b"")]) == [delta(1).blob]
         await database.settle_deltas([delta(2).delta_id], 9, 2)
-        assert await database.get_delta(bytes(32), 1, b"") is None
-        assert await database.get_delta(bytes(32), 2, delta(2).delta_id) == delta(2).blob
-        assert await database.get_delta(bytes(32), 2, bytes(32)) is None
+        assert await database.get_deltas([(bytes(32), 1, b"")]) == [None]
+        assert await database.get_deltas([(bytes(32), 2, delta(2).delta_id)]) == [delta(2).blob]
+        assert await database.get_deltas([(bytes(32), 2, bytes(32))]) == [None]
         await database.close()
 
     asyncio.run(story())
@@ -227,10 +227,10 @@ def test_only_the_deltas_of_others_are_written_without_an_fsync(tmp_path):
     async def story():
         database = Database(tmp_path / "safety.db")
         for n in (1, 4):
-            assert not await is_synced(database.put_delta(delta(n)))
+            assert not await is_synced(database.put_deltas([delta(n)]))
             assert await is_synced(database.persist([("vote", bytes([n]))]))
-            assert await is_synced(database.put_delta(delta(n + 1), own=True))
-            assert not await is_synced(database.put_delta(delta(n + 2)))
+            assert await is_synced(database.put_deltas([delta(n + 1)], own=True))
+            assert not await is_synced(database.put_deltas([delta(n + 2)]))
             assert await is_synced(database.sync())
             assert not await is_synced(database.sync())
         wanted = [(bytes(32), n, b"") for n in (3, 9, 1)]

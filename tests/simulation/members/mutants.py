@@ -161,8 +161,8 @@ MUTANTS = (
     Mutant(
         "forgets its last number",
         MODEL,
-        "await self._store(delta, own=own)",
-        "await self._store(delta)",
+        "self.deltas.put(delta, own=own,",
+        "self.deltas.put(delta,",
         {"power_cuts": 0.3},
     ),
     Mutant(

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from shoal.consensus.pbft.effects import Decided, TimerFired
-from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, make_delta
+from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, DeltaReference, make_delta
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.liveness.messages import Alive, Kind, Message, ProbeReceived, Suspicion
 from shoal.gossip.liveness.timeouts import TICK_S
@@ -304,7 +304,7 @@ class Process:
                 link = self.links.small_deltas(peer) if self.links and is_small else None
                 if link and (blob := await link.fetch(item)):
                     return self.model.parse(blob)
-                if blob := await ask(peer, lambda other: other.disk.blob(*item)):
+                if blob := await ask(peer, lambda other: other.blob(*item)):
                     return self.model.parse(blob)
                 raise FetchFailed("no answer")
             case jobs.FetchNewest(holders, above):
@@ -330,6 +330,13 @@ class Process:
             self.loop.spend(min(seconds, SWITCH_S))
             seconds -= SWITCH_S
             await asyncio.sleep(0)
+
+    def blob(self, *reference):
+        cached = self.is_ready and self.model.deltas.cached(DeltaReference(*reference))
+        return cached.to_bytes() if cached else self.disk.blob(*reference)
+
+    async def delta_blob(self, *reference):
+        return (await self.model.deltas.blobs([DeltaReference(*reference)]))[0]
 
     def held_from(self, member):
         newest = max((key for key in self.disk.deltas if key[0] == member), default=None)

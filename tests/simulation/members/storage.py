@@ -50,28 +50,32 @@ class SimulatedDatabase:
         self._noted.pop(key, None)
         await self._transact(lambda: self._disk.meta.update({key: value}))
 
-    async def put_delta(self, delta, *, own=False):
+    async def put_deltas(self, deltas, *, own=False):
         def write():
-            self._disk.deltas.setdefault((delta.member, delta.sequence, delta.delta_id), (delta, 0))
-            if own:
-                self._disk.meta["sequence"] = delta.sequence
-            self._on_delta(delta)
+            for delta in deltas:
+                self._insert(delta)
+                if own:
+                    self._disk.meta["sequence"] = delta.sequence
 
         await self._transact(write)
+
+    def _insert(self, delta, settled=0):
+        key = (delta.member, delta.sequence, delta.delta_id)
+        if settled or key not in self._disk.deltas:
+            self._disk.deltas[key] = (delta, settled)
+        self._on_delta(delta)
 
     async def sync(self):
         """Every simulated write is durable."""
 
     async def get_deltas(self, references):
-        return [await self.get_delta(*each) for each in references]
-
-    async def get_delta(self, *reference):
-        return await self._transact(lambda: self._disk.blob(*reference), reads=True)
+        blob = self._disk.blob
+        return await self._transact(lambda: [blob(*each) for each in references], reads=True)
 
     async def unsettled_deltas(self):
         return [delta for _, (delta, settled) in sorted(self._disk.deltas.items()) if not settled]
 
-    async def settle_deltas(self, delta_ids, height, keep_from):
+    async def settle_deltas(self, delta_ids, height, keep_from, new=()):
         delta_ids = set(delta_ids)
 
         def write():
@@ -80,6 +84,8 @@ class SimulatedDatabase:
                     self._disk.deltas[key] = (delta, height)
                 elif 0 < settled < keep_from:
                     del self._disk.deltas[key]
+            for delta in new:
+                self._insert(delta, height)
 
         await self._transact(write)
 

@@ -99,7 +99,7 @@ class CostlyLinks:
     def open(self, peer):
         """Call this in the process's loop, as all other methods."""
         self._loop.spend(self._costs.call_s)
-        load = self._process.database.get_delta
+        load = self._process.delta_blob
         pay = partial(self._loop.spend, self._costs.frame_s)
         stream = self._streams[peer] = Stream(pay, partial(self._transmit, peer))
         link = self._links[peer] = Link(

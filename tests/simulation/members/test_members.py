@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -16,8 +17,10 @@ FAULTS = ("crashes", "power cuts", "partitions", "broken lines", "sleeps", "torn
 
 def test_schedules_are_safe_and_live_and_hard_enough():
     counts = Counter()
-    for seed in range(1, 41):
-        found = simulate(draw_plan(seed), raises=True).counts
+    # Few random plans have a crash that tears a checkpoint.
+    torn = [replace(draw_plan(seed), torn=True, crashes=0.004, chaos_s=25) for seed in range(1, 5)]
+    for plan in (*map(draw_plan, range(1, 41)), *torn):
+        found = simulate(plan, raises=True).counts
         assert found["heights"] > 0
         counts += found
     for what in (*FAULTS, "slanders", "evidence", "expired deltas", "sums"):
