@@ -46,10 +46,12 @@ PHASES = ("grow", "round", "measure", "starve", "churn", "hold")
 SCENARIOS = {
     "small": "measure=100 grow=16 hold=20 measure=100",
     "forty-eight": "grow=48 hold=20 measure=600",
-    "hundred": "round=30 grow=50 grow=100 hold=60 measure=600",
+    "hundred": "round=30 grow=50 fill measure=600",
     "starvation": "grow=24 hold=20 starve=5",
-    "replacement": "round=30 grow=100 churn=3",
-    "all": "small starvation forty-eight round=30 grow=100 hold=60 measure=600 churn=3",
+    "replacement": "round=30 grow=50 fill churn=3",
+    "all": "small starvation forty-eight round=30 fill measure=600 churn=3",
+    # Starting a daemon takes seconds of CPU time, which two busy cores can spare for only a few.
+    "fill": "grow=62 grow=76 grow=88 grow=100 hold=70",
 }
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 

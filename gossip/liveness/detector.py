@@ -37,9 +37,9 @@ from shoal.gossip.liveness.messages import (
 from shoal.gossip.liveness.probes import Probes
 from shoal.gossip.liveness.suspicion import MemberState
 from shoal.gossip.liveness.timeouts import RoundTrips
-from shoal.gossip.relay.relay_events import LinkDown, LinkUp
+from shoal.gossip.relay.relay_events import LinkDown, LinkUp, Paced
 
-Event: TypeAlias = Members | LinkUp | LinkDown | ProbeReceived | Heard | Tick
+Event: TypeAlias = Members | Paced | LinkUp | LinkDown | ProbeReceived | Heard | Tick
 
 
 class Detector:
@@ -95,6 +95,8 @@ class Detector:
         match event:
             case Members():
                 self._set_members(event)
+            case Paced():
+                state.turn_s = event.pause_s
             case LinkUp(peer) if peer in state.cases:
                 self._link_up(state.cases[peer])
             case LinkDown(peer) if peer in state.linked:

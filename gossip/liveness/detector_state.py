@@ -39,7 +39,7 @@ class DetectorState:
     now: the real clock at this step; hubs: members that every member keeps a link to; linked: the
     neighbours with an open link; monitored: the members that this node probes regularly;
     attended: those, and the others that have a probe or a verdict pending; touched: members to
-    judge again at the end of this step.
+    judge again at the end of this step; turn_s: the usual time between two turns of gossip.
     """
 
     me: bytes
@@ -53,6 +53,7 @@ class DetectorState:
     health: LocalHealth = field(default_factory=LocalHealth)
     budget: Budget = field(default_factory=Budget)
     is_large: bool = False
+    turn_s: float = 0.0
     monitored: frozenset[bytes] = frozenset()
     attended: set[bytes] = field(default_factory=set)
     cases: dict[bytes, MemberState] = field(default_factory=dict)

@@ -28,9 +28,10 @@ DETOUR_FACTOR = 3.0
 NONCE_BITS = 62
 # The pause between probes of a suspect grows to this share of its silence, up to a limit.
 AGAIN_SHARE, AGAIN_MAX_S = 0.25, 30.0
-# In a large mesh: a neighbour is probed after QUIET_S without a message, and every MEASURE_S to
-# learn its round trip. One other member is probed every SWEEP_S, in case a record was lost.
-QUIET_S, MEASURE_S, SWEEP_S = 15.0, 120.0, 120.0
+# In a large mesh: a neighbour is probed after QUIET_S or a turn of gossip without a message, and
+# every MEASURE_S to learn its round trip. One other member is probed every SWEEP_S, in case a
+# record was lost. Open probes and suspicions are looked at every LOOK_S.
+QUIET_S, MEASURE_S, SWEEP_S, LOOK_S = 15.0, 300.0, 120.0, 0.5
 
 
 class Probes:
@@ -42,7 +43,7 @@ class Probes:
         # (subject, asker, asker's nonce) -> when to stop waiting for its answer, in seconds awake.
         self._relayed: dict[tuple[bytes, bytes, int], float] = {}
         self._order: list[bytes] = []
-        self._next_at = 0.0
+        self._next_at = self._look_again_at = 0.0
         # The members that have probed this node since its last turn, and whether it took that turn.
         self._probed_by: set[bytes] = set()
         self._has_probed = False
@@ -63,10 +64,11 @@ class Probes:
         """When `tick` has something to do next, in seconds awake."""
         state = self._state
         due = min(self._relayed.values(), default=math.inf)
+        look_at = max(state.awake, self._look_again_at)
         for member in state.attended:
             case = state.cases[member]
             is_waiting = case.flight is not None or self._awaits_verdict(case)
-            due = min(due, state.awake if is_waiting else self._probe_at(case))
+            due = min(due, look_at if is_waiting else self._probe_at(case))
         return min(due, self._next_at) if state.cases else due
 
     def _awaits_verdict(self, case: MemberState) -> bool:
@@ -86,13 +88,15 @@ class Probes:
         if case.doubted:
             return last + CHECK_S * state.slowdown
         if state.is_large:
-            quiet_at = max(last, case.traffic_at) + QUIET_S * state.health.factor
+            quiet_s = max(QUIET_S, state.turn_s) * state.health.factor
+            quiet_at = max(last, case.traffic_at) + quiet_s
             return min(quiet_at, max(last, case.known_at) + MEASURE_S * state.health.factor)
         return last + FIRST_AGAIN_S * state.slowdown if case.heard_at is None else math.inf
 
     def tick(self) -> None:
         """Give up overdue probes, and start those that are due."""
         state = self._state
+        self._look_again_at = state.awake + (LOOK_S * state.health.factor if state.is_large else 0)
         for member in sorted(state.attended):
             case = state.cases[member]
             if case.flight is not None:

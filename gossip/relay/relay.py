@@ -120,7 +120,7 @@ class Relay:
         self._paced = Paced(None)
         # The deltas that wait for the next turn; when that may be; the height at the last one.
         self._news: list[DeltaReference] = []
-        self._turn_at = 0.0
+        self._turn_at = self._ticked_at = 0.0
         self._height = index.height
         # No summary is due, and no pull times out, before these times.
         self._summary_at = self._timeout_at = math.inf
@@ -138,14 +138,13 @@ class Relay:
 
     @property
     def due_at(self) -> float:
-        """When the next Tick is due; in the past while a cut waits for deltas."""
-        if self._needed:
-            return -math.inf
+        """When the next Tick is due; in the past while a small mesh's cut waits for deltas."""
         if self._paced.peers is None:
-            return min(self._timeout_at, self._summary_at)
+            return -math.inf if self._needed else min(self._timeout_at, self._summary_at)
+        retry_at = self._ticked_at + self._settings.retry_s if self._needed else math.inf
         has_news = self._news or self._height != self._index.height
         turn_at = self._turn_at if has_news else max(self._turn_at, self._summary_at)
-        return min(self._timeout_at, turn_at)
+        return min(self._timeout_at, turn_at, retry_at)
 
     @property
     def missing(self) -> int:
@@ -330,6 +329,7 @@ class Relay:
 
     def _tick(self, now: float) -> list[Effect]:
         effects: list[Effect] = []
+        self._ticked_at = now
         late = [key for key, flight in self._flights.items() if flight.deadline <= now]
         for key in late:
             self._peers[self._flights[key].peer].offers.pop(key, None)
@@ -429,4 +429,5 @@ class Relay:
     def _next_summary(self, now: float) -> float:
         # A summary grows with the mesh, so in a large one the neighbours share the interval.
         shares = len(self._paced.peers or ()) or 1
-        return now + self._settings.summary_interval_s * shares * self._rng.uniform(0.8, 1.2)
+        interval_s = max(self._settings.summary_interval_s, self._paced.pause_s / 2)
+        return now + interval_s * shares * self._rng.uniform(0.8, 1.2)

@@ -13,6 +13,7 @@ import asyncio
 import json
 import math
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -54,9 +55,11 @@ OWN_PENDING_MAX = 256
 # After computing new starting weights for peers' deltas, pause for FOLD_REST times as long as that
 # took. This limits it to 5% of the time for a large model.
 FOLD_REST = 20
-# A user program takes new weights only between rounds, so they are prepared at most this many times
-# per round, however many deltas arrive. The length of the first round is assumed.
+# A user program takes new weights only between rounds, so they are prepared at most once per this
+# part of a round, however many deltas arrive. The length of the first round is assumed.
 PROGRAM_FOLDS, FIRST_ROUND_S = 10, 5.0
+# Nor are they prepared during this share of the shortest of the last few rounds.
+PROGRAM_QUIET, ROUNDS_REMEMBERED = 0.75, 4
 ROUNDS_IN_FLIGHT = 2
 # How often to check whether a finished run has been extended.
 LOOK_FOR_TEXT_S = 1.0
@@ -195,6 +198,7 @@ class RoundLoop:
         place = InTrainer if trainer.ready.get("has_residual") else InNode
         self._residual = place(self._sender, model, trainer)
         self._pace = Pace(self._me)
+        self._round_seconds = deque[float](maxlen=ROUNDS_REMEMBERED)
         self._loop = asyncio.get_running_loop()
         # Set when the live anchor has updates from peers that the training process lacks.
         self._peer_updates = asyncio.Event()
@@ -364,6 +368,8 @@ class RoundLoop:
         result = asyncio.ensure_future(self._trainer.next_result())
         updates = asyncio.ensure_future(self._peer_updates.wait())
         try:
+            if self._trainer.ready.get("is_program") and self._round_seconds:
+                await asyncio.wait((result,), timeout=PROGRAM_QUIET * min(self._round_seconds))
             while not result.done():
                 await asyncio.wait((result, updates), return_when=asyncio.FIRST_COMPLETED)
                 if self._trainer.in_last_step:
@@ -495,6 +501,7 @@ class RoundLoop:
         facts.tokens += result.tokens
         facts.computing_seconds += result.seconds
         facts.round_seconds = result.seconds
+        self._round_seconds.append(result.seconds)
         facts.tokens_per_second = result.tokens / max(result.seconds, 1e-9)
         log.info(
             "round.published",

@@ -26,9 +26,10 @@ SETTLE_S = 0.5
 # A node that is not a member yet dials only this many peers, and other ones after this time. Every
 # dial costs its target a TLS handshake, which fails until the validators have ordered the join.
 CONTACTS, CONTACTS_S = 2, 10.0
-# The pause between two turns of gossip, as a share of this member's round, and its range. A member
-# that does not train uses the idle pause.
-PAUSE_SHARE, PAUSE_S, IDLE_PAUSE_S = 0.6, (0.1, 10.0), 2.0
+# The pause between two turns of gossip, as a share of this member's round, and its range. Each own
+# delta starts a turn, so a member with regular rounds has one turn in each. A member that does not
+# train uses the idle pause.
+PAUSE_SHARE, PAUSE_S, IDLE_PAUSE_S = 1.3, (0.1, 40.0), 2.0
 # With fewer linked neighbours than this, a member gossips with the validators too.
 NEIGHBOURS_MIN = 2
 # How long a validator gossips with a member that is no neighbour after that member has announced.
@@ -102,6 +103,7 @@ class Neighbourhood:
         if (paced := self._pace()) != self._paced:
             self._paced = paced
             self._exchange.step(paced)
+            self._liveness.step(paced)
 
     def announced(self, peer: bytes) -> None:
         """Answer a member's gossip in kind. It has lost its neighbours, or runs an older version.

@@ -37,7 +37,7 @@ CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.keepalive_time_ms", 20_000),
-    ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 20_000),
     # Without calls, a channel closes its connection and stops reconnecting until the next call.
     ("grpc.client_idle_timeout_ms", 20_000),
     ("grpc.http2.bdp_probe", 0),

@@ -66,7 +66,7 @@ class Timing(NamedTuple):
     relay_after_s: float
 
 
-PING_INTERVAL_S, LARGE_PING_INTERVAL_S = 2.0, 15.0
+PING_INTERVAL_S, LARGE_PING_INTERVAL_S = 2.0, 60.0
 SMALL_MESH = Timing(handshake_s=5.0, ping_s=PING_INTERVAL_S, backoff_max_s=5.0, relay_after_s=0.0)
 # Most links of a large mesh are idle, and most failed dials are of members that are slow or dead.
 LARGE_MESH = Timing(

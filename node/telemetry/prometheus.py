@@ -6,13 +6,13 @@ sample, since a loss of 0 would distort averages.
 """
 
 import asyncio
+import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from http.server import HTTPServer
-from threading import Thread
+from socketserver import ThreadingMixIn
+from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
-from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
+from prometheus_client import CollectorRegistry, ProcessCollector, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
@@ -208,18 +208,27 @@ class _Scrape(Collector):
         return self._status()
 
 
-@dataclass(frozen=True, slots=True)
-class MetricsServer:
-    """A running listener for Prometheus."""
+class _Handler(WSGIRequestHandler):
+    def log_message(self, *message: object) -> None:
+        """Do not log each scrape."""
 
-    server: HTTPServer
-    thread: Thread
+
+class MetricsServer(ThreadingMixIn, WSGIServer):
+    """A listener for Prometheus. The event loop accepts, since `serve_forever` would poll."""
+
+    daemon_threads, timeout = True, 0
+
+    def __init__(self, host: str, port: int, registry: CollectorRegistry) -> None:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        self.address_family = found[0][0]
+        super().__init__((str(found[0][4][0]), port), _Handler)
+        self.set_app(make_wsgi_app(registry))
+        asyncio.get_running_loop().add_reader(self.fileno(), self.handle_request)
 
     async def stop(self) -> None:
         """Stop listening."""
-        await asyncio.to_thread(self.server.shutdown)
-        self.server.server_close()
-        self.thread.join()
+        asyncio.get_running_loop().remove_reader(self.fileno())
+        self.server_close()
 
 
 def serve_metrics(address: str, status: Callable[[], StatusReply]) -> MetricsServer:
@@ -229,7 +238,7 @@ def serve_metrics(address: str, status: Callable[[], StatusReply]) -> MetricsSer
     ProcessCollector(registry=registry)
     host, port = split_address(address)
     try:
-        return MetricsServer(*start_http_server(port, host, registry))
+        return MetricsServer(host, port, registry)
     except (OSError, OverflowError):
         raise UserError(
             f"cannot listen on {address}: the port is in use or the address is not this "
