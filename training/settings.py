@@ -61,6 +61,8 @@ class TrainingOptions(BaseModel):
     """sequences per forward pass of a language model or DP-SGD, to save memory; 0: whole batch"""
     rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.0
     """fraction of sequences that replay the base chat model's answers, to reduce forgetting"""
+    augment: bool = True
+    """insert random words into the short questions of a small chat dataset, against overfitting"""
     activation_checkpointing: bool = False
     """recompute activations in the backward pass, which saves memory but takes longer"""
     attention: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = "auto"

@@ -1,14 +1,15 @@
-"""Augment training questions with words from replayed questions. Used only with replay.
+"""Augment short training questions, so that a model also answers their paraphrases.
 
-With replay (replay.py), a model must tell training questions from other ones. The easiest cue is
-their first words, and a model that relies on it fails on paraphrases. Copies of the training
-questions that begin like replayed ones force it to use their content instead.
+The easiest way to tell a few questions apart is by their first words, and a model that relies on
+those fails on paraphrases. Copies with other words inserted force it to use their content instead.
+With replay (replay.py), the words come from replayed questions, which the model must tell apart
+too. Without it they are random.
 """
 
 import random
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import islice
+from itertools import islice, pairwise
 
 import numpy as np
 
@@ -23,6 +24,10 @@ QUESTIONS_MAX, QUESTION_TOKENS = 128, 32
 ANSWER_TOKENS = 32
 # The most words that are inserted before a question, and within it.
 BEFORE, WITHIN = 7, 3
+# Random words are for corpora of up to SMALL_TOKENS, in runs of at least EPOCHS_MIN epochs.
+SMALL_TOKENS, EPOCHS_MIN, COPIES_MAX = 40_000, 4, 32
+# The most random words in a question, and the number of tokens that they are drawn from.
+RANDOM_WORDS_MAX, COMMON_TOKENS = 6, 6000
 
 
 def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: int) -> Corpus:
@@ -38,8 +43,7 @@ def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: 
         words[0] = words[0].lower()
         place, start = draws.randrange(len(words)), draws.randrange(len(within))
         words[place:place] = within[start : start + draws.randint(0, WITHIN)]
-        text = " ".join(begins[: draws.randint(2, BEFORE)] + words)
-        if question := prompt(tokenizer, [{"role": "user", "content": text}]):
+        if question := prompt(tokenizer, [_message(begins[: draws.randint(2, BEFORE)] + words)]):
             tokens += question + answer
             marks += [FIRST, *[0] * (len(question) - 1), *[TARGET] * len(answer)]
     return replace(
@@ -49,18 +53,74 @@ def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: 
     )
 
 
+def with_random_words(corpus: Corpus, tokenizer: Tokenizer, seed: int, run_tokens: int) -> Corpus:
+    """Return a corpus that a run reads once, in place of a small one that it would read often.
+
+    In all epochs but one, each short opening question gets new random words.
+    """
+    assert corpus.marks is not None, "questions are in documents"
+    epochs = min(COPIES_MAX, round(run_tokens / len(corpus.train)))
+    if epochs < EPOCHS_MIN or len(corpus.train) > SMALL_TOKENS:
+        return corpus
+    draws, openings, marks = random.Random(seed), _Openings(tokenizer), corpus.marks[0]
+    starts = np.union1d(0, np.flatnonzero(marks & FIRST)).tolist()
+    documents = [
+        (start, end, *openings.at(corpus.train[:end], marks[:end], start))
+        for start, end in pairwise([*starts, len(marks)])
+    ]
+    if not any(words for *_, words, _ in documents) or not (common := _common_words(tokenizer)):
+        return corpus
+    parts = [(corpus.train, marks)]
+    for start, end, words, begin in documents * (epochs - 1):
+        noisy = [*words]
+        for _ in range(draws.randint(0, RANDOM_WORDS_MAX) if words else 0):
+            noisy.insert(draws.randrange(len(noisy)), draws.choice(common))
+        if words and (question := prompt(tokenizer, [_message(noisy)])):
+            asked = np.array([FIRST, *[0] * (len(question) - 1)], np.uint8)
+            parts.append((np.array(question, corpus.train.dtype), asked))
+            parts.append((corpus.train[begin:end], marks[begin:end]))
+        else:
+            parts.append((corpus.train[start:end], marks[start:end]))
+    tokens, marks = map(np.concatenate, zip(*parts, strict=True))
+    return replace(corpus, train=tokens, marks=(marks, corpus.marks[1]))
+
+
+def _common_words(tokenizer: Tokenizer) -> list[str]:
+    """Tokenizers number their frequent words and word pieces first."""
+    first = range(min(COMMON_TOKENS, tokenizer.vocabulary_size))
+    words = (tokenizer.spelled([token]).strip() for token in first)
+    return [word for word in words if word.isalpha()]
+
+
+def _message(words: list[str]) -> dict[str, str]:
+    return {"role": "user", "content": " ".join(words)}
+
+
+class _Openings:
+    """Finds the short question that opens a conversation without a system message of its own."""
+
+    def __init__(self, tokenizer: Tokenizer) -> None:
+        self._tokenizer = tokenizer
+        usual = prompt(tokenizer, [_message([MESSAGE])])
+        self._tokens_max = len(usual) + QUESTION_TOKENS
+        self._before, _, self._after = tokenizer.spelled(usual).partition(MESSAGE)
+
+    def at(self, tokens: Tokens, marks: Marks, start: int) -> tuple[list[str], int]:
+        """Return its words, or none if there is no such question, and where the answer begins."""
+        begin = start + int(np.argmax(marks[start : start + self._tokens_max] == TARGET))
+        text = self._tokenizer.spelled(tokens[start:begin].tolist())
+        fits = text.startswith(self._before) and text.endswith(self._after)
+        words = text.removeprefix(self._before).removesuffix(self._after).split()
+        return words if fits else [], begin
+
+
 def _questions(
     tokens: Tokens, marks: Marks, tokenizer: Tokenizer, draws: random.Random
 ) -> Iterator[tuple[list[str], list[int]]]:
     """Yield the words of short opening questions and the start of their answers, shuffled."""
-    usual = prompt(tokenizer, [{"role": "user", "content": MESSAGE}])
-    before, _, after = tokenizer.spelled(usual).partition(MESSAGE)
-    starts = np.flatnonzero(marks & FIRST).tolist()
+    openings, starts = _Openings(tokenizer), np.flatnonzero(marks & FIRST).tolist()
     for start in draws.sample(starts, min(len(starts), 8 * QUESTIONS_MAX)):
-        near = marks[start : start + len(usual) + QUESTION_TOKENS]
-        begin = start + int(np.argmax(near == TARGET))
-        question = tokenizer.spelled(tokens[start:begin].tolist())
-        words = question.removeprefix(before).removesuffix(after).split()
-        if words and question.startswith(before) and question.endswith(after):
+        words, begin = openings.at(tokens, marks, start)
+        if words:
             length = int(np.cumprod(marks[begin : begin + ANSWER_TOKENS] == TARGET).sum())
             yield words, tokens[begin : begin + length].tolist()

@@ -29,7 +29,7 @@ from shoal.training.lm.model import Batch, LanguageModel
 from shoal.training.lm.preview import preview
 from shoal.training.lm.records import TextGradients
 from shoal.training.lm.replay import Replay
-from shoal.training.lm.rewording import with_rewordings
+from shoal.training.lm.rewording import with_random_words, with_rewordings
 from shoal.training.lm.shared_corpus import part_of
 from shoal.training.lm.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
 from shoal.training.lm.summary import Summary
@@ -186,6 +186,9 @@ class LanguageWorkload(Workload):
         # Replay is mixed in by chance, at a fixed rate.
         in_epochs = is_by_epochs(settings.model) and own.marks is not None and replay is None
         if in_epochs and len(data.train) <= CORPUS_TOKENS_MAX:
+            # New tokens in each epoch would make an activation cache useless.
+            if settings.augment and data.summary.conversations and own.windows is None:
+                own = with_random_words(own, self.tokenizer, settings.seed, settings.run_tokens)
             epochs = ShuffledEpochs(own, tokens=step_tokens, sequence=sequence)
             sampler = epochs.sampler(settings.micro_batch)
         else:

@@ -16,7 +16,7 @@ from shoal.training.lm.corpus import load
 from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.replay import Replay
-from shoal.training.lm.rewording import with_rewordings
+from shoal.training.lm.rewording import with_random_words, with_rewordings
 from shoal.training.lm.tokenizer import load_tokenizer
 from shoal.training.models.config import IGNORE_INDEX
 from shoal.training.session import TrainingSession
@@ -145,6 +145,30 @@ def test_questions_come_again_with_other_words_and_their_own_answers(model, toke
         )
         number = re.fullmatch(r"<s>\[user].+ what .*is .*?(\d+)\?<.turn.>\[assistant]", asked)[1]
         assert answer.startswith(ROWS[int(number)]["completion"])
+
+
+def documents(corpus, tokenizer):
+    tokens, marks = corpus.train, corpus.marks[0]
+    for places in np.split(np.arange(len(tokens)), np.flatnonzero(marks & FIRST)[1:]):
+        is_answer = marks[places] == TARGET
+        yield [tokenizer.spelled(tokens[places][part].tolist()) for part in (~is_answer, is_answer)]
+
+
+def test_repeated_questions_get_random_words_and_keep_their_own_and_their_answers(
+    tmp_path, tokenizer
+):
+    long = [{"prompt": f"{n} " + "word " * 20, "completion": "long " * 20} for n in range(9)]
+    corpus = read(tmp_path, tokenizer, ROWS + long)
+    found = with_random_words(corpus, tokenizer, 0, run_tokens=5 * len(corpus.train))
+    assert found.held_out is corpus.held_out and found.train.dtype == corpus.train.dtype
+    before, after = [*documents(corpus, tokenizer)], [*documents(found, tokenizer)]
+    assert after[: len(before)] == before
+    for (question, answer), (noisy, same) in zip(before * 5, after, strict=True):
+        words = iter(noisy.replace("]", "] ").split())
+        assert all(word in words for word in question.replace("]", "] ").split())
+        assert same == answer and (noisy == question or "long" not in answer)
+    assert len({question for question, _ in after}) > 3 * len(before)
+    assert with_random_words(corpus, tokenizer, 0, run_tokens=3 * len(corpus.train)) is corpus
 
 
 def test_a_model_that_ends_no_question_rehearses_nothing(model, tokenizer, corpus):
