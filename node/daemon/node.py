@@ -230,6 +230,11 @@ class Node:
     def round_s(self) -> float:
         return 0.0 if self.state.awaits_program else self.state.facts.round_seconds
 
+    @property
+    def is_busy(self) -> bool:
+        # With secure aggregation, each round waits for the others' updates and keys.
+        return self.state.facts.state == "training" and self._model.tally.cuts_freely
+
     # --- running --------------------------------------------------------------------------------
 
     async def run(self, trainer: TrainerProcess | None) -> None:

@@ -28,7 +28,7 @@ SETTLE_S = 0.5
 CONTACTS, CONTACTS_S = 2, 10.0
 # The pause between two turns of gossip, as a share of this member's round, and its range. Each own
 # delta starts a turn, so a member with regular rounds has one turn in each. A member that does not
-# train uses the idle pause.
+# train, or waits for the others, uses the idle pause.
 PAUSE_SHARE, PAUSE_S, IDLE_PAUSE_S = 1.3, (0.1, 40.0), 2.0
 # With fewer linked neighbours than this, a member gossips with the validators too.
 NEIGHBOURS_MIN = 2
@@ -153,7 +153,7 @@ class Neighbourhood:
         else:
             # A link between two other members exists only because one of them wants a neighbour.
             peers = linked - (validators - near)
-        round_s = self._training.round_s
+        round_s = self._training.round_s if self._training.is_busy else 0.0
         pause_s = min(max(PAUSE_SHARE * round_s, PAUSE_S[0]), PAUSE_S[1])
         return Paced(
             frozenset(peers if len(peers) >= NEIGHBOURS_MIN else linked),

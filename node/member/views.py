@@ -46,3 +46,7 @@ class Training(Protocol):
     @property
     def round_s(self) -> float:
         """The duration of a round in seconds; 0 if no further round is expected."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether one round follows another without waiting for other members."""

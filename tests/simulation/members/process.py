@@ -53,7 +53,7 @@ class Process:
     def __init__(self, mesh, machine):
         self.mesh, self.machine, self.me, self.disk = mesh, machine, machine.id, machine.disk
         self.is_up, self.is_ready = True, False
-        self.round_s = mesh.plan.round_s
+        self.round_s, self.is_busy = mesh.plan.round_s, not mesh.plan.masked
         self.facts = RoundFacts(sequence=self.disk.meta.get("sequence", 0))
         # The deltas that it has published and must account for, and those that came back to it.
         self.published, self.returned = [], set()
