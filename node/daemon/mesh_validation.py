@@ -39,7 +39,7 @@ TICK_S = 0.5
 # Peers are asked at this interval, and at every tick at the end of a run. Both stop this long after
 # the last checkpoint or score.
 ASK_S, ASK_FOR_S = 5.0, 120.0
-# For a peer that does not evaluate, the interval doubles up to this.
+# For a peer that does not evaluate, the interval doubles up to this, or grows faster in a large mesh.
 ASK_MAX_S = 900.0
 # No signal tells that this node's own training has ended.
 IDLE_S = 10.0
@@ -331,7 +331,7 @@ class MeshValidation:
     def _pace(self, peer: bytes) -> None:
         pause_s, _ = self._pauses.pop(peer, (self._state.scaled(ASK_S), 0.0))
         if not (self._peers[peer].will_score or self._peers[peer].has_scores):
-            pause_s = min(2 * pause_s, ASK_MAX_S)
+            pause_s = min(self._state.scaled(2) * pause_s, ASK_MAX_S)
             self._pauses[peer] = pause_s, asyncio.get_running_loop().time() + pause_s
 
     def _summarise(self) -> None:

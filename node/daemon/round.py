@@ -59,7 +59,7 @@ FOLD_REST = 20
 # part of a round, however many deltas arrive. The length of the first round is assumed.
 PROGRAM_FOLDS, FIRST_ROUND_S = 10, 5.0
 # Nor are they prepared during this share of the shortest of the last few rounds.
-PROGRAM_QUIET, ROUNDS_REMEMBERED = 0.75, 4
+PROGRAM_QUIET, ROUNDS_REMEMBERED = 0.85, 4
 ROUNDS_IN_FLIGHT = 2
 # How often to check whether a finished run has been extended.
 LOOK_FOR_TEXT_S = 1.0

@@ -18,7 +18,7 @@ from shoal.node.settings import run_length
 # The pause after a change, in which more deltas may arrive, and the longest pause without one.
 LOOK_S, IDLE_S = 0.1, 1.0
 # A member of a large mesh that does not vote looks only for `shoal explain`.
-OBSERVE_S = 5.0
+OBSERVE_S = 10.0
 # After QUIET_S seconds without a new delta, the pending ones get a cut of their own.
 QUIET_S = 4.0
 # A change of members causes a checkpoint only this long after the last one, so that many joins

@@ -30,7 +30,7 @@ from typing import Any
 import numpy as np
 
 from shoal.consensus.ledger.epochs import LINK_BYTES_MAX
-from shoal.consensus.ledger.fields import blob, u32
+from shoal.consensus.ledger.fields import u32
 from shoal.consensus.ledger.records import OPERATION_BYTES_MAX
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.chunks.chunks import split
@@ -124,7 +124,8 @@ def _write_list(path: Path, items: Sequence[bytes]) -> None:
     with path.open("wb") as file:
         file.write(u32(len(items)))
         for item in items:
-            file.write(blob(item))
+            file.write(u32(len(item)))
+            file.write(item)
         file.flush()
         sync(file.fileno())
 

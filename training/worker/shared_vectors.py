@@ -22,6 +22,8 @@ from shoal.training.errors import TrainingError
 COUNT = 4
 # The slots: the next starting point, the deltas of odd and even rounds, and weights to evaluate.
 WEIGHTS_IN, DELTA_OUT, EVALUATE_IN = 0, (1, 2), 3
+# Smaller vectors keep their memory, because getting it back costs more than writing them.
+RELEASED_BYTES_MIN = 2 << 20
 
 
 @cache
@@ -94,7 +96,7 @@ class SharedVectors:
         # Release only whole pages, since the neighbouring vectors share the first and the last one.
         start = -(-number * size // mmap.PAGESIZE) * mmap.PAGESIZE
         end = (number + 1) * size // mmap.PAGESIZE * mmap.PAGESIZE
-        if end > start and hasattr(mmap, "MADV_REMOVE"):
+        if end - start >= RELEASED_BYTES_MIN and hasattr(mmap, "MADV_REMOVE"):
             # Unlike `mmap.madvise`, this releases the GIL, which a program's thread shares with the
             # event loop.
             address = ctypes.c_void_p(self._values.ctypes.data + start)
