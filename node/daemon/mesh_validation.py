@@ -39,7 +39,7 @@ TICK_S = 0.5
 # Peers are asked at this interval, and at every tick at the end of a run. Both stop this long after
 # the last checkpoint or score.
 ASK_S, ASK_FOR_S = 5.0, 120.0
-# For a peer that does not evaluate, the interval doubles up to this, or grows faster in a large mesh.
+# For a peer that does not evaluate, the interval at least doubles, up to this.
 ASK_MAX_S = 900.0
 # No signal tells that this node's own training has ended.
 IDLE_S = 10.0
