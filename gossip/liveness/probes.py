@@ -28,11 +28,10 @@ DETOUR_FACTOR = 3.0
 NONCE_BITS = 62
 # The pause between probes of a suspect grows to this share of its silence, up to a limit.
 AGAIN_SHARE, AGAIN_MAX_S = 0.25, 30.0
-# In a large mesh: a neighbour is probed after QUIET_S and QUIET_TURNS without a message, and
+# In a large mesh: a neighbour is probed after QUIET_S or a turn of gossip without a message, and
 # every MEASURE_S to learn its round trip. One other member is probed every SWEEP_S, in case a
 # record was lost. Open probes and suspicions are looked at every LOOK_S.
 QUIET_S, MEASURE_S, SWEEP_S, LOOK_S = 15.0, 300.0, 120.0, 0.5
-QUIET_TURNS = 1.6
 
 
 class Probes:
@@ -89,7 +88,7 @@ class Probes:
         if case.doubted:
             return last + CHECK_S * state.slowdown
         if state.is_large:
-            quiet_s = max(QUIET_S, QUIET_TURNS * state.turn_s) * state.health.factor
+            quiet_s = max(QUIET_S, state.turn_s) * state.health.factor
             quiet_at = max(last, case.traffic_at) + quiet_s
             return min(quiet_at, max(last, case.known_at) + MEASURE_S * state.health.factor)
         return last + FIRST_AGAIN_S * state.slowdown if case.heard_at is None else math.inf

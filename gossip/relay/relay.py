@@ -50,9 +50,6 @@ NEEDED_MAX = 8192
 REFUSED_MAX = 4096
 # Names in one announcement.
 ANNOUNCED_MAX = 1024
-# In a paced turn, this share of the neighbours gets an announcement, but at least this many. The
-# others have announced most of the same deltas lately, and wait for the next turn.
-FANOUT_SHARE, FANOUT_MIN = 5 / 8, 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,8 +79,6 @@ class _Peer:
     # The deltas to pull from it, in this order; used as an ordered set.
     queue: dict[DeltaKey, None] = field(default_factory=dict)
     fetching: int = 0
-    # The deltas that a turn has not announced to it.
-    backlog: list[DeltaReference] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -126,7 +121,7 @@ class Relay:
         # The deltas that wait for the next turn; when that may be; the height at the last one.
         self._news: list[DeltaReference] = []
         self._turn_at = self._ticked_at = 0.0
-        self._height, self._has_backlog = index.height, False
+        self._height = index.height
         # No summary is due, and no pull times out, before these times.
         self._summary_at = self._timeout_at = math.inf
 
@@ -147,7 +142,7 @@ class Relay:
         if self._paced.peers is None:
             return -math.inf if self._needed else min(self._timeout_at, self._summary_at)
         retry_at = self._ticked_at + self._settings.retry_s if self._needed else math.inf
-        has_news = self._news or self._has_backlog or self._height != self._index.height
+        has_news = self._news or self._height != self._index.height
         turn_at = self._turn_at if has_news else max(self._turn_at, self._summary_at)
         return min(self._timeout_at, turn_at, retry_at)
 
@@ -262,24 +257,10 @@ class Relay:
 
     def _announce_news(self) -> list[Effect]:
         news, self._news = self._news, []
-        names = self.neighbours if news or self._has_backlog else ()
-        for name in names:
-            peer = self._peers[name]
-            pending = (each for each in peer.backlog if self._index.get(each.key) is not None)
-            peer.backlog = [
-                each
-                for each in (*pending, *news)
-                if peer.offers.get(each.key) not in (b"", each.delta_id)
-            ]
-        chosen = behind = [name for name in names if self._peers[name].backlog]
-        if self._paced.peers is not None:
-            fanout = max(FANOUT_MIN, math.ceil(FANOUT_SHARE * len(names)))
-            shuffled = self._rng.sample(behind, len(behind))
-            chosen = sorted(shuffled, key=lambda name: -len(self._peers[name].backlog))[:fanout]
-        self._has_backlog = len(chosen) < len(behind)
         effects: list[Effect] = []
-        for name in chosen:
-            items, self._peers[name].backlog = self._peers[name].backlog, []
+        for name in self.neighbours if news else ():
+            offers = self._peers[name].offers
+            items = [each for each in news if offers.get(each.key) not in (b"", each.delta_id)]
             for start in range(0, len(items), ANNOUNCED_MAX):
                 effects.append(Announce(name, tuple(items[start : start + ANNOUNCED_MAX])))
         return effects

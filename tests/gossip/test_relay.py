@@ -162,20 +162,6 @@ def test_a_paced_relay_announces_in_turns_and_only_to_its_neighbours():
     assert desk.relay.due_at > 1000, "nothing is left to do"
 
 
-def test_a_turn_leaves_the_neighbours_that_lack_the_least_for_the_next_one():
-    peers = [bytes([number]) * 32 for number in range(100, 108)]
-    desk = Desk(*peers, summary_interval_s=1e6)
-    desk.tell(Paced(frozenset(peers), 5.0))
-    desk.after(0.1)
-    assert desk.hold(D1) + desk.hold(D2) == []
-    for peer in peers[:3]:
-        desk.tell(Announced(peer, names(D1)))
-    assert {*desk.after(6.1)} == {Announce(peer, names(D1, D2)) for peer in peers[3:]}
-    desk.tell(Announced(peers[0], names(D2)))
-    assert {*desk.after(6.1)} == {Announce(peer, names(D2)) for peer in peers[1:3]}
-    assert desk.relay.due_at > 1000, "nothing is left to do"
-
-
 def test_an_own_delta_starts_a_turn_at_once():
     desk = Desk(P, summary_interval_s=1e6, me=D2.sender)
     desk.tell(Paced(frozenset((P,)), 5.0))
