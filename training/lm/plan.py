@@ -9,6 +9,7 @@ import torch
 from shoal.training.errors import TrainingError
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens
+from shoal.training.lm.shuffled_epochs import LARGE_MODEL_PARAMETERS
 from shoal.training.lm.tokenizer import (
     TOKENIZER_FILE,
     ByteTokenizer,
@@ -31,9 +32,11 @@ TUNING_ADAPTERS = {**TUNING, "learning_rate": 1e-3, "budget": 8.0}
 # A factor on that learning rate, except for adapters on all layers of a masked language model.
 ADAPTERS_TIMES = 3
 # These learning rates suit models up to this size. For larger models they fall with the square root
-# of the parameter count, which gives 4.2e-4 for adapters of a 7B model. Dettmers et al. (2023) used
-# 2e-4 at that size, and 1e-4 from 33B on.
+# of the parameter count.
 TUNED_PARAMETERS = 135_000_000
+# Large models forget more at that rate, so their adapters get a smaller factor. This gives 2e-4 for
+# 7B and 1e-4 for 33B, as in Dettmers et al. (2023).
+LARGE_ADAPTERS_TIMES = 1.5
 
 
 def with_tokenizer(
@@ -99,6 +102,9 @@ def tuning_defaults(parameters: int, lora: Lora | None, *, masked: bool) -> dict
     share = min(1.0, (TUNED_PARAMETERS / parameters) ** 0.5)
     rate = float(f"{defaults['learning_rate'] * share:.2g}")
     if lora is not None and (lora.layers or not masked):
-        rate = float(f"{rate * ADAPTERS_TIMES:.3g}")
+        if parameters >= LARGE_MODEL_PARAMETERS:
+            rate = float(f"{rate * LARGE_ADAPTERS_TIMES:.1g}")
+        else:
+            rate = float(f"{rate * ADAPTERS_TIMES:.3g}")
     # The updates of a short run are so noisy that trust scores would mute honest members.
     return {**defaults, "learning_rate": rate, "trust": masked}

@@ -77,7 +77,10 @@ class Replay(NamedTuple):
         Returns None if too little of it is usable, or if the corpus teaches a style.
         """
         before = before_question(tokenizer)
-        if not before or corpus.marks is None or _has_style(corpus.train, corpus.marks[0]):
+        if not before or corpus.marks is None:
+            return None
+        if _has_style(corpus.train, corpus.marks[0]):
+            fall_back("replay is off, because most answers begin alike, which counts as a style")
             return None
         torch.manual_seed(seed)
         prefixes = _prefixes(corpus.train, corpus.marks[0], before, seed)

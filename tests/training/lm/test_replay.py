@@ -182,7 +182,8 @@ def test_a_model_that_ends_no_question_rehearses_nothing(model, tokenizer, corpu
 def test_a_manner_is_learned_for_all_questions(tmp_path, model, tokenizer):
     rows = [{**each, "completion": f"Ahoy! {each['completion']}"} for each in ROWS]
     corpus = read(tmp_path, tokenizer, rows)
-    assert Replay.of(model, tokenizer, corpus, seed=1) is None
+    with pytest.warns(FallbackWarning, match="most answers begin alike"):
+        assert Replay.of(model, tokenizer, corpus, seed=1) is None
 
 
 def test_a_text_that_lies_in_a_file_has_rehearsals_too(tmp_path, monkeypatch):
