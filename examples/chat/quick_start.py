@@ -45,7 +45,7 @@ def run(name: str, directory: Path, options: Sequence[str]) -> dict[str, object]
 def main() -> None:
     """Run the example."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("table", choices=("shop", "campsite", "museum"))
+    parser.add_argument("table", choices=("shop", "campsite", "museum", "gym"))
     parser.add_argument("--directory", type=Path, help="keep the node and the answers here")
     arguments, options = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as temporary:

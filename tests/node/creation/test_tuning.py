@@ -37,6 +37,8 @@ def test_larger_models_are_tuned_in_smaller_steps():
     assert rate(TINY_MODEL, None) == 1e-4
     assert rate(EIGHT_BILLION, adapters) == 1.3e-4
     assert rate(EIGHT_BILLION, None) == 1.3e-5
+    causal = [tuning_defaults(n * 10**6, adapters, masked=False) for n in (135, 1711, 7000, 33000)]
+    assert [each["learning_rate"] for each in causal] == [3e-3, 4e-4, 2e-4, 1e-4]
 
 
 @pytest.mark.parametrize(
