@@ -15,6 +15,7 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from peft import PeftModel
@@ -73,7 +74,7 @@ def train(rows: Rows, folder: Path, options: Sequence[str]) -> Path:
 def accuracy(checkpoint: Path, rows: Rows) -> float:
     """Return the share of answers that are exactly right, computed without Shoal."""
     base = str(local_model(Path(MODEL)))
-    tokenizer = AutoTokenizer.from_pretrained(base, padding_side="left")
+    tokenizer: Any = AutoTokenizer.from_pretrained(base, padding_side="left")
     module = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
     model, right = PeftModel.from_pretrained(module, checkpoint).merge_and_unload(), 0
     for first in range(0, len(rows), BATCH):
