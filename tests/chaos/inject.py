@@ -10,10 +10,8 @@ from tests.chaos import accidents
 from tests.chaos.cluster import Cluster
 from tests.chaos.network import Network, conditions_of, unplugged_by
 from tests.chaos.observer import Observer
-from tests.chaos.schedule import FORGETFUL, STRANGERS, Fault
+from tests.chaos.schedule import AWAY, FORGETFUL, STRANGERS, Fault
 
-# Until they are over, another process has the key of the node, or none.
-AWAY = ("kill", "backup", "torn-files", "torn-settings", "late-network")
 # After that a node has not started at all, which is judged elsewhere.
 UP_S = 60.0
 

@@ -7,9 +7,9 @@ starts when there is one again. A node that was ended is up once it answers.
 from collections.abc import Iterable, Sequence
 
 from shoal.consensus.quorum import quorum
-from tests.chaos.inject import AWAY, Happening
+from tests.chaos.inject import Happening
 from tests.chaos.network import conditions_of
-from tests.chaos.schedule import FORGETFUL
+from tests.chaos.schedule import AWAY, FORGETFUL
 
 Stretch = tuple[float, float]
 

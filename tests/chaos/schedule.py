@@ -37,6 +37,8 @@ STRANGERS = ("copy", "backup")
 FORGETFUL = ("new-disk", "old-disk", "torn-log")
 # What a node must get over after a crash: torn files, empty settings, a network that comes later.
 CURABLE = ("torn-files", "torn-settings", "late-network")
+# Until they are over, another process has the key of the node, or none.
+AWAY = ("kill", "backup", "torn-files", "torn-settings", "late-network")
 PROCESS_FAULTS = ("kill", "pause", *STRANGERS, *FORGETFUL, *CURABLE)
 # Heavier ones first: how often each is drawn, relative to the others.
 WEIGHTS = {
@@ -130,6 +132,16 @@ def _free(at_s: float, nodes: int, earlier: list[Fault]) -> list[int]:
     return [node for node in range(nodes) if node not in busy]
 
 
+def _races_with_copy(kind: str, at_s: float, earlier: list[Fault]) -> bool:
+    """Whether a node would restart while a copy of another one runs.
+
+    It accepts the process that reaches it first, and if that is the copy, the original has to stop.
+    """
+    if kind == "copy":
+        return any(each.kind in AWAY and at_s < each.ends_s + AWAY_S[1] for each in earlier)
+    return kind in AWAY and any(each.kind == "copy" and at_s < each.ends_s for each in earlier)
+
+
 def _draw_fault(
     chance: random.Random, at_s: float, nodes: int, earlier: list[Fault], kinds: list[str]
 ) -> Fault:
@@ -138,7 +150,7 @@ def _draw_fault(
     (kind,) = chance.choices(new, [WEIGHTS[kind] for kind in new])
     lasts_s = chance.uniform(*LASTING.get(kind, LASTS_S))
     if kind in PROCESS_FAULTS:
-        if free := _free(at_s, nodes, earlier):
+        if not _races_with_copy(kind, at_s, earlier) and (free := _free(at_s, nodes, earlier)):
             # Now and then the whole quorum goes at once.
             count = min(len(free), 1 if kind in STRANGERS else chance.choice((1, 1, 1, 2)))
             chosen = tuple(sorted(chance.sample(free, count)))
