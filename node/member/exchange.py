@@ -1,7 +1,7 @@
 """Download, check and store the deltas that the relay requests (gossip/relay/relay.py).
 
 They are checked in order of cost: size, name, hash, membership, signature, then decompression. They
-are durable before they are announced further.
+are stored (storage/delta_store.py) before they are announced further.
 """
 
 from collections import Counter

@@ -1,6 +1,6 @@
 """Find a node's certified checkpoints on disk: DIR/checkpoints/<height>/.
 
-DIR/best is a link to the checkpoint with the lowest held-out loss. It is outside DIR/checkpoints,
+DIR/best is a link to the best checkpoint (daemon/best_checkpoint.py). It is not in DIR/checkpoints,
 because programs read the names there as heights.
 
 A node deletes old ones while others may read them. Readers hold a shared lock on the directory, and

@@ -37,7 +37,7 @@ class DeltaStore:
         self._bytes = 0
         # The recent deltas that are not in the database, by id.
         self._unwritten: dict[bytes, Delta] = {}
-        # Those of them that the last cut has settled, which its checkpoint still needs.
+        # The deltas of the last cut that were only in memory, which its checkpoint still needs.
         self._last_cut: dict[bytes, Delta] = {}
 
     async def put(self, delta: Delta, *, own: bool = False, may_wait: bool = False) -> None:

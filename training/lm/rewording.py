@@ -16,6 +16,7 @@ import numpy as np
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import FIRST, TARGET, Marks
 from shoal.training.lm.generation import MESSAGE, prompt
+from shoal.training.lm.packing import document_begins
 from shoal.training.lm.replay import Replay
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
 
@@ -63,7 +64,7 @@ def with_random_words(corpus: Corpus, tokenizer: Tokenizer, seed: int, run_token
     if epochs < EPOCHS_MIN or len(corpus.train) > SMALL_TOKENS:
         return corpus
     draws, openings, marks = random.Random(seed), _Openings(tokenizer), corpus.marks[0]
-    starts = np.union1d(0, np.flatnonzero(marks & FIRST)).tolist()
+    starts = np.union1d(0, document_begins(marks)).tolist()
     documents = [
         (start, end, *openings.at(corpus.train[:end], marks[:end], start))
         for start, end in pairwise([*starts, len(marks)])
@@ -118,7 +119,7 @@ def _questions(
     tokens: Tokens, marks: Marks, tokenizer: Tokenizer, draws: random.Random
 ) -> Iterator[tuple[list[str], list[int]]]:
     """Yield the words of short opening questions and the start of their answers, shuffled."""
-    openings, starts = _Openings(tokenizer), np.flatnonzero(marks & FIRST).tolist()
+    openings, starts = _Openings(tokenizer), document_begins(marks).tolist()
     for start in draws.sample(starts, min(len(starts), 8 * QUESTIONS_MAX)):
         words, begin = openings.at(tokens, marks, start)
         if words:
