@@ -49,7 +49,8 @@ class Parabola(MadeUpTraining):
         self.rate = 0.1
         # What a measurement is said to take.
         self.seconds = 0.0
-        self.checks = 0
+        # A check takes two to four measurements, which have the same tag.
+        self.checks: set[str] = set()
 
     def order_round(self, number: int, *, steps: int, **further: Any) -> None:
         super().order_round(number, steps=steps, **further)
@@ -65,7 +66,7 @@ class Parabola(MadeUpTraining):
         return Evaluated(Score({"loss": sum(losses) / len(losses)}), 0.0)
 
     async def batch_losses(self, tag: str) -> BatchLosses:
-        self.checks += 1
+        self.checks.add(tag)
         return BatchLosses(self._losses(), self.seconds)
 
     def _losses(self) -> list[float]:
@@ -116,7 +117,7 @@ def out(node: RunningNode) -> dict[bytes, Eviction]:
 
 def checks(node: RunningNode) -> int:
     assert isinstance(node.training, Parabola)
-    return node.training.checks
+    return len(node.training.checks)
 
 
 def lines(logged: list[Any], event: str) -> list[Any]:
@@ -173,7 +174,7 @@ def test_nobody_is_to_blame_where_an_honest_mesh_goes_too_far_together(tmp_path:
             await until_rebuilt(nodes, 10, seconds=SECONDS)
             losses.update(nodes[0].node.state.facts.evaluations)
             for node in nodes:
-                assert checks(node) >= 4
+                assert checks(node) >= 2
                 assert not out(node)
         finally:
             await asyncio.gather(*(node.stop() for node in nodes))
@@ -193,7 +194,7 @@ def test_checks_take_a_twentieth_of_the_training_time_at_most(tmp_path: Path) ->
             node.training.seconds = 60.0
         try:
             await until_rebuilt(nodes, 6)
-            assert max(map(checks, nodes)) == 2, "one check, and a rest of forty minutes"
+            assert max(map(checks, nodes)) == 1, "a pause of forty minutes follows the first check"
         finally:
             await asyncio.gather(*(node.stop() for node in nodes))
 
