@@ -13,6 +13,8 @@ Effect: TypeAlias = SendProbe | Changed
 
 # How much longer a large mesh waits, since a refutation has to cross it and links come and go.
 LARGE_PATIENCE = 3.0
+# A false suspicion and its refutation each cross all its links, so it also ignores shorter delays.
+LARGE_DEADLINE_MIN_S = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,7 +89,8 @@ class DetectorState:
     def deadline_s(self, member: bytes) -> float:
         """How long to wait for a member's answer at present."""
         learned = self.cases[member].round_trips.deadline_s()
-        return self.settings.patience * self.slowdown * learned
+        least = LARGE_DEADLINE_MIN_S if self.is_large else 0.0
+        return self.settings.patience * self.slowdown * max(learned, least)
 
     def prove_alive(self, case: MemberState) -> None:
         """Clear all evidence against this member."""

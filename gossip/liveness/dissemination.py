@@ -23,7 +23,7 @@ from shoal.gossip.liveness.messages import (
     Suspicion,
 )
 from shoal.gossip.liveness.suspicion import CONFIRMATIONS, CONFIRMATIONS_EXPECTED, MemberState
-from shoal.gossip.liveness.timeouts import Budget
+from shoal.gossip.liveness.timeouts import SILENCE_MIN_S, Budget
 
 # The minimum time between two refutations, and between two probes of one suspect. These bound the
 # work that Byzantine nodes can cause.
@@ -31,9 +31,9 @@ REFUTE_S = 0.5
 CHECK_S = 0.5
 # In a large mesh, a neighbour gets at most FLOOD_MESSAGES messages of records every FLOOD_S.
 FLOOD_S, FLOOD_MESSAGES = 1.0, 4
-# How long a member that this node does not monitor has to refute confirmed suspicions before this
-# node probes it, as a range: every member does so, through the same few hubs.
-VERIFY_S = (2.0, 4.0)
+# Every member verifies confirmed suspicions through the same few hubs. So it waits until one probe
+# is enough for a verdict, and probes only every VERIFY_S, when several probes can share a frame.
+VERIFY_S = 5.0
 
 
 class Dissemination:
@@ -48,6 +48,7 @@ class Dissemination:
         self._rumours = BroadcastQueue()
         self._news = False
         self._flood_at = 0.0
+        self._verify_at = 0.0
         # Its own, so that false suspicions cannot use up the budget for probes.
         self._budget = Budget()
         self._word = Alive(state.me, incarnation)
@@ -209,12 +210,19 @@ class Dissemination:
         if case.member not in state.monitored:
             if len(case.accusers) >= CONFIRMATIONS and case.unanswered_at is None:
                 case.unanswered_at = state.awake
-                case.verify_at = state.awake + state.patience * state.rng.uniform(*VERIFY_S)
+                case.verify_at = self._next_verification()
                 state.attended.add(case.member)
             return
         case.doubted = True
         if case.own is None and (case.probed_at is None or state.awake - case.probed_at >= CHECK_S):
             self._look(case)
+
+    def _next_verification(self) -> float:
+        state = self._state
+        earliest = state.awake + state.patience * SILENCE_MIN_S
+        if self._verify_at < earliest:
+            self._verify_at = earliest + VERIFY_S * state.rng.uniform(0.5, 1.0)
+        return self._verify_at
 
     def _on_rumour_about_self(self, suspicion: Suspicion) -> None:
         """Refute a suspicion of this node by a higher incarnation, at most every REFUTE_S."""

@@ -71,6 +71,14 @@ def test_in_a_large_mesh_the_neighbours_notice_first_and_the_others_follow(settl
     assert not any(each.member.liveness.dead for each in mesh.processes())
 
 
+def test_a_large_mesh_suspects_nobody_for_short_stalls(settled):
+    mesh = settled(20, seed=3, seconds=20)
+    for each in mesh.initial_members[::2]:
+        mesh.stall_often(each, seconds=3.0, every_s=5.0)
+    mesh.run(120)
+    assert not mesh.verdicts()
+
+
 def test_who_is_cut_off_itself_calls_nobody_dead(settled):
     mesh = settled(5, seed=1)
     alone, other = mesh.initial_members[:2]
