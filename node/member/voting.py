@@ -40,7 +40,7 @@ from shoal.consensus.pbft.messages import CommitProof, encode, is_attestation
 from shoal.consensus.recall import SeenVotes
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
-from shoal.gossip.relay.topology import is_large
+from shoal.gossip.relay.topology import FULL_MESH_MAX, is_large
 from shoal.node.identity.identity import short
 from shoal.node.member.events import Blame, Effect, OfConsensus, SendVote, StageEnded
 
@@ -51,6 +51,10 @@ EVIDENCE_MAX = 64
 SENDERS = 2
 # The prefix of the attestor's timer names.
 ATTESTOR = "attestor/"
+# A validator's work grows with the mesh. If its deadlines did not, a busy one would be replaced
+# again and again, and each replacement adds work. These timers are stretched up to this factor.
+STRETCHED = frozenset({"attempt", "resend", "progress", "new-view"})
+STRETCH_MAX = 8
 VotingEvent: TypeAlias = (
     Started | OfConsensus | LinkUp | LinkDown | Linked | CutDue | CandidateReady | Checked
 )
@@ -102,11 +106,12 @@ class Voting:
         """Handle an event and all messages that it causes between the two state machines."""
         self._route(event)
         effects: list[VotingEffect] = []
+        now_ms = round(now * 1000)
         while self._inner:
             machine, inner = self._inner.popleft()
             # The two types of event overlap; each machine only gets its own.
-            for effect in machine.step(round(now * 1000), inner):  # type: ignore[arg-type]
-                effects += self._outward(machine, effect)
+            for effect in machine.step(now_ms, inner):  # type: ignore[arg-type]
+                effects += self._outward(machine, effect, now_ms)
             if machine.refusal is not None and isinstance(inner, Received):
                 effects.append(Blame(inner.sender, machine.refusal))
         return effects
@@ -134,7 +139,9 @@ class Voting:
             case _:
                 self._inner.append((self._attestor, event))
 
-    def _outward(self, machine: Replica | Attestor, effect: pbft.Effect) -> list[VotingEffect]:
+    def _outward(
+        self, machine: Replica | Attestor, effect: pbft.Effect, now_ms: int
+    ) -> list[VotingEffect]:
         owner = "" if machine is self.replica else ATTESTOR
         match effect:
             case Persist(rows):
@@ -146,7 +153,8 @@ class Voting:
             case Broadcast(data):
                 return [SendVote(self._others, data, is_broadcast=True)]
             case SetTimer(name, at_ms):
-                return [SetTimer(owner + name, at_ms)]
+                stretch = self._stretch() if name in STRETCHED else 1.0
+                return [SetTimer(owner + name, now_ms + round(stretch * (at_ms - now_ms)))]
             case CancelTimer(name):
                 return [CancelTimer(owner + name)]
             case Decided():
@@ -169,6 +177,9 @@ class Voting:
                 log.warning("evidence", kind=kind, signer=short(signer))
                 self.evidence.append(effect)
         return []
+
+    def _stretch(self) -> float:
+        return min(max(1.0, len(self.replica.ledger.members) / FULL_MESH_MAX), STRETCH_MAX)
 
     def _decided(self, decided: Decided) -> list[VotingEffect]:
         if checkpoint_of(decided) is not None:

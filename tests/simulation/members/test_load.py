@@ -3,7 +3,7 @@
 import pytest
 
 from tests.simulation.members.costs import Processor
-from tests.simulation.members.load import LoadedMesh
+from tests.simulation.members.load import VALIDATORS, LoadedMesh
 from tests.simulation.members.scale import measure
 from tests.simulation.members.sharing import shared_results
 from tests.simulation.members.virtual_time import Time, VirtualLoop
@@ -50,3 +50,14 @@ def test_control_messages_do_not_grow_with_the_mesh():
     assert not any(each.suspicions or each.deaths for each in runs)
     assert large.member.sent.total() <= small.member.sent.total()
     assert large.member.sent.total() <= 1.5 * paced.member.sent.total()
+
+
+def test_slow_validators_of_a_large_mesh_keep_their_leader():
+    with shared_results(), LoadedMesh(48, seed=1, rounds_per_checkpoint=2) as mesh:
+        mesh.run(15)
+        leader = min(mesh.initial_members[:VALIDATORS], key=lambda each: each.id)
+        for _ in range(16):
+            mesh.stall(leader, 4.0)
+            mesh.run(4.7)
+        assert mesh.auditor.height >= 2
+        assert {each.member.replica.inspect().view for each in mesh.processes()} == {0}
