@@ -292,10 +292,13 @@ def queue_commands(inbox: Inbox, descriptor: int) -> None:
         while line := lines.readline(COMMAND_BYTES_MAX):
             try:
                 command = json.loads(line)
-            except ValueError:
-                # An incomplete line from a parent that was killed; the end of input follows.
-                print("the training process received a line that is not JSON", file=sys.stderr)
+                name = command["cmd"]
+            except (ValueError, KeyError, TypeError):
+                # Usually an incomplete line from a parent that was killed.
+                print(
+                    f"the training process got an invalid command: {line[:80]!r}", file=sys.stderr
+                )
                 break
-            if command.get("cmd") == "stop":
+            if name == "stop":
                 break
             inbox.put(command)
