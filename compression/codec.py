@@ -35,7 +35,7 @@ from shoal.compression.streams import (
 if TYPE_CHECKING:
     import torch
 
-__all__ = ["SparseDelta", "decode", "encode", "max_frame_bytes"]
+__all__ = ["SparseDelta", "decode", "encode", "expand", "max_frame_bytes"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -121,7 +121,11 @@ def decode(data: bytes, layout: Layout, *, kept_per_chunk: int | None = None) ->
     Memory is bounded by the kept values that `layout` and the declared density call for;
     `kept_per_chunk`, where given, is the only density accepted. Raises FrameError.
     """
-    frame = parse_frame(data, layout, kept_per_chunk=kept_per_chunk)
+    return expand(parse_frame(data, layout, kept_per_chunk=kept_per_chunk), layout)
+
+
+def expand(frame: Frame, layout: Layout) -> SparseDelta:
+    """Decompress and check the body of a parsed frame. Raises FrameError."""
     kept_per_tensor = layout.kept_per_tensor(frame.kept_per_chunk)
     kept = int(kept_per_tensor.sum())
     plane_bytes = (kept + 7) // 8

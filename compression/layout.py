@@ -29,7 +29,7 @@ def position_type(total: int) -> type[np.int32 | np.int64]:
     """The smallest dtype for positions in a vector of this length; positions dominate a delta's
     size.
     """
-    return np.int32 if total <= np.iinfo(np.int32).max else np.int64
+    return np.int32 if total < 1 << 31 else np.int64
 
 
 def kept_of_chunk(size: int, per_chunk: int) -> int:

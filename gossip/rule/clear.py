@@ -7,7 +7,7 @@ Sums of integers can be undone exactly, so the result of a cut is a copy of the 
 the deltas that the cut leaves out; usually there are none. rule.py documents the methods.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.compression.codec import SparseDelta, decode, max_frame_bytes
+from shoal.compression.codec import SparseDelta, decode, expand, max_frame_bytes
 from shoal.compression.frame import parse_frame
 from shoal.compression.layout import CHUNK
 from shoal.gossip.anchor import Anchor
@@ -106,6 +106,13 @@ class ClearRule:
         base.examine(delta.header)
         delta.require_signature(self.verify)
         return weigh(delta, base, self.schema, sparse)
+
+    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Opened]:
+        header, schema, terms = delta.header, self.schema, base.examine(delta.header)
+        delta.require_signature(self.verify)
+        frame = parse_frame(delta.frame, schema.layout, kept_per_chunk=terms.kept_per_chunk)
+        added = terms.increments(frame, sender=header.sender, steps=header.steps, schema=schema)
+        return lambda: Opened(header, expand(frame, schema.layout), added)
 
     def terms_after(self, base: Heights, cut: Deltas, roster: Roster) -> DeltaTerms:
         schema = self.schema

@@ -7,7 +7,7 @@ A checkpoint unmasks the updates in the previous checkpoint, which were masked w
 one before that. rule.py documents the methods.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 
 from shoal.compression.codec import SparseDelta
@@ -63,9 +63,12 @@ class MaskedRule:
         return range(max(1, height - 1), height + 1)
 
     def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Opened:
+        return self.check(delta, base)()
+
+    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Opened]:
         base.examine(delta.header)
         delta.require_signature(self._verify)
-        return delta.header, parse_message(delta.frame, self.schema)
+        return lambda: (delta.header, parse_message(delta.frame, self.schema))
 
     def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
         return terms_after(

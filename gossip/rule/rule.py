@@ -126,6 +126,9 @@ class Rule(Protocol):
     def open(self, delta: Delta, base: DeltaIndex, sparse: SparseDelta | None = None) -> Any:
         """Check and decode a delta for `Tally.add`. sparse: its content, if already known."""
 
+    def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Any]:
+        """Do the part of `open` that reads only headers, and return a function for the rest."""
+
     def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
         """The terms of the next height."""
 

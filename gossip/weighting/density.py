@@ -16,6 +16,8 @@ All members compute both from the committed member list, with a table and produc
 before they decompress it.
 """
 
+from functools import lru_cache
+
 # (k, b(k)): steps of sqrt 2, measured on deltas of normal, product-normal and heavy-tailed values
 # (the largest of the three, rounded up; tests/gossip/test_density.py measures again). No level
 # between 1448 and 4096 is cheaper than 4096, which needs no positions.
@@ -73,6 +75,7 @@ def _paid_for(budget: float, members: int) -> int:
     return max(fitting, default=0)
 
 
+@lru_cache(maxsize=8)
 def budget_for(kept: int, members: int) -> float:
     """The least budget that keeps at least `kept` values per 4096 in a mesh of this size."""
     return next(cost for level, cost in LEVELS if level >= kept) * copies(members)

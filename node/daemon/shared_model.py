@@ -168,13 +168,15 @@ class SharedModel:
             self._queued = None
         return result
 
-    async def _compute_for(self, header: DeltaHeader, work: Callable[[], T]) -> T:
-        """Like `compute`, but without the thread if that is idle and this delta is small."""
+    def _is_small(self, header: DeltaHeader) -> bool:
         # The density bounds the work, whereas a small frame may expand to many values.
-        is_small = header.frame_bytes <= self._inline_bytes and (
+        return header.frame_bytes <= self._inline_bytes and (
             self.rule.frame_bytes_max(self.terms.kept_per_chunk) <= self._inline_bytes
         )
-        return work() if is_small and self._queued is None else await self.compute(work)
+
+    async def _compute_inline(self, work: Callable[[], T]) -> T:
+        """Like `compute`, but without the thread if that is idle."""
+        return work() if self._queued is None else await self.compute(work)
 
     async def wait_until_member(self, member: bytes) -> None:
         """Wait until the aggregation parameters include `member`, so that its deltas count."""
@@ -209,12 +211,24 @@ class SharedModel:
         if header.mesh_id == self.mesh_id and header.height > self.height:
             await self._keep_waiting(delta)
             return False
-        opened = await self._compute_for(header, lambda: self.rule.open(delta, self.index, sparse))
+        is_small = self._is_small(header)
+        compute = self._compute_inline if is_small else self.compute
+        # Small deltas arrive in batches, and decoding one evicts everything else from the CPU
+        # cache. So they take turns: all are checked, then all are added, then all are reported.
+        takes_turns = is_small and sparse is None
+        if takes_turns:
+            decode = await compute(lambda: self.rule.check(delta, self.index))
+            await asyncio.sleep(0)
+            opened = await compute(decode)
+        else:
+            opened = await compute(lambda: self.rule.open(delta, self.index, sparse))
         async with self._lock:
             if not self.index.admit(header):
                 return False
             await self.deltas.put(delta, own=own, may_wait=is_large(len(self.terms.members)))
-            await self._compute_for(header, lambda: self._emit_changes(self.tally.add(opened)))
+            await compute(lambda: self._emit_changes(self.tally.add(opened)))
+        if takes_turns:
+            await asyncio.sleep(0)
         self.applied += 1
         for watcher in self.on_pending:
             watcher(header)

@@ -125,8 +125,9 @@ def test_small_deltas_skip_the_models_thread_only_while_it_is_idle(tmp_path, inl
         assert not on_loop
         release.set()
         await adding
-        for delta in others:
-            await model.add(delta)
+        # As in a batch from a neighbour, with one delta that has arrived twice.
+        added = await asyncio.gather(*map(model.add, [*others, others[0]]))
+        assert sorted(added) == [False] + [True] * len(others)
         assert on_loop[1:] == [inline_bytes > 0] * len(others)
         RULE.add(expected := hashed_anchor("start"), deltas(), DeltaIndex(MESH, SETTLED))
         assert model.live.root() == expected.root()
