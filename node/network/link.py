@@ -20,6 +20,7 @@ from shoal.node.network.link_messages import (
     kind_of,
     pack,
     parse_frame,
+    size_of,
     unpack,
 )
 from shoal.node.network.message_screen import sound
@@ -139,10 +140,10 @@ class Link:
 
     def _receive(self, frame: Frame, on_message: Callable[[LinkMessage | None], None]) -> float:
         """Handle one frame; returns for how many seconds to stop reading."""
-        size = frame.ByteSize()
+        message = parse_frame(frame)
+        size = size_of(message, frame)
         self._record.received_bytes += size
         self._meters.received_bytes[kind_of(frame)] += size
-        message = parse_frame(frame)
         wait_s = self._limits.spend(self.peer, message, size, self.heard_at)
         on_message(None if self._handle(message) else message)
         return wait_s
@@ -164,10 +165,9 @@ class Link:
 
     async def _write(self) -> None:
         while True:
-            frames = await self.queue.take(several=self.batches)
-            await self._stream.write(pack(frames))
-            for frame in frames:
-                size = frame.ByteSize()
+            taken = await self.queue.take(several=self.batches)
+            await self._stream.write(pack([each.frame for each in taken]))
+            for frame, size in taken:
                 self._record.sent_bytes += size
                 self._meters.sent_bytes[kind_of(frame)] += size
 

@@ -6,6 +6,7 @@ transfer_messages.py.
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NamedTuple, TypeAlias
 
 from shoal.gossip.liveness.messages import RUMOURS_MAX, Message
@@ -35,6 +36,8 @@ BATCH_FRAMES_MAX = 64
 # The deltas in a request or reply on a link, and the size of one.
 SMALL_DELTAS_MAX = 64
 SMALL_DELTA_BYTES_MAX = 128 << 10
+# The most that a reply adds to each delta: its reference and the field headers.
+SENT_OVERHEAD_BYTES = 96
 
 # A full consensus frame is the largest; announcements and summaries are far smaller.
 FRAME_BYTES_MAX = CONSENSUS_FRAME_BYTES_MAX + 16 * CONSENSUS_MESSAGES_MAX
@@ -161,11 +164,11 @@ def require(condition: bool, what: str) -> None:
 
 def parse_reference(reference: mesh_pb2.DeltaReference, *, id_required: bool) -> Reference:
     """Check a delta reference; raises PeerError."""
-    require(len(reference.member) == 32, "a member id is not 32 bytes")
-    require(1 <= reference.sequence <= SEQUENCE_MAX, "a sequence number is out of range")
-    sizes = (32,) if id_required else (0, 32)
-    require(len(reference.delta_id) in sizes, "a delta id is not 32 bytes")
-    return reference.member, reference.sequence, reference.delta_id
+    member, sequence, delta_id = reference.member, reference.sequence, reference.delta_id
+    require(len(member) == 32, "a member id is not 32 bytes")
+    require(1 <= sequence <= SEQUENCE_MAX, "a sequence number is out of range")
+    require(len(delta_id) in ((32,) if id_required else (0, 32)), "a delta id is not 32 bytes")
+    return member, sequence, delta_id
 
 
 def _parse_hello(hello: mesh_pb2.Hello) -> Hello:
@@ -204,8 +207,9 @@ def _parse_consensus(messages: tuple[bytes, ...]) -> ConsensusMessages:
 
 
 def _parse_sent(sent: mesh_pb2.SentDelta) -> SentDelta:
-    require(len(sent.blob) <= SMALL_DELTA_BYTES_MAX, "a delta is too large for a link")
-    return SentDelta(parse_reference(sent.reference, id_required=False), sent.blob, sent.is_large)
+    # Each access to a field copies it.
+    require(len(blob := sent.blob) <= SMALL_DELTA_BYTES_MAX, "a delta is too large for a link")
+    return SentDelta(parse_reference(sent.reference, id_required=False), blob, sent.is_large)
 
 
 def unpack(read: Frame | PeerError) -> Iterable[Frame | PeerError]:
@@ -267,6 +271,13 @@ def kind_of(frame: Frame) -> str:
     return "bulk" if kind == "sent" else kind
 
 
+def size_of(message: LinkMessage, frame: Frame) -> int:
+    """The bytes of a message's frame. For deltas it is an estimate, since ByteSize copies them."""
+    if isinstance(message, DeltasSent):
+        return sum(len(each.blob) + SENT_OVERHEAD_BYTES for each in message.deltas)
+    return frame.ByteSize()
+
+
 def make_frame(message: LinkMessage) -> Frame:
     """Encode `message` as a frame."""
     match message:
@@ -284,17 +295,15 @@ def make_frame(message: LinkMessage) -> Frame:
         case Proof(signature, boot):
             return Frame(proof=mesh_pb2.Proof(signature=signature, boot=boot))
         case Announced(deltas):
-            return Frame(
-                announce=mesh_pb2.Announce(deltas=[make_reference(delta) for delta in deltas])
-            )
+            return Frame(announce=mesh_pb2.Announce(deltas=map(make_reference, deltas)))
         case DeltasWanted(deltas):
             return Frame(wanted=mesh_pb2.DeltasWanted(deltas=map(make_reference, deltas)))
         case DeltasSent(sent):
-            entries = [
-                mesh_pb2.SentDelta(reference=make_reference(asked), blob=blob, is_large=is_large)
-                for asked, blob, is_large in sent
-            ]
-            return Frame(sent=mesh_pb2.DeltasSent(deltas=entries))
+            # Built in place, because each constructor would copy all the deltas again.
+            frame = Frame(sent=mesh_pb2.DeltasSent())
+            for asked, blob, is_large in sent:
+                frame.sent.deltas.add(reference=make_reference(asked), blob=blob, is_large=is_large)
+            return frame
         case SummaryMessage(height, members):
             return Frame(
                 summary=mesh_pb2.Summary(
@@ -315,6 +324,8 @@ def make_frame(message: LinkMessage) -> Frame:
             return Frame(liveness=make_liveness(message))
 
 
+# A turn announces the same deltas to every neighbour. Frames only copy the result.
+@lru_cache(maxsize=256)
 def make_reference(reference: Reference) -> mesh_pb2.DeltaReference:
     """Encode a delta reference."""
     member, sequence, delta_id = reference

@@ -7,6 +7,7 @@ anti-entropy repeats gossip, and STATUS retransmission repeats consensus.
 
 import asyncio
 from collections import deque
+from typing import NamedTuple
 
 from shoal.gossip.liveness.messages import Message
 from shoal.node.network.link_messages import (
@@ -20,6 +21,7 @@ from shoal.node.network.link_messages import (
     Ping,
     Pong,
     make_frame,
+    size_of,
 )
 
 PINGS_QUEUED_MAX = 64
@@ -32,15 +34,27 @@ REPLIES_QUEUED_MAX = 16
 BATCH_BYTES = 128 << 10
 
 
+class Outgoing(NamedTuple):
+    """A frame and its size in bytes."""
+
+    frame: Frame
+    size: int
+
+
+def _outgoing(message: LinkMessage) -> Outgoing:
+    frame = make_frame(message)
+    return Outgoing(frame, size_of(message, frame))
+
+
 class SendQueue:
     """The queues of one stream."""
 
     def __init__(self) -> None:
-        self._pings: deque[Frame] = deque(maxlen=PINGS_QUEUED_MAX)
+        self._pings: deque[Outgoing] = deque(maxlen=PINGS_QUEUED_MAX)
         self._consensus: deque[bytes] = deque()
         self._consensus_bytes = 0
-        self._gossip: deque[Frame] = deque(maxlen=GOSSIP_QUEUED_MAX)
-        self._replies: deque[Frame] = deque(maxlen=REPLIES_QUEUED_MAX)
+        self._gossip: deque[Outgoing] = deque(maxlen=GOSSIP_QUEUED_MAX)
+        self._replies: deque[Outgoing] = deque(maxlen=REPLIES_QUEUED_MAX)
         self._wake = asyncio.Event()
 
     def put(self, message: LinkMessage) -> None:
@@ -49,11 +63,11 @@ class SendQueue:
             case ConsensusMessages(messages):
                 self._put_consensus(messages)
             case Ping() | Pong() | Message():
-                self._pings.append(make_frame(message))
+                self._pings.append(_outgoing(message))
             case DeltasSent():
-                self._replies.append(make_frame(message))
+                self._replies.append(_outgoing(message))
             case _:
-                self._gossip.append(make_frame(message))
+                self._gossip.append(_outgoing(message))
         self._wake.set()
 
     def _put_consensus(self, messages: tuple[bytes, ...]) -> None:
@@ -65,23 +79,23 @@ class SendQueue:
         ):
             self._consensus_bytes -= len(self._consensus.popleft())
 
-    async def take(self, *, several: bool = False) -> list[Frame]:
+    async def take(self, *, several: bool = False) -> list[Outgoing]:
         """Return the next frame, or as many as fit into a batch; waits while there is none."""
-        while (frame := self._next()) is None:
+        while (each := self._next()) is None:
             self._wake.clear()
             await self._wake.wait()
-        frames, size = [frame], frame.ByteSize()
+        taken, size = [each], each.size
         # Only the first frame may be one of consensus, which can fill a batch by itself.
         while several and not self._consensus and size < BATCH_BYTES:
-            if len(frames) == BATCH_FRAMES_MAX or (frame := self._next()) is None:
+            if len(taken) == BATCH_FRAMES_MAX or (each := self._next()) is None:
                 break
-            frames.append(frame)
-            size += frame.ByteSize()
-        return frames
+            taken.append(each)
+            size += each.size
+        return taken
 
-    def _next(self) -> Frame | None:
+    def _next(self) -> Outgoing | None:
         if self._consensus:
-            return make_frame(ConsensusMessages(self._batch()))
+            return _outgoing(ConsensusMessages(self._batch()))
         lane = self._gossip or self._replies or self._pings
         return lane.popleft() if lane else None
 

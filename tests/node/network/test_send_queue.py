@@ -29,10 +29,17 @@ def drained(queue: SendQueue) -> list[bytes]:
     async def take() -> list[bytes]:
         found: list[bytes] = []
         while queue._consensus:
-            found += (await queue.take())[0].consensus
+            found += (await queue.take())[0].frame.consensus
         return found
 
     return asyncio.run(take())
+
+
+def batch(queue: SendQueue) -> bytes:
+    """The next batch as it is sent."""
+    taken = asyncio.run(queue.take(several=True))
+    assert all(0 <= size - frame.ByteSize() < 100 for frame, size in taken)
+    return pack([each.frame for each in taken]).SerializeToString()
 
 
 def test_the_oldest_goes_where_there_are_too_many() -> None:
@@ -73,7 +80,7 @@ def test_one_batch_holds_all_that_waits_with_consensus_first_and_probes_last():
     ]
     for message in reversed(messages):
         queue.put(message)
-    sent = pack(asyncio.run(queue.take(several=True))).SerializeToString()
+    sent = batch(queue)
     assert [*map(parse_frame, unpack(FRAMES.read(sent)))] == messages
 
 
@@ -85,5 +92,5 @@ def test_no_batch_exceeds_what_the_receiver_accepts():
         queue.put(DeltasSent((SentDelta(reference, bytes(32 << 10), False),) * 3))
         queue.put(Ping(number))
     while queue._pings:
-        sent = pack(asyncio.run(queue.take(several=True))).SerializeToString()
+        sent = batch(queue)
         assert [*map(parse_frame, unpack(FRAMES.read(sent)))]
