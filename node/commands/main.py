@@ -541,6 +541,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # Otherwise gRPC prints a line for every failed TLS handshake.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    # With EventEngine sockets, gRPC's idle threads wake up many times after each message
+    # (docs/adr/0042). Versions that lack these switches ignore them.
+    os.environ.setdefault(
+        "GRPC_EXPERIMENTS",
+        "-event_engine_client,-event_engine_listener,-event_engine_for_all_other_endpoints",
+    )
     warnings.formatwarning = _format_warning  # type: ignore[assignment]
     try:
         command_line = list(sys.argv[1:] if arguments is None else arguments)
