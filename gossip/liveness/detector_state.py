@@ -13,7 +13,8 @@ Effect: TypeAlias = SendProbe | Changed
 
 # How much longer a large mesh waits, since a refutation has to cross it and links come and go.
 LARGE_PATIENCE = 3.0
-# A false suspicion and its refutation each cross all its links, so it also ignores shorter delays.
+# The shortest probe deadline of a large mesh, before that factor. False suspicions are expensive
+# there, because each one and its refutation cross every link.
 LARGE_DEADLINE_MIN_S = 2.0
 
 

@@ -214,9 +214,9 @@ class SharedModel:
         is_small = self._is_small(header)
         compute = self._compute_inline if is_small else self.compute
         # Small deltas arrive in batches, and decoding one evicts everything else from the CPU
-        # cache. So they take turns: all are checked, then all are added, then all are reported.
-        takes_turns = is_small and sparse is None
-        if takes_turns:
+        # cache. So each yields between stages: all are checked, then added, then reported.
+        is_staged = is_small and sparse is None
+        if is_staged:
             decode = await compute(lambda: self.rule.check(delta, self.index))
             await asyncio.sleep(0)
             opened = await compute(decode)
@@ -227,7 +227,7 @@ class SharedModel:
                 return False
             await self.deltas.put(delta, own=own, may_wait=is_large(len(self.terms.members)))
             await compute(lambda: self._emit_changes(self.tally.add(opened)))
-        if takes_turns:
+        if is_staged:
             await asyncio.sleep(0)
         self.applied += 1
         for watcher in self.on_pending:

@@ -40,7 +40,8 @@ from shoal.consensus.pbft.messages import CommitProof, encode, is_attestation
 from shoal.consensus.recall import SeenVotes
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.relay_events import LinkDown, LinkUp
-from shoal.gossip.relay.topology import FULL_MESH_MAX, is_large
+from shoal.gossip.relay.topology import is_large
+from shoal.node.common.signals import scaled
 from shoal.node.identity.identity import short
 from shoal.node.member.events import Blame, Effect, OfConsensus, SendVote, StageEnded
 
@@ -179,7 +180,7 @@ class Voting:
         return []
 
     def _stretch(self) -> float:
-        return min(max(1.0, len(self.replica.ledger.members) / FULL_MESH_MAX), STRETCH_MAX)
+        return min(scaled(1.0, len(self.replica.ledger.members)), STRETCH_MAX)
 
     def _decided(self, decided: Decided) -> list[VotingEffect]:
         if checkpoint_of(decided) is not None:
