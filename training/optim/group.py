@@ -114,7 +114,8 @@ class Leader:
         for rank, process in enumerate(self._ranks, 1):
             watch = threading.Thread(target=self._watch, args=(rank, process), daemon=True)
             watch.start()
-            self._write(process, {**configuration, "rank": rank, "meeting": self.rendezvous})
+            place = {"rank": rank, "meeting": self.rendezvous}
+            self._write(process, {"cmd": "configure", **configuration, **place})
 
     def connect(self, device: str) -> None:
         """Connect as rank 0; see the function `connect`."""

@@ -73,7 +73,7 @@ class Inbox:
     def put(self, command: dict[str, Any]) -> None:
         """Add a command (called by the reader's thread)."""
         with self._changed:
-            is_round = command.get("cmd") == "round"
+            is_round = command["cmd"] == "round"
             (self._rounds if is_round else self._others).append(command)
             self._changed.notify()
         self.on_put(command)
@@ -88,7 +88,7 @@ class Inbox:
         """Pop a waiting command other than a round, if any. `only` restricts the command type."""
         with self._changed:
             for place, command in enumerate(self._others):
-                if only in (None, command.get("cmd")):
+                if only in (None, command["cmd"]):
                     del self._others[place]
                     return command
             return None

@@ -26,6 +26,7 @@ def main() -> NoReturn:
 
 def _follow(inbox: Inbox) -> NoReturn:
     configuration = inbox.next()
+    del configuration["cmd"]
     rank, rendezvous = int(configuration.pop("rank")), str(configuration.pop("meeting"))
     limit_threads(configuration["threads"])
     import torch
