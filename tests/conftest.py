@@ -7,10 +7,13 @@ from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
+from shoal.node.common.grpc_environment import configure_grpc
 from testing.forks.server import forking_python
 
 # Models are tiny and tests run side by side, so further threads would only spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# Nodes within the tests use gRPC as the command does.
+configure_grpc()
 # Imports and simulations make millions of objects, and next to no cycles.
 gc.set_threshold(20_000)
 

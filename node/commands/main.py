@@ -54,6 +54,7 @@ from shoal.node.common import errors
 from shoal.node.common.addresses import DEFAULT_INSPECT
 from shoal.node.common.disk_fault import disk_fault
 from shoal.node.common.errors import UserError
+from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.progress import progress_bar
 from shoal.node.common.proxy import without_passwords
 from shoal.node.settings.node_settings import load_settings
@@ -536,11 +537,7 @@ _PYTHON_FORMAT = warnings.formatwarning
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit code and never prints a traceback."""
-    # The training process is forked before gRPC is used, so gRPC needs no fork support and should
-    # not warn about it. gRPC reads this variable on import.
-    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    # Otherwise gRPC prints a line for every failed TLS handshake.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    configure_grpc()
     warnings.formatwarning = _format_warning  # type: ignore[assignment]
     try:
         command_line = list(sys.argv[1:] if arguments is None else arguments)

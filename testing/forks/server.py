@@ -38,8 +38,6 @@ LOADED = (
 )
 # Shoal sets these before it loads the libraries that read them.
 SETTINGS = {
-    "GRPC_ENABLE_FORK_SUPPORT": "0",
-    "GRPC_VERBOSITY": "NONE",
     "OMP_NUM_THREADS": "1",
     "OMP_WAIT_POLICY": "PASSIVE",
     "TRANSFORMERS_VERBOSITY": "error",
