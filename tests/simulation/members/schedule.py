@@ -5,15 +5,19 @@ import asyncio
 from collections import Counter
 from dataclasses import replace
 from typing import NamedTuple
+from unittest.mock import patch
 
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.records import Join, Leave, operation_bytes
 from shoal.node.membership.membership import approval
+from shoal.node.storage import delta_store
 from tests.simulation.guests import Inviter
 from tests.simulation.members.mesh import LOOK_S, Mesh
 
 # For each thing that must happen after the last fault.
 PATIENCE_S = 120.0
+# The real cache would hold all deltas of a schedule, so no member would ever need a checkpoint.
+RECENT_BYTES = 16 << 10
 IMPATIENT = {
     "gossip.summary_interval_s": 2.0,
     "consensus.base_timeout_s": 1.0,
@@ -208,7 +212,7 @@ class Schedule(Mesh):
 def simulate(plan, *, raises=False):
     """Run one schedule."""
     failure = ""
-    with Schedule(plan) as mesh:
+    with patch.object(delta_store, "RECENT_BYTES", RECENT_BYTES), Schedule(plan) as mesh:
         try:
             mesh.follow(mesh.story())
             for line in mesh.lines:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulation.members.mutants import MUTANTS, ROOT
+from tests.simulation.members.mutants import FAR_BEHIND, MUTANTS, ROOT, USUAL
 from tests.simulation.members.plan import draw_plan
 from tests.simulation.members.schedule import simulate
 
@@ -25,6 +25,11 @@ def test_schedules_are_safe_and_live_and_hard_enough():
         counts += found
     for what in (*FAULTS, "slanders", "evidence", "expired deltas", "sums"):
         assert counts[what], what
+
+
+def test_a_member_far_behind_fetches_a_checkpoint():
+    plans = (replace(draw_plan(seed), **USUAL | FAR_BEHIND) for seed in range(1, 20))
+    assert any(simulate(plan, raises=True).counts["checkpoint.fetched"] for plan in plans)
 
 
 def test_a_seed_gives_the_same_run_in_another_process():
