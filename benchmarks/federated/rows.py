@@ -79,18 +79,18 @@ NCBI = Workload(
 )
 MEDQUAD = Workload(
     "medquad",
-    "MedQuAD (160 shortened answers, `--epochs 3`), SmolLM2 with LoRA",
+    "MedQuAD (600 shortened answers, `--epochs 3`), SmolLM2 with LoRA",
     "medquad",
-    partial(datasets.medquad, size=40, spare=8, test=30),
+    partial(datasets.medquad, size=150, spare=20, test=50),
     Chat(SMOLLM, epochs=3, batch=4),
     first_rate=1e-3,
     rates=(3e-4, 1e-3),
 )
 MTS_DIALOG = Workload(
     "mts-dialog",
-    "MTS-Dialog (200 shortened dialogues, `--epochs 3`), SmolLM2 with LoRA",
+    "MTS-Dialog (600 shortened dialogues, `--epochs 3`), SmolLM2 with LoRA",
     "mts-dialog",
-    partial(datasets.mts_dialog, size=200, spare=60),
+    partial(datasets.mts_dialog, size=600, spare=100),
     Instruction(SMOLLM, epochs=3, batch=4),
     first_rate=1e-3,
     rates=(1e-3, 3e-3),
