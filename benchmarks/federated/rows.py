@@ -83,8 +83,8 @@ MEDQUAD = Workload(
     "medquad",
     partial(datasets.medquad, size=150, spare=20, test=50),
     Chat(SMOLLM, epochs=3, batch=4),
-    first_rate=1e-3,
-    rates=(3e-4, 1e-3),
+    first_rate=3e-4,
+    rates=(3e-4, 1e-3, 3e-3),
 )
 MTS_DIALOG = Workload(
     "mts-dialog",

@@ -32,7 +32,8 @@ STEP_FACTOR = 3
 STEP_TOKENS_MIN = 128
 # Members train in parallel, so each takes fewer steps than pooled training would. In a short run,
 # steps shrink until a member takes this many, even below that minimum and down to one document.
-MEMBER_STEPS = 200
+# More and smaller steps would be slower, and overfit sooner.
+MEMBER_STEPS = 120
 # A short step of a large model mostly waits for the weights to come from memory.
 LARGE_MODEL_PARAMETERS, LARGE_MODEL_TOKENS_MIN = 10**9, 384
 # Steps from which the mean number of tokens per step is estimated.
@@ -60,7 +61,7 @@ class ShuffledEpochs:
     """The training split of a corpus with document boundaries, as an endless series of batches."""
 
     def __init__(self, corpus: Corpus, *, tokens: int, sequence: int) -> None:
-        """A step takes documents until it has `tokens` tokens or its sequences are full.
+        """A step takes as many documents as come closest to `tokens` tokens and fit its sequences.
 
         Raises TrainingError if the corpus has no token to predict.
         """
@@ -95,7 +96,7 @@ class ShuffledEpochs:
         while True:
             rows: Step = [[] for _ in range(self.sequences)]
             used = [0] * self.sequences
-            while sum(used) < self._tokens:
+            while not used[-1] or sum(used) + window.length / 2 < self._tokens:
                 free = (n for n, size in enumerate(used) if size + window.length <= self._sequence)
                 if (row := next(free, None)) is None:
                     break

@@ -89,7 +89,7 @@ def test_steps_grow_with_the_data_up_to_the_batch():
 def test_a_short_run_takes_smaller_steps():
     runs = (100, 10**4, 10**6)
     sizes = [default_step_tokens(10**4, batch=8, sequence=512, run_tokens=n) for n in runs]
-    assert sizes == [1, 50, 300]
+    assert sizes == [1, 84, 300]
 
 
 def test_a_large_model_takes_longer_steps_on_little_data():
