@@ -41,6 +41,8 @@ class BuiltinTask(ABC):
     supports_privacy: ClassVar[bool] = False
     # Whether frozen features are enough for the task, so that DP-SGD trains only the output layer.
     suits_linear_probe: ClassVar[bool] = False
+    # Whether a new output layer is aligned with the labels' names (fixed_head.py).
+    aligns_output: ClassVar[bool] = False
 
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:
         """`files` is the directory that contains the processor's files."""

@@ -11,9 +11,15 @@ from typing import Any
 
 import torch
 
+from shoal.training.models.inspection import evaluating
+from shoal.training.tasks.base import Tensors
+
 # The length of each label's weight vector. The layer cannot grow during training, so it starts
 # long enough for confident predictions.
 ROW_NORM = 2.0
+# Directions that fit the features need to move them less, and suit a longer vector.
+ALIGNED_ROW_NORM = 4.0
+NAME_CHARACTERS = 100
 
 
 def output_layer_name(module: Any, head: list[str]) -> str | None:
@@ -36,3 +42,29 @@ def initialise(layer: torch.nn.Linear) -> None:
     layer.weight.copy_(ROW_NORM * torch.nn.functional.normalize(directions))
     if layer.bias is not None:
         layer.bias.zero_()
+
+
+def as_words(label: str) -> str:
+    """Return the name of a label as a short text."""
+    return label.replace("_", " ")[:NAME_CHARACTERS]
+
+
+@torch.no_grad()
+def align(module: Any, layer: torch.nn.Linear, names: Tensors) -> None:
+    """Rotate the directions towards the features of the labels' names, and keep them orthogonal.
+
+    Training then starts from a zero-shot classifier. The names are public, so this reveals no data.
+    """
+    if layer.out_features > layer.in_features or layer.bias is None:
+        return
+    seen: list[torch.Tensor] = []
+    with layer.register_forward_pre_hook(lambda _, given: seen.extend(given)), evaluating(module):
+        module(**names)
+    # A decoder's head classifies every token.
+    if (features := seen[0]).dim() != 2:
+        return
+    mean = features.mean(0)
+    # The nearest matrix with orthonormal rows, which exists even if names have equal features.
+    left, _, right = torch.linalg.svd(features - mean, full_matrices=False)
+    layer.weight.copy_(ALIGNED_ROW_NORM * left @ right)
+    layer.bias.copy_(-layer.weight @ mean)

@@ -16,8 +16,9 @@ from shoal.training.errors import fall_back, task_errors
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.config import ADAPTER_PREFIX, KEPT_TENSORS, is_by_epochs
 from shoal.training.models.flat_model import FlatModel
-from shoal.training.models.inspection import assuming_padding, evaluating, is_frozen
+from shoal.training.models.inspection import assuming_padding, evaluating, is_frozen, layers_of
 from shoal.training.scores import Score, finite
+from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
 
 # Every n-th frozen weight is sampled to detect that the weights have changed.
@@ -124,6 +125,24 @@ class BuiltinModel(FlatModel):
         if cache.layers and has_one_row and not works:
             why = f"{type(self.module).__name__} does not support the activation cache"
             fall_back(f"frozen layers run in each step: {why}")
+
+    def skip_unread_tokens(self, examples: Sequence[Example]) -> None:
+        """Speed up the last layer if the head reads only the first token (first_token.py).
+
+        The examples should differ in length, so that the test includes padding.
+        """
+        layers, tensors = [*layers_of(self.module)], self.encode(examples)
+
+        def logits() -> torch.Tensor:
+            output: torch.Tensor = self.module(**tensors).logits
+            return output
+
+        if not layers:
+            return
+        with evaluating(self.module):
+            states = None if self._cache is None else self._cache.record(logits)
+            with self.replaying(states):
+                first_token.skip_unread_tokens(layers[-1], logits)
 
     def cached_states(self, examples: Sequence[Example], tensors: Tensors) -> torch.Tensor | None:
         """Return the frozen layers' output for these examples, or None if there is no cache."""

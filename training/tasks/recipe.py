@@ -21,6 +21,8 @@ RATES: dict[Trains, float] = {"all": 1e-4, "top": 3e-4, "adapters": 2e-3, "outpu
 # A classifier's logits must move far from their start, so its rate is this many times higher.
 # Above this hidden size it falls in proportion, since a step then changes the activations more.
 CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
+# The factor for an output layer that is aligned with the labels' names, and has longer rows.
+ALIGNED_FACTOR = 5 / 3
 # In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on
 # non-IID data, so these pay for dense 2-bit deltas among 8 members, or 32 with adapters.
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
@@ -48,7 +50,9 @@ def task_recipe(
     batch = min(max(fitting, least), limit, affordable)
     rate = RATES[trains] * task.rate_share
     if task.labels and width and trains != "adapters":
-        rate *= CLASSIFIER_FACTOR * min(1.0, CLASSIFIER_WIDTH / width)
+        is_aligned = task.aligns_output and trains != "output"
+        factor = ALIGNED_FACTOR if is_aligned else CLASSIFIER_FACTOR
+        rate *= factor * min(1.0, CLASSIFIER_WIDTH / width)
     mesh = {
         "muon_scale": 0.0,
         "learning_rate": float(f"{rate:.2g}"),

@@ -30,6 +30,7 @@ from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
+from shoal.training.tasks.classification import Classifier
 from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, preview, read_examples
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
@@ -158,7 +159,11 @@ class BuiltinWorkload(Workload):
             if self._new_output is not None and self.settings.privacy is not None:
                 linear_probe.initialise(module, self.task, self._new_output)
             elif self._new_output is not None:
-                fixed_head.initialise(layer := module.get_submodule(self._new_output))
+                layer = module.get_submodule(self._new_output)
+                fixed_head.initialise(layer)
+                if isinstance(self.task, Classifier) and self.task.aligns_output:
+                    names = self.task.features([*map(fixed_head.as_words, self.task.labels)])
+                    fixed_head.align(module, layer, names)
                 self.task.adjust_new_output(layer)
                 if self._kept_rows:
                     self._kept_rows.copy_to(layer)
@@ -171,6 +176,13 @@ class BuiltinWorkload(Workload):
         except OSError as error:
             why = f"the activation cache cannot be stored: {error.strerror}"
             fall_back(f"frozen layers run in each step: {why}")
+
+        # Per-record gradients need every position, and a GPU gains little.
+        is_plain = self.settings.privacy is None and model.device.type == "cpu"
+        if is_plain and isinstance(self.task, Classifier):
+            model.skip_unread_tokens(
+                [choose(examples[:size], key=_length) for choose in (min, max)]
+            )
 
         @cache
         def length(index: int) -> int:

@@ -17,7 +17,7 @@ from shoal.training.data.examples import Example
 from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.settings import WorkloadSettings
 from shoal.training.tasks.classification import TextClassifier
-from shoal.training.tasks.fixed_head import ROW_NORM, initialise
+from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
 from shoal.training.tasks.plan import BATCH
 from shoal.training.tasks.recipe import task_recipe
 from shoal.training.tasks.shuffled_examples import shuffled_batches
@@ -34,13 +34,27 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     member = Member(tmp_path, name, task, *options)
     member.train(5)
     weight = member.model.module.classifier.weight
-    torch.testing.assert_close(weight @ weight.T, ROW_NORM**2 * torch.eye(3), atol=1e-4, rtol=0)
+    norm = ALIGNED_ROW_NORM if task == SORT else ROW_NORM
+    torch.testing.assert_close(weight @ weight.T, norm**2 * torch.eye(3), atol=1e-4, rtol=0)
     member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
     schema = member.genesis.schema
     assert not any("classifier" in each.name for each in schema.trainable.tensors)
     assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total
     assert json.loads(member.genesis.document)["format"] == 7
     assert not member.genesis.parameters.trust, "it would mute members with other labels"
+
+
+@pytest.mark.parametrize("name", ["bert", "distilbert"])
+def test_a_new_text_classifier_recognises_the_names_of_its_labels(tmp_path, name):
+    model = Member(tmp_path, name, SORT).model
+    logits = model.module.eval()(**model.task.features(model.task.labels)).logits
+    assert logits.argmax(-1).tolist() == [0, 1, 2]
+
+
+def test_labels_whose_names_have_equal_features_stay_orthogonal():
+    layer = torch.nn.Linear(8, 3)
+    align(torch.nn.Sequential(layer), layer, {"input": torch.ones(3, 8)})
+    torch.testing.assert_close(layer.weight @ layer.weight.T, ALIGNED_ROW_NORM**2 * torch.eye(3))
 
 
 def test_more_labels_than_features_get_distinct_directions_of_equal_length():
