@@ -150,6 +150,10 @@ class Workload(ABC):
     def check(self, model: Any, data: Sequence[Any]) -> None:  # noqa: B027 - optional
         """Fail before a mesh is created if this model cannot train on this data."""
 
+    def fit_mesh(self, mesh: Mapping[str, Any], tokens: int) -> Mapping[str, Any]:
+        """Adapt the proposed mesh parameters to the size of all members' training data."""
+        return mesh
+
     def defaults(self, data: Sequence[Any], machine: Machine, *, ends: bool) -> Defaults:
         """Choose settings. `data` is empty if it is unknown; `ends` is set for a finite run."""
         return Defaults({})

@@ -137,9 +137,8 @@ def run_shoal(experiment: Experiment, row: Row, seed: int, options: Sequence[str
     for index, share in enumerate(experiment.members(row.split, seed)):
         learner.write([owned[each] for each in share], Path(data.format(index=index)))
 
-    # Scoring is slow, so only the hardest split with default settings is timed to the milestone.
-    is_hardest = row.split == row.workload.hardest_split and seed == 0
-    is_timed = milestone is not None and is_hardest and not (row.settings or row.joins_late)
+    # Scoring is slow, so only one seed with default settings is timed to the milestone.
+    is_timed = milestone is not None and seed == 0 and not (row.settings or row.joins_late)
     mesh, began = Mesh(folder, keeps_checkpoints=is_timed), time.monotonic()
     with mesh.stack:
         _train(mesh, experiment, row, data, [f"--seed={seed}", *options])

@@ -1,7 +1,7 @@
 """The workload of causal and masked language models."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -110,6 +110,13 @@ class LanguageWorkload(Workload):
         require_learning(model, sequence)
         for corpus in data:
             corpus.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
+
+    def fit_mesh(self, mesh: Mapping[str, Any], tokens: int) -> Mapping[str, Any]:
+        settings = self.settings
+        if settings.lora is None or settings.privacy is not None or self._masked:
+            return mesh
+        share = plan.rate_share(count(outline(settings.model)), tokens)
+        return {**mesh, "learning_rate": float(f"{share * mesh['learning_rate']:.3g}")}
 
     def defaults(self, data: Sequence[Corpus], machine: Machine, *, ends: bool) -> Defaults:
         settings, module = self.settings, outline(self.settings.model)

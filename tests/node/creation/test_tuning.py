@@ -12,7 +12,7 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.run_length import run_tokens
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.lm.build import count_parameters
-from shoal.training.lm.plan import tuning_defaults
+from shoal.training.lm.plan import rate_share, tuning_defaults
 from shoal.training.lora import Lora
 from shoal.training.models.config import is_by_epochs
 from tests.node.creation.test_create_mesh import make
@@ -41,6 +41,12 @@ def test_larger_models_are_tuned_in_smaller_steps():
     assert [each["learning_rate"] for each in causal] == [3e-3, 4e-4, 2e-4, 1e-4]
 
 
+def test_adapters_of_a_small_model_take_smaller_steps_on_more_data():
+    shares = [rate_share(135 * 10**6, tokens) for tokens in (0, 10_000, 40_000, 10**9)]
+    assert shares == [1, 1, 1 / 2, 1 / 3]
+    assert rate_share(1711 * 10**6, 10**9) == 1
+
+
 @pytest.mark.parametrize(
     ("model", "published"),
     [
@@ -59,7 +65,8 @@ def test_the_hidden_layers_of_a_published_model_get_adapters(tmp_path, model, pu
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.lora is not None and len(genesis.lora.target_modules) >= 4
     assert genesis.lora.layers is None
-    assert genesis.parameters.learning_rate == pytest.approx(1e-3 if model is TINY_BERT else 3e-3)
+    # The sample text is large.
+    assert genesis.parameters.learning_rate == pytest.approx(1e-3)
     assert genesis.parameters.trust == (model is TINY_BERT)
 
 
