@@ -36,7 +36,7 @@ Losses = dict[int, dict[str, float]]
 
 
 def difference(one: Mapping[str, float], other: Mapping[str, float]) -> float:
-    """Return how much worse `one` is than `other`, averaged over the members that scored both."""
+    """Return how much worse `one` is than `other`, averaged over the members in both."""
     each = (one[member] - other[member] for member in one.keys() & other.keys())
     return fmean([max(-DIFFERENCE_MAX, min(value, DIFFERENCE_MAX)) for value in each] or [0.0])
 
@@ -47,14 +47,26 @@ def tolerance(sizes: Collection[int]) -> float:
     return max(NEAR, STANDARD_ERRORS * DEVIATION / sqrt(sum(sizes) or inf))
 
 
+def _completed(losses: Losses) -> Losses:
+    """Sort by height, and fill each gap with the member's previous loss, or else with its first.
+
+    Otherwise the members that skipped a checkpoint, or joined after it, would have no say about it.
+    """
+    known: dict[str, float] = {}
+    for height in sorted(losses):
+        known = losses[height] | known
+    return {height: (known := known | losses[height]) for height in sorted(losses)}
+
+
 def best_of(losses: Losses, candidates: Collection[int], near: float = NEAR) -> int | None:
     """Return the newest candidate within `near` of the lowest loss, or else the nearest one.
 
     The order of two candidates does not depend on the others, so members that have different
     checkpoints on disk still agree.
     """
+    losses = _completed(losses)
     lowest: dict[str, float] = {}
-    for _, each in sorted(losses.items()):
+    for each in losses.values():
         if difference(each, lowest) <= 0:
             lowest = each
     scored = losses.keys() & candidates

@@ -108,7 +108,13 @@ def recent_drop(losses: Losses, tokens: Mapping[int, int], last: int) -> float:
     then = min(earlier, key=lambda height: abs(tokens[height] - (1 - LAST_PART) * tokens[last]))
     if not (members := losses[then].keys() & losses[last].keys()):
         return 0.0
-    before, after = (fmean(losses[height][each] for each in members) for height in (then, last))
+    means = {
+        height: fmean(losses[height][each] for each in members)
+        for height in (*earlier, last)
+        if members <= losses[height].keys()
+    }
+    # A loss that only recovers from a rise is not falling.
+    before, after = min(mean for height, mean in means.items() if height <= then), means[last]
     is_fast = before > 0 and before - after >= max(NEAR, FAST_DROP * before)
     return 1 - after / before if is_fast else 0.0
 

@@ -22,6 +22,12 @@ A, B, C = "a", "b", "c"
         # A newcomer has other text, and knows no earlier checkpoint.
         ({1: {A: 2.0}, 2: {A: 1.8, B: 5.0}, 3: {A: 1.7, B: 4.0}}, 3),
         ({1: {A: 2.0}, 2: {B: 5.0}}, 2),
+        # The first member's own loss was lowest before the newcomer joined.
+        ({1: {A: 0.18}, 2: {A: 0.23, B: 9.7}, 3: {A: 0.7, B: 0.5}, 4: {A: 0.28, B: 0.4}}, 4),
+        # The same holds for a checkpoint that only one member scored.
+        ({1: {A: 0.3, B: 9.7}, 2: {A: 0.2}, 3: {A: 0.3, B: 0.4}}, 3),
+        # A newcomer that gains nothing does not hide that the model overfits.
+        ({1: {A: 2.0}, 2: {A: 2.4, B: 3.0}, 3: {A: 2.6, B: 3.0}}, 1),
         # Among equals the newest has learned most, but small steps down a slope are a slope.
         ({1: {A: 2.0}, 2: {A: 2.0 + NEAR / 2}}, 2),
         ({n: {A: 2.0 + n * 0.6 * NEAR} for n in range(1, 9)}, 2),

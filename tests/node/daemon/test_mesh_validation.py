@@ -92,6 +92,11 @@ def test_a_drop_compares_the_same_members_over_the_last_quarter(last, drop):
     assert recent_drop(losses, {2: 50, 3: 76, 4: 100}, 4) == pytest.approx(drop)
 
 
+def test_a_loss_that_recovers_from_a_rise_is_not_falling():
+    losses = {2: {"a": 0.18}, 3: {"a": 0.26}, 4: {"a": 0.23}}
+    assert recent_drop(losses, {2: 50, 3: 76, 4: 100}, 4) == 0
+
+
 def test_members_exchange_full_scores_and_can_extend_the_run(tmp_path):
     async def story():
         async with running(
