@@ -47,7 +47,7 @@ def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespa
             continue
         commit = current_commit()
         if method == "shoal":
-            result = run_shoal(experiment, row, seed, options)
+            result = run_shoal(experiment, row, seed, options, keep=arguments.keep)
         elif method == "pooled":
             result = baselines.pooled(row.split, seed, use_cache=arguments.cached_pooled)
         else:
@@ -85,6 +85,7 @@ def parser() -> argparse.ArgumentParser:
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of Shoal")
     add("--init", default="", metavar="OPTIONS", help='for shoal init, as in --init="--layers 3"')
     add("--again", action="store_true", help="run Shoal even where it has a result")
+    add("--keep", action="store_true", help="keep Shoal's node directories after scoring")
     add(
         "--cached-pooled",
         action="store_true",

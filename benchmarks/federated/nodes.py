@@ -106,6 +106,11 @@ class Mesh:
             if time.monotonic() - self._asked >= (ENDING_STATUS_S if is_ending else STATUS_S):
                 self._ask([process for process in running if process in self._running])
 
+    def remove_models(self) -> None:
+        """Delete the node directories and checkpoints, which take gigabytes. The logs stay."""
+        for name in ("mesh", "kept"):
+            shutil.rmtree(self.folder / name, ignore_errors=True)
+
     def _start(self, log: Path, *words: object) -> Process:
         self._processes.append(process := Process(log, *words))
         self.stack.callback(process.stop)
@@ -127,7 +132,9 @@ class Mesh:
                 self.checkpoints[kept] = self.cpu_s
 
 
-def run_shoal(experiment: Experiment, row: Row, seed: int, options: Sequence[str]) -> Result:
+def run_shoal(
+    experiment: Experiment, row: Row, seed: int, options: Sequence[str], *, keep: bool = False
+) -> Result:
     """Train a row with real nodes, and score the first node's best checkpoint on the test data."""
     learner, milestone = experiment.learner, row.workload.milestone
     folder = experiment.work / f"shoal-{row.name}-{seed}"
@@ -158,7 +165,10 @@ def run_shoal(experiment: Experiment, row: Row, seed: int, options: Sequence[str
         result["milestone_cpu_s"] = None
         for checkpoint, cpu_s in mesh.checkpoints.items() if result["value"] >= milestone else ():
             if learner.value(_scored(experiment, checkpoint)) >= milestone:
-                return result | {"milestone_cpu_s": cpu_s}
+                result["milestone_cpu_s"] = cpu_s
+                break
+    if not keep:
+        mesh.remove_models()
     return result
 
 

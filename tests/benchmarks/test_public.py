@@ -227,4 +227,5 @@ def test_real_nodes_train_a_row(experiment, monkeypatch):
     assert result["bytes"] > 0 and result["height"] >= 1
     assert 0 < result["worst_member"] <= result["value"] <= 1
     assert result["milestone_cpu_s"] <= result["cpu_s"]
+    assert not any(experiment.work.glob("shoal-*/*/node0"))
     assert json.loads(json.dumps(result))["reported_count"] > 0
