@@ -1,6 +1,5 @@
 """Configure a language model for a new mesh: its tokenizer, adapters and hyperparameters."""
 
-import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -32,8 +31,8 @@ TUNING = {"muon_scale": 0.0, "learning_rate": 1e-4, "warmup_tokens": 10_000}
 TUNING_ADAPTERS = {**TUNING, "learning_rate": 1e-3, "budget": 8.0}
 # A factor on that learning rate, except for adapters on all layers of a masked language model.
 ADAPTERS_TIMES = 3
-# It is for a few facts that a model must memorise. Beyond this many tokens it falls with the square
-# root of the data's size, since larger datasets overfit with it.
+# It is for a few facts that a model must memorise. Beyond this many tokens it falls in inverse
+# proportion to the data's size, since larger datasets overfit with it.
 SMALL_DATA_TOKENS = 10_000
 # These learning rates suit models up to this size. For larger models they fall with the square root
 # of the parameter count.
@@ -118,4 +117,4 @@ def rate_share(parameters: int, tokens: int) -> float:
     """Return the share of a causal model's rate for adapters that suits a dataset of this size."""
     if parameters >= LARGE_MODEL_PARAMETERS:
         return 1.0
-    return max(1 / ADAPTERS_TIMES, min(1.0, math.sqrt(SMALL_DATA_TOKENS / max(1, tokens))))
+    return max(1 / ADAPTERS_TIMES, min(1.0, SMALL_DATA_TOKENS / max(1, tokens)))

@@ -42,7 +42,7 @@ def test_larger_models_are_tuned_in_smaller_steps():
 
 
 def test_adapters_of_a_small_model_take_smaller_steps_on_more_data():
-    shares = [rate_share(135 * 10**6, tokens) for tokens in (0, 10_000, 40_000, 10**9)]
+    shares = [rate_share(135 * 10**6, tokens) for tokens in (0, 10_000, 20_000, 10**9)]
     assert shares == [1, 1, 1 / 2, 1 / 3]
     assert rate_share(1711 * 10**6, 10**9) == 1
 
