@@ -170,13 +170,6 @@ class LanguageModel(FlatModel):
     def suits_bfloat16(self) -> bool:
         return is_compact(self.module)
 
-    def use_bfloat16_if_faster(self) -> None:
-        super().use_bfloat16_if_faster()
-        for each in self.module.modules() if self.in_bfloat16 else ():
-            if hasattr(each, "cast_input_dtype_enabled"):
-                # peft would convert each input to float32, only for autocast to convert it back.
-                cast(Any, each).cast_input_dtype_enabled = False
-
     def logits(self, tokens: torch.Tensor, **inputs: torch.Tensor) -> torch.Tensor:
         """Return the logits of some tokens in float32, without gradients or dropout."""
         # float32 is more precise, but flash attention lacks it, and a GPU may have no memory to

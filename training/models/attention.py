@@ -1,36 +1,88 @@
-"""Attention for training with bfloat16 products on a CPU.
+"""Attention with bfloat16 products on a CPU.
 
-The backward pass of PyTorch's CPU kernel is several times slower in bfloat16 than in float32 for
-short sequences, and no faster for long ones.
+PyTorch's fused CPU kernel gains little from bfloat16, and its backward pass is several times slower
+in that type than in float32. Short sequences therefore use plain matrix products, which are twice
+as fast. Long ones would need too much memory for that, and train with the kernel in float32.
 """
 
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
 import torch
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+# The attention weights of longer sequences would take more memory than the other activations.
+SHORT_TOKENS = 512
+# Finite, so that a row of padding gives no NaN.
+MASKED = -1e30
 
 
 @cache
-def train_attention_in_float32() -> None:
-    """Make transformers' SDPA use float32 under a CPU's autocast, if it needs a gradient.
-
-    This applies to all models in the process.
-    """
+def speed_up_attention() -> None:
+    """Make transformers' SDPA use this module under a CPU's autocast, in all models."""
     from transformers import AttentionInterface
 
     interface: Any = AttentionInterface
     original = interface()["sdpa"]
 
-    def attend(module: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
-        # The first arguments are the query, key and value.
-        needs_gradient = any(each.is_cpu and each.requires_grad for each in args[:3])
-        if not (needs_gradient and torch.is_autocast_enabled("cpu")):
-            return original(module, *args, **kwargs)
-        options = {name: _widened(each) for name, each in kwargs.items()}
-        with torch.autocast("cpu", enabled=False):
-            return original(module, *map(_widened, args), **options)
+    def attend(module: torch.nn.Module, query: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        # The kernel suits the single query of a generated token.
+        is_generating = query.shape[-2] == 1 and not query.requires_grad
+        if is_generating or not (query.is_cpu and torch.is_autocast_enabled("cpu")):
+            return original(module, query, *args, **kwargs)
+        with _ReplacingKernel():
+            return original(module, query, *args, **kwargs)
 
     interface.register("sdpa", attend)
+
+
+class _ReplacingKernel(TorchFunctionMode):
+    """Replaces only the kernel, so transformers still handles masks, biases and caches."""
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        kwargs = kwargs or {}
+        if func is not functional.scaled_dot_product_attention:
+            return func(*args, **kwargs)
+        # The first arguments are the query, key and value.
+        if args[1].shape[-2] <= SHORT_TOKENS:
+            return plain_attention(*args, **kwargs)
+        if not any(each.requires_grad for each in args[:3]):
+            return func(*args, **kwargs)
+        with torch.autocast("cpu", enabled=False):
+            return func(*map(_widened, args), **{name: _widened(it) for name, it in kwargs.items()})
+
+
+def plain_attention(
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    attn_mask: torch.Tensor | None = None,
+    *,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    scale: float | None = None,
+    enable_gqa: bool = False,
+) -> torch.Tensor:
+    """Compute `scaled_dot_product_attention` of tensors [batch, heads, tokens, width]."""
+    if enable_gqa:
+        groups = query.shape[1] // key.shape[1]
+        key, value = (each.repeat_interleave(groups, 1) for each in (key, value))
+    scores = query * (query.shape[-1] ** -0.5 if scale is None else scale) @ key.mT
+    if is_causal:
+        attn_mask = torch.ones(scores.shape[-2:], dtype=torch.bool).tril()
+    if attn_mask is not None:
+        if attn_mask.dtype == torch.bool:
+            attn_mask = torch.where(attn_mask, 0.0, MASKED)
+        scores = scores + attn_mask.clamp(min=MASKED).to(scores.dtype)
+    return functional.dropout(scores.softmax(-1), dropout_p) @ value
 
 
 def _widened(value: Any) -> Any:

@@ -6,35 +6,67 @@ from torch.nn import functional
 
 from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
-from shoal.training.models.attention import train_attention_in_float32
+from shoal.training.models import attention
 from tests.training.worker_process import TINY_MODEL
+
+RANDOM = torch.Generator().manual_seed(0)
+ALLOWED = torch.rand(2, 1, 5, 7, generator=RANDOM) < 0.7
+
+
+@pytest.mark.parametrize("heads", [4, 2])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"is_causal": True, "scale": 0.3},
+        {"attn_mask": ALLOWED},
+        {"attn_mask": torch.randn(1, 4, 5, 7, generator=RANDOM)},
+    ],
+)
+def test_plain_products_equal_the_kernel(heads, options):
+    torch.manual_seed(0)
+    inputs = torch.randn(2, 4, 5, 8), *torch.randn(2, 2, heads, 7, 8)
+    torch.testing.assert_close(
+        attention.plain_attention(*inputs, enable_gqa=heads < 4, **options),
+        functional.scaled_dot_product_attention(*inputs, enable_gqa=heads < 4, **options),
+    )
+
+
+@pytest.mark.parametrize("masked", [False, -torch.inf, torch.finfo(torch.float32).min])
+def test_a_row_of_padding_stays_finite(masked):
+    inputs = torch.ones(3, 1, 2, 4, 8, dtype=torch.bfloat16)
+    assert attention.plain_attention(*inputs, torch.full((4, 4), masked)).isfinite().all()
 
 
 @pytest.mark.parametrize("checkpointing", [False, True])
-def test_attention_is_trained_in_float32_and_evaluated_in_bfloat16(monkeypatch, checkpointing):
-    model, dtypes = LanguageModel(build_model(TINY_MODEL, seed=0)), []
+@pytest.mark.parametrize(
+    ("short", "kernels"), [(16, []), (15, [(torch.float32, True), (torch.bfloat16, False)])]
+)
+def test_only_long_sequences_use_the_kernel(monkeypatch, checkpointing, short, kernels):
+    model, calls = LanguageModel(build_model(TINY_MODEL, seed=0)), []
     batch = torch.randint(256, (2, 17), generator=torch.Generator().manual_seed(0))
     model.loss(batch).backward()
     expected = model.gradient.clone()
     model.gradient.zero_()
-    kernel = functional.scaled_dot_product_attention
+    replace = attention._ReplacingKernel.__torch_function__
 
-    def recording(*args, **kwargs):
-        output = kernel(*args, **kwargs)
-        dtypes.append(output.dtype)
+    def recording(self, func, *args, **kwargs):
+        output = replace(self, func, *args, **kwargs)
+        if func is functional.scaled_dot_product_attention and args[1][1].shape[-2] > short:
+            calls.append((output.dtype, output.requires_grad))
         return output
 
-    monkeypatch.setattr(functional, "scaled_dot_product_attention", recording)
+    monkeypatch.setattr(attention._ReplacingKernel, "__torch_function__", recording)
+    monkeypatch.setattr(attention, "SHORT_TOKENS", short)
+    # Whichever path must not run is missing.
+    monkeypatch.setattr(attention, "plain_attention" if kernels else "_widened", None)
     model.in_bfloat16 = True
-    train_attention_in_float32()
+    attention.speed_up_attention()
     if checkpointing:
         model.checkpoint_activations()
 
     model.loss(batch).backward()
-    assert set(dtypes) == {torch.float32}
-    assert (model.gradient - expected).norm() < 0.05 * expected.norm()
-
-    dtypes.clear()
+    assert 0 < (model.gradient - expected).norm() < 0.05 * expected.norm()
     with torch.no_grad():
         model.loss(batch)
-    assert set(dtypes) == {torch.bfloat16}
+    assert [*dict.fromkeys(calls)] == kernels

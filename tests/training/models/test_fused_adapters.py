@@ -1,0 +1,56 @@
+"""Fused adapters compute what peft computes."""
+
+import pytest
+import torch
+
+from shoal.training.lora import Lora
+from shoal.training.models.adapters import add_adapters
+from shoal.training.models.frozen import freeze
+from shoal.training.models.fused_adapters import fuse_adapters
+
+LORA = Lora(rank=4, alpha=12, target_modules=["0", "2"], base="base", base_files={})
+
+
+def adapted():
+    torch.manual_seed(0)
+    first, last = torch.nn.Linear(16, 24), torch.nn.Linear(24, 8, bias=False)
+    freeze(module := torch.nn.Sequential(first, torch.nn.SiLU(inplace=True), last))
+    add_adapters(module, LORA)
+    for layer in (module[0], module[2]):
+        torch.nn.init.normal_(layer.lora_B["default"].weight, std=0.1)
+    return module
+
+
+def results(module, inputs, *, autocast=True):
+    with torch.autocast("cpu", enabled=autocast):
+        outputs = module(inputs)
+    trained = [each for each in (inputs, *module.parameters()) if each.requires_grad]
+    return outputs, *torch.autograd.grad(outputs.float().square().sum(), trained)
+
+
+@pytest.mark.parametrize("needs_gradient", [False, True])
+@pytest.mark.parametrize("shape", [(5, 16), (2, 5, 16), (2, 0, 16)])
+def test_outputs_and_gradients_are_those_of_peft(shape, needs_gradient):
+    module, inputs = adapted(), torch.randn(shape).transpose(0, -2).requires_grad_(needs_gradient)
+    expected = results(module, inputs)
+    fuse_adapters(module)
+    found = results(module, inputs)
+    assert "Adapted" in found[0].grad_fn.next_functions[0][0].name()
+    for one, other in zip(found, expected, strict=True):
+        assert one.dtype == other.dtype and (one - other).norm() <= 0.02 * other.norm()
+
+
+def test_without_autocast_nothing_is_rounded():
+    module, inputs = adapted(), torch.randn(5, 16)
+    expected = results(module, inputs, autocast=False)
+    fuse_adapters(module)
+    torch.testing.assert_close(results(module, inputs, autocast=False), expected)
+
+
+def test_a_merged_adapter_is_not_added_twice():
+    module, inputs = adapted(), torch.randn(5, 16)
+    fuse_adapters(module)
+    with torch.autocast("cpu"):
+        expected = module(inputs)
+        module[2].merge()
+        torch.testing.assert_close(module(inputs), expected, atol=0.02, rtol=0)
