@@ -1,4 +1,4 @@
-"""Threads and memory of a node's processes.
+"""Threads, scheduling and memory of a node's processes.
 
 OpenMP reads the number of threads once, when torch is loaded, so the worker calls this after
 reading its configuration and before heavy imports. This module must not import torch.
@@ -7,6 +7,9 @@ reading its configuration and before heavy imports. This module must not import 
 import ctypes
 import gc
 import os
+import platform
+import struct
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -18,6 +21,10 @@ _M_TRIM_THRESHOLD, _TRIM_BYTES = -1, (1 << 31) - 1
 _M_MMAP_THRESHOLD, _MMAP_BYTES, _LARGE_BYTES = -3, 32 << 20, 4 << 20
 _M_ARENA_MAX = -8
 _KEPT_BYTES = 8 << 20
+# The numbers of Linux's sched_setattr, which older C libraries do not wrap, and its argument: size,
+# policy, flags, niceness, priority, runtime, deadline and period.
+_SCHED_SETATTR, _SCHED_ATTR = {"x86_64": 314, "aarch64": 274}, struct.Struct("=IIQiIQQQ")
+_SLICE_NS = 100_000_000
 
 # Hold this while importing transformers, or running code that may, if another thread could do the
 # same. transformers replaces its modules while loading, so a concurrent import gets the empty
@@ -55,6 +62,19 @@ def avoid_spinning() -> None:
     nothing.
     """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
+
+def lengthen_time_slices() -> None:
+    """Let this thread compute for longer before another takes its core. Needs Linux 6.12.
+
+    By default, trainers that share a core evict each other's data from its cache every few
+    milliseconds. Threads with shorter slices, such as the daemon's, still go first when they wake.
+    """
+    call = _SCHED_SETATTR.get(platform.machine()) if sys.platform == "linux" else None
+    with suppress(AttributeError, OSError, TypeError):
+        if call is not None and os.sched_getscheduler(0) == os.SCHED_OTHER:
+            fields = _SCHED_ATTR.size, os.SCHED_OTHER, 0, os.nice(0), 0, _SLICE_NS, 0, 0
+            ctypes.CDLL(None).syscall(call, 0, _SCHED_ATTR.pack(*fields), 0)
 
 
 def release_memory() -> None:

@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 from shoal.training.errors import TrainingError
 from shoal.training.process import (
     keep_memory,
+    lengthen_time_slices,
     limit_threads,
     loading,
     release_memory,
@@ -103,6 +104,9 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
 
         loop = ResidualLoop(session, vectors, inbox, outbox)
     lower_priority()
+    # Several threads or ranks would wait for whichever of them has lost its core.
+    if torch.get_num_threads() == config.processes == 1:
+        lengthen_time_slices()
     outbox.send(
         "ready",
         params=session.parameters,
