@@ -1,8 +1,8 @@
 """A frozen linear layer and its LoRA adapter as one operation, for bfloat16 products on a CPU.
 
 peft computes the adapter's output separately, scales it and adds it. In a small model, these passes
-over memory and their backward passes take half as long as the base's products. Here the adapter's
-product is accumulated directly into the base's, in both directions.
+over memory take about a tenth of a step. Here the adapter's product is accumulated directly into
+the base's, in the forward and the backward pass.
 """
 
 from functools import partial
