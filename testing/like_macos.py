@@ -12,14 +12,8 @@ import sys
 
 LINUX_ONLY = (
     *("eventfd", "fdatasync", "getxattr", "memfd_create", "pidfd_open", "pipe2", "posix_fadvise"),
-    *(
-        "posix_fallocate",
-        "sched_getaffinity",
-        "sched_setaffinity",
-        "sched_getscheduler",
-        "O_DIRECT",
-        "O_PATH",
-    ),
+    *("posix_fallocate", "sched_getaffinity", "sched_setaffinity", "sched_getscheduler"),
+    *("O_DIRECT", "O_PATH"),
 )
 GLIBC_ONLY = ("mallopt", "malloc_trim")
 DIRECTORIES = ("/proc/self/fd", "/dev/shm")

@@ -1,8 +1,9 @@
 """Attention with bfloat16 products on a CPU.
 
 PyTorch's fused CPU kernel gains little from bfloat16, and its backward pass is several times slower
-in that type than in float32. Short sequences therefore use plain matrix products, which are twice
-as fast. Long ones would need too much memory for that, and train with the kernel in float32.
+in that type than in float32. Short sequences therefore use plain matrix products, which are about
+as fast at 50 tokens and twice as fast from 160. Long ones would need too much memory for that, and
+train with the kernel in float32.
 """
 
 from collections.abc import Callable
