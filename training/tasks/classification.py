@@ -139,6 +139,8 @@ class ImageClassifier(Classifier):
     # An image is hundreds of tokens long, so fewer layers and examples are affordable.
     trained_share, batch = 1 / 12, 8
     batch_range = (4, 8)
+    # One layer is too little to move the features to a fixed output layer's random directions.
+    learns_output = True
 
     def validated(self, inputs: Any, target: Any) -> tuple[Any, str]:
         decode_image(inputs or b"")

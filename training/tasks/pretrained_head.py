@@ -61,10 +61,15 @@ def has_declared_outputs(task: BuiltinTask) -> bool:
     return bool(names) and (names == task.labels or len(names) == len(task.labels) == 1)
 
 
+def has_pretrained_rows(task: BuiltinTask) -> bool:
+    """Return whether a new mesh keeps any row of the pretrained output layer."""
+    return bool(_shared_rows(declared_labels(task), task.labels))
+
+
 def kept_rows(task: BuiltinTask, output: str) -> KeptRows | None:
     """Return the rows of the pretrained layer `output` for the task's labels, if there are any."""
     declared = declared_labels(task)
-    if len(declared) < 2 or not (rows := _rows(_names_of(declared, task.labels), task.labels)):
+    if not (rows := _shared_rows(declared, task.labels)):
         return None
     names = {str(row): label for row, label in enumerate(declared)}
     config = {**task.config, "id2label": names, "label2id": None}
@@ -75,6 +80,10 @@ def kept_rows(task: BuiltinTask, output: str) -> KeptRows | None:
     )
     assert weight is not None
     return KeptRows([*rows], weight, bias)
+
+
+def _shared_rows(declared: list[str], outputs: Sequence[str]) -> dict[int, int]:
+    return _rows(_names_of(declared, outputs), outputs) if len(declared) > 1 else {}
 
 
 def _names_of(declared: list[str], outputs: Sequence[str]) -> list[str]:

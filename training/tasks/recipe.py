@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
 
-Trains = Literal["all", "top", "adapters", "output"]
+Trains = Literal["all", "top", "top and output", "adapters", "output"]
 
 # A run has enough epochs to train on EXAMPLES examples, within these bounds.
 EXAMPLES, EPOCHS_MIN, EPOCHS_MAX = 2560, 3, 10
@@ -16,13 +16,21 @@ EXAMPLES, EPOCHS_MIN, EPOCHS_MAX = 2560, 3, 10
 MEMBER_STEPS = 200
 # A batch grows beyond the task's usual size only up to this much text, which bounds its memory.
 BATCH_CHARACTERS = 16_000
-# Typical peak learning rates for all layers, the top layers, LoRA adapters and the output layer.
-RATES: dict[Trains, float] = {"all": 1e-4, "top": 3e-4, "adapters": 2e-3, "output": 1.5e-2}
+# Typical peak learning rates, by what is trained.
+RATES: dict[Trains, float] = {
+    "all": 1e-4,
+    "top": 3e-4,
+    "top and output": 1e-3,
+    "adapters": 2e-3,
+    "output": 1.5e-2,
+}
 # A classifier's logits must move far from their start, so its rate is this many times higher.
 # Above this hidden size it falls in proportion, since a step then changes the activations more.
 CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 # The factor for an output layer that is aligned with the labels' names, and has longer rows.
 ALIGNED_FACTOR = 5 / 3
+# The rate for "top and output" has no factor, and falls in proportion above this hidden size.
+LEARNED_OUTPUT_WIDTH = 768
 # In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on
 # non-IID data, so these pay for dense 2-bit deltas among 8 members, or 32 with adapters.
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
@@ -49,7 +57,9 @@ def task_recipe(
     affordable = max(task.batch, BATCH_CHARACTERS * examples // max(1, characters))
     batch = min(max(fitting, least), limit, affordable)
     rate = RATES[trains] * task.rate_share
-    if task.labels and width and trains != "adapters":
+    if width and trains == "top and output":
+        rate *= min(1.0, LEARNED_OUTPUT_WIDTH / width)
+    elif task.labels and width and trains != "adapters":
         is_aligned = task.aligns_output and trains != "output"
         factor = ALIGNED_FACTOR if is_aligned else CLASSIFIER_FACTOR
         rate *= factor * min(1.0, CLASSIFIER_WIDTH / width)

@@ -32,6 +32,7 @@ from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.classification import Classifier
 from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, preview, read_examples
+from shoal.training.tasks.logit_adjustment import AdjustedLoss
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
 from shoal.training.tasks.recipe import Trains, task_recipe
@@ -92,15 +93,18 @@ class BuiltinWorkload(Workload):
         )
         top = count if 0 < count < total else None
         output = fixed_head.output_layer_name(module, head_of(module))
+        width = getattr(module.config, "hidden_size", None)
         if output and _is_probe(request, task):
             trains: Trains = "output"
             lora, config[KEPT_TENSORS] = None, linear_probe.select_trained(module, output)
+        elif output and top and width and _learns_output(request, task):
+            trains = "top and output"
+            lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, None)
         else:
             # DP-SGD has too few steps to train features for a fixed output layer.
             output = None if is_private else output
             lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, output)
             trains = "adapters" if lora else "top" if top else "all"
-        width = getattr(module.config, "hidden_size", None)
         recipe = task_recipe(task, members, width=width, trains=trains)
         # DP-SGD samples its own batches, but the mark also leaves frozen tensors out of the deltas.
         config |= {} if is_private and lora else {BY_EPOCHS: True}
@@ -159,15 +163,31 @@ class BuiltinWorkload(Workload):
             if self._new_output is not None and self.settings.privacy is not None:
                 linear_probe.initialise(module, self.task, self._new_output)
             elif self._new_output is not None:
-                layer = module.get_submodule(self._new_output)
-                fixed_head.initialise(layer)
-                if isinstance(self.task, Classifier) and self.task.aligns_output:
-                    names = self.task.features([*map(fixed_head.as_words, self.task.labels)])
-                    fixed_head.align(module, layer, names)
-                self.task.adjust_new_output(layer)
-                if self._kept_rows:
-                    self._kept_rows.copy_to(layer)
+                self._initialise_output(module, module.get_submodule(self._new_output))
         return BuiltinModel(self.task, module, device, has_adapters=lora is not None)
+
+    def _initialise_output(self, module: Any, layer: torch.nn.Linear) -> None:
+        if self._trains_output(module):
+            for each in layer.parameters():
+                each.zero_()
+            return
+        fixed_head.initialise(layer)
+        if isinstance(self.task, Classifier) and self.task.aligns_output:
+            names = self.task.features([*map(fixed_head.as_words, self.task.labels)])
+            fixed_head.align(module, layer, names)
+        self.task.adjust_new_output(layer)
+        if self._kept_rows:
+            self._kept_rows.copy_to(layer)
+
+    def _trains_output(self, module: Any) -> bool:
+        """Whether the mesh trains its output layer with logit adjustment.
+
+        Older meshes train it without. So does DP-SGD, as label counts depend on all records.
+        """
+        config, output = self.task.config, fixed_head.output_layer_name(module, head_of(module))
+        is_plain = self.settings.privacy is None and self.settings.lora is None
+        is_trained = output is not None and f"{output}.weight" not in config.get(KEPT_TENSORS, ())
+        return self.task.learns_output and is_by_epochs(config) and is_plain and is_trained
 
     def prepare(self, model: BuiltinModel, data: Dataset, members: Sequence[str] = ()) -> Feed:
         examples, size = data.train, self.settings.batch
@@ -176,6 +196,10 @@ class BuiltinWorkload(Workload):
         except OSError as error:
             why = f"the activation cache cannot be stored: {error.strerror}"
             fall_back(f"frozen layers run in each step: {why}")
+
+        if self._trains_output(model.module):
+            targets = (each.target for each in examples)
+            model.adjusted_loss = AdjustedLoss(self.task.labels, targets, model.device)
 
         # Per-record gradients need every position, and a GPU gains little.
         is_plain = self.settings.privacy is None and model.device.type == "cpu"
@@ -252,6 +276,12 @@ def _is_probe(request: ModelRequest, task: BuiltinTask) -> bool:
     """Whether to train only a new output layer. A pretrained one is worth keeping."""
     is_default = request.privacy is not None and request.lora is None and request.layers is None
     return is_default and task.suits_linear_probe and not pretrained_head.has_declared_outputs(task)
+
+
+def _learns_output(request: ModelRequest, task: BuiltinTask) -> bool:
+    """Whether to train a new output layer with the top layers. Pretrained rows stay fixed."""
+    is_plain = request.privacy is None and request.lora is None
+    return task.learns_output and is_plain and not pretrained_head.has_pretrained_rows(task)
 
 
 def _length(example: Example) -> int:

@@ -1,6 +1,7 @@
 """The defaults that make built-in tasks robust to non-IID data."""
 
 import json
+import math
 from collections import Counter
 from itertools import islice
 
@@ -14,7 +15,7 @@ from shoal.node.models.open_model import open_checkpoint
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.data.examples import Example
-from shoal.training.models.config import BUILTIN_TASK
+from shoal.training.models.config import BUILTIN_TASK, BY_EPOCHS
 from shoal.training.settings import WorkloadSettings
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
@@ -28,7 +29,13 @@ from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, Member
 
 @pytest.mark.parametrize(
     ("name", "task", "options"),
-    [("bert", SORT, ()), ("bert", SORT, ("--lora",)), ("distilbert", TAG, ()), ("vit", SEE, ())],
+    [
+        ("bert", SORT, ()),
+        ("bert", SORT, ("--lora",)),
+        ("distilbert", TAG, ()),
+        ("vit", SEE, ("--lora",)),
+        ("vit", SEE, ("--layers", "0")),
+    ],
 )
 def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, task, options):
     member = Member(tmp_path, name, task, *options)
@@ -42,6 +49,38 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total
     assert json.loads(member.genesis.document)["format"] == 7
     assert not member.genesis.parameters.trust, "it would mute members with other labels"
+
+
+def test_an_image_classifier_trains_its_output_layer_from_zero(tmp_path):
+    member = Member(tmp_path, "vit", SEE)
+    layer = member.model.module.classifier
+    assert not layer.weight.any() and not layer.bias.any()
+    assert member.genesis.parameters.learning_rate == 1e-3
+    assert any("classifier" in each.name for each in member.genesis.schema.trainable.tensors)
+    member.train(5)
+    assert layer.weight.any()
+    member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
+
+
+def test_logits_are_adjusted_by_the_members_labels_in_training_but_not_in_validation(tmp_path):
+    member = Member(tmp_path, "vit", SEE, "--labels", ",".join([*tiny.COLOURS, "absent"]))
+    model, train = member.model, member.session.data.train
+    own = Counter(each.target for each in train)[train[0].target]
+    loss = model.loss(train[:1])
+    assert loss.item() == pytest.approx(-math.log((own + 1) / (len(train) + 4)))
+    loss.backward()
+    pushed_down = model.module.classifier.bias.grad[model.task.label_numbers["absent"]]
+    assert pushed_down.item() == pytest.approx(1 / (len(train) + 4))
+    assert member.session.batch_losses(member.first)[0] == pytest.approx(math.log(4))
+
+
+def test_an_image_mesh_of_the_last_release_keeps_plain_cross_entropy(tmp_path):
+    member = Member(tmp_path, "vit", SEE)
+    settings = member.session.workload.settings
+    model = {name: each for name, each in settings.model.items() if name != BY_EPOCHS}
+    workload = workload_of(settings.model_copy(update={"model": model}))
+    workload.prepare(older := workload.build(0), member.session.data)
+    assert older.adjusted_loss is None and member.model.adjusted_loss is not None
 
 
 @pytest.mark.parametrize("name", ["bert", "distilbert"])
