@@ -67,16 +67,17 @@ class Inbox:
         self._changed = threading.Condition()
         self._rounds: deque[dict[str, Any]] = deque()
         self._others: deque[dict[str, Any]] = deque()
-        # Called on the reader's thread with each command, once it is queued.
-        self.on_put: Callable[[dict[str, Any]], None] = lambda command: None
+        # Called on the reader's thread with each command's name, once the command is queued.
+        self.on_put: Callable[[str], None] = lambda name: None
 
     def put(self, command: dict[str, Any]) -> None:
         """Add a command (called by the reader's thread)."""
+        # Once it is queued, the command belongs to the thread that takes it, which changes it.
+        name = command["cmd"]
         with self._changed:
-            is_round = command["cmd"] == "round"
-            (self._rounds if is_round else self._others).append(command)
+            (self._rounds if name == "round" else self._others).append(command)
             self._changed.notify()
-        self.on_put(command)
+        self.on_put(name)
 
     def next(self) -> dict[str, Any]:
         """Wait for the next command; rounds come last."""

@@ -198,7 +198,7 @@ class ProgramLoop(CommandLoop):
         super().__init__(session, vectors, inbox, outbox)
         self._program = session
         # Closing the session ends every wait for the program.
-        inbox.on_put = lambda sent: session.close() if sent["cmd"] == "stop" else session.wake()
+        inbox.on_put = lambda name: session.close() if name == "stop" else session.wake()
 
     def _stop(self) -> NoReturn:
         raise _Stopped
