@@ -31,7 +31,12 @@ from shoal.node.identity.identity import verify
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.training.lora import Lora
-from shoal.training.models.config import MODULE_FILE, has_legacy_data_rules, is_by_epochs
+from shoal.training.models.config import (
+    MODULE_FILE,
+    PARAMETERS_MAX,
+    has_legacy_data_rules,
+    is_by_epochs,
+)
 from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import Description, describe
 
@@ -53,7 +58,6 @@ DOCUMENT_BYTES_MAX = 1024 * 1024
 DOCUMENT_PARTS_MAX = 16_384
 TOKENIZER_FILES_MAX = 16
 VALIDATORS_MAX = 31
-PARAMETERS_MAX = 1 << 33
 
 
 @dataclass(frozen=True, slots=True)
