@@ -27,6 +27,8 @@ NEAR = 0.01
 STANDARD_ERRORS, DEVIATION = 2, 1.0
 # The difference between two losses of one member is clipped to this, to limit its influence.
 DIFFERENCE_MAX = 1.0
+# Fewer tokens or examples may be just two conversations, whose loss says little about the others.
+SAMPLE_MIN = 100
 HEIGHTS_MAX = 64
 # The database keys of the losses, and of the sizes of the members' samples.
 FOUND, SIZES = "held-out losses", "held-out sizes"
@@ -43,6 +45,8 @@ def difference(one: Mapping[str, float], other: Mapping[str, float]) -> float:
 
 def tolerance(sizes: Collection[int]) -> float:
     """Return the largest `difference` that may be chance, given each member's sample size."""
+    if 0 < sum(sizes) < SAMPLE_MIN:
+        return DIFFERENCE_MAX
     # Weighted by size, so that one member with a tiny sample cannot switch the selection off.
     return max(NEAR, STANDARD_ERRORS * DEVIATION / sqrt(sum(sizes) or inf))
 

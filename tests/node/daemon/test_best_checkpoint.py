@@ -39,9 +39,15 @@ def test_the_best_one_is_that_of_the_lowest_loss_for_all(losses, best) -> None:
     assert best_of(losses, losses) == best
 
 
-@pytest.mark.parametrize(("sizes", "best"), [((22,), 3), ((0,), 2), ((4000, 4000, 1), 2)])
+@pytest.mark.parametrize(("sizes", "best"), [((120,), 3), ((0,), 2), ((4000, 4000, 1), 2)])
 def test_a_small_sample_must_show_a_large_difference(sizes, best) -> None:
     losses = {1: {A: 1.9}, 2: {A: 1.06}, 3: {A: 1.11}}
+    assert best_of(losses, losses, tolerance(sizes)) == best
+
+
+@pytest.mark.parametrize(("sizes", "best"), [((25,), 7), ((33, 33, 33), 7), ((100,), 2)])
+def test_a_few_validation_conversations_do_not_select_an_early_checkpoint(sizes, best) -> None:
+    losses = {height: {"a": loss} for height, loss in {1: 1.45, 2: 1.49, 3: 1.93, 7: 9.0}.items()}
     assert best_of(losses, losses, tolerance(sizes)) == best
 
 
