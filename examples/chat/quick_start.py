@@ -1,6 +1,6 @@
 """Run the README's quick start on a table of facts, then ask for them in other words.
 
-Usage: python -m examples.chat.quick_start TABLE [--directory DIR] [OPTIONS OF shoal init]
+Usage: python -m examples.chat.quick_start TABLE [--model M] [--directory DIR] [OPTIONS OF init]
 
 TABLE.csv is the training data. TABLE_questions.csv has questions that are not in it, each with a
 phrase that the answer must contain. The output is one JSON line.
@@ -21,10 +21,10 @@ from shoal.node.common.free_ports import free_ports
 HERE = Path(__file__).parent
 
 
-def run(name: str, directory: Path, options: Sequence[str]) -> dict[str, object]:
+def run(name: str, model: str, directory: Path, options: Sequence[str]) -> dict[str, object]:
     """Train on one table and return the results."""
     node, port = directory / "chat" / "node0", free_ports(1)[0]
-    init = shoal("init", node.parent, "--nodes", 1, "--lora", "--model", SMOLLM2, "--data",
+    init = shoal("init", node.parent, "--nodes", 1, "--lora", "--model", model, "--data",
                  HERE / f"{name}.csv", "--host", "127.0.0.1", "--port", port, *options)  # fmt: skip
     with (directory / "node0.log").open("w") as log:
         for command in (init, shoal("run", node, "--until-done")):
@@ -34,7 +34,7 @@ def run(name: str, directory: Path, options: Sequence[str]) -> dict[str, object]
     with (HERE / f"{name}_questions.csv").open(encoding="utf-8", newline="") as file:
         reworded = [Asked(row["question"], (row["expected"],)) for row in csv.DictReader(file)]
     tests = {"reworded": reworded, "general": [Asked(*each) for each in GENERAL.items()]}
-    with served(node, directory / "serve.log", SMOLLM2) as url:
+    with served(node, directory / "serve.log", model) as url:
         scores = {
             test: f"{right(url, questions, directory / 'answers.txt')} of {len(questions)}"
             for test, questions in tests.items()
@@ -45,13 +45,14 @@ def run(name: str, directory: Path, options: Sequence[str]) -> dict[str, object]
 def main() -> None:
     """Run the example."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("table", choices=("shop", "campsite", "museum", "gym"))
+    parser.add_argument("table", choices=("shop", "campsite", "museum", "gym", "library"))
+    parser.add_argument("--model", default=SMOLLM2)
     parser.add_argument("--directory", type=Path, help="keep the node and the answers here")
     arguments, options = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as temporary:
         directory = arguments.directory or Path(temporary)
         directory.mkdir(parents=True, exist_ok=True)
-        print(json.dumps(run(arguments.table, directory, options)))
+        print(json.dumps(run(arguments.table, arguments.model, directory, options)))
 
 
 if __name__ == "__main__":
