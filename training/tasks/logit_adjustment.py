@@ -4,7 +4,7 @@ With plain cross-entropy, a member keeps lowering the logits of the labels that 
 undoes what their owners learn. If the log of its label counts is added to the logits during
 training, its own label frequencies are already explained, and it leaves those labels nearly alone.
 
-Source: Menon et al. (2021, arXiv:2007.07314); FedLC (Zhang et al., 2022) applies it per member.
+Source: FedLC (Zhang et al., 2022, arXiv:2209.00189).
 """
 
 from collections import Counter
