@@ -27,7 +27,8 @@ NEAR = 0.01
 STANDARD_ERRORS, DEVIATION = 2, 1.0
 # The difference between two losses of one member is clipped to this, to limit its influence.
 DIFFERENCE_MAX = 1.0
-# Fewer tokens or examples may be just two conversations, whose loss says little about the others.
+# With fewer validation tokens or examples, the newest checkpoint is used. Such a sample may be just
+# two conversations, whose loss says little about the others.
 SAMPLE_MIN = 100
 HEIGHTS_MAX = 64
 # The database keys of the losses, and of the sizes of the members' samples.

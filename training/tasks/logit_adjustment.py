@@ -19,7 +19,7 @@ class AdjustedLoss:
 
     def __init__(self, labels: Sequence[str], targets: Iterable[str], device: torch.device) -> None:
         counts = Counter(targets)
-        # Without the added one, nothing would separate a member's labels from those that it lacks.
+        # Add-one smoothing keeps a small gradient against the labels that this member lacks.
         self._offsets = torch.tensor([1.0 + counts[each] for each in labels], device=device).log()
 
     def __call__(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

@@ -29,7 +29,7 @@ RATES: dict[Trains, float] = {
 CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 # The factor for an output layer that is aligned with the labels' names, and has longer rows.
 ALIGNED_FACTOR = 5 / 3
-# The rate for "top and output" has no factor, and falls in proportion above this hidden size.
+# If the output layer is trained too, the rate falls in proportion above this hidden size instead.
 LEARNED_OUTPUT_WIDTH = 768
 # In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on
 # non-IID data, so these pay for dense 2-bit deltas among 8 members, or 32 with adapters.

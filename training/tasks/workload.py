@@ -167,7 +167,7 @@ class BuiltinWorkload(Workload):
         return BuiltinModel(self.task, module, device, has_adapters=lora is not None)
 
     def _initialise_output(self, module: Any, layer: torch.nn.Linear) -> None:
-        if self._trains_output(module):
+        if self._adjusts_logits(module):
             for each in layer.parameters():
                 each.zero_()
             return
@@ -179,7 +179,7 @@ class BuiltinWorkload(Workload):
         if self._kept_rows:
             self._kept_rows.copy_to(layer)
 
-    def _trains_output(self, module: Any) -> bool:
+    def _adjusts_logits(self, module: Any) -> bool:
         """Whether the mesh trains its output layer with logit adjustment.
 
         Older meshes train it without. So does DP-SGD, as label counts depend on all records.
@@ -197,7 +197,7 @@ class BuiltinWorkload(Workload):
             why = f"the activation cache cannot be stored: {error.strerror}"
             fall_back(f"frozen layers run in each step: {why}")
 
-        if self._trains_output(model.module):
+        if self._adjusts_logits(model.module):
             targets = (each.target for each in examples)
             model.adjusted_loss = AdjustedLoss(self.task.labels, targets, model.device)
 

@@ -39,7 +39,9 @@ def test_the_best_one_is_that_of_the_lowest_loss_for_all(losses, best) -> None:
     assert best_of(losses, losses) == best
 
 
-@pytest.mark.parametrize(("sizes", "best"), [((120,), 3), ((0,), 2), ((4000, 4000, 1), 2)])
+@pytest.mark.parametrize(
+    ("sizes", "best"), [((22,), 3), ((120,), 3), ((0,), 2), ((4000, 4000, 1), 2)]
+)
 def test_a_small_sample_must_show_a_large_difference(sizes, best) -> None:
     losses = {1: {A: 1.9}, 2: {A: 1.06}, 3: {A: 1.11}}
     assert best_of(losses, losses, tolerance(sizes)) == best
