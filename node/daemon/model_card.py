@@ -46,9 +46,8 @@ async def keep_model_card(state: NodeState) -> None:
 
 
 def _update(state: NodeState) -> None:
-    members = state.member.replica.ledger.members.values()
     reply = status_reply(state, brief=True)
-    text = model_card(state.genesis, reply, [each.shard_tokens for each in members])
+    text = model_card(state.genesis, reply, [*state.shards().values()])
     path = state.settings.node.directory / CARD
     try:
         if text and not (path.is_file() and path.read_bytes() == text.encode()):

@@ -328,6 +328,7 @@ class Node:
             remember=self._database.put_meta,
             length=self.state.run_tokens,
             begun=partial(self._evaluate_initial_model, trainer),
+            shards=self.state.shards,
         )
         try:
             await rounds.run()

@@ -31,6 +31,7 @@ from shoal.gossip.delta import DeltaHeader, make_delta
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.rule.rule import Change, Expired
 from shoal.gossip.rule.senders import KEYS_TOKENS, Draft, Sender
+from shoal.gossip.weighting.first_epoch import FirstEpoch
 from shoal.gossip.weighting.pace import Pace
 from shoal.node.daemon.residuals import InNode, InTrainer
 from shoal.node.daemon.shared_model import SharedModel
@@ -163,12 +164,13 @@ class RoundLoop:
         remember: Callable[[str, bytes], Awaitable[None]],
         length: Callable[[], int],
         begun: Callable[[], Awaitable[None]],
+        shards: Callable[[], Mapping[bytes, int]] = dict,
     ) -> None:
         """Set up the loop.
 
         `remember` writes a named value durably. `length` returns the run's length in tokens of the
         whole mesh, or 0 if it is open-ended. `begun` is called before the first round, once the
-        training process has the mesh's weights.
+        training process has the mesh's weights. `shards` returns the size of each member's data.
         """
         self._publisher, self._sender = publisher, publisher.sender
         self._me = publisher.identity.node_id
@@ -186,6 +188,7 @@ class RoundLoop:
         self._remember = remember
         self._length = length
         self._begun = begun
+        self._shards = shards
         # The newest delta of this node that peers hold.
         self._newest_at_peers = 0
         # A round's number determines which data it reads, so a restarted node continues there.
@@ -197,7 +200,7 @@ class RoundLoop:
         self.facts = publisher.facts
         place = InTrainer if trainer.ready.get("has_residual") else InNode
         self._residual = place(self._sender, model, trainer)
-        self._pace = Pace(self._me)
+        self._pace, self._first_epoch = Pace(self._me), FirstEpoch(self._me)
         self._round_seconds = deque[float](maxlen=ROUNDS_REMEMBERED)
         self._loop = asyncio.get_running_loop()
         # Set when the live anchor has updates from peers that the training process lacks.
@@ -230,6 +233,7 @@ class RoundLoop:
                 log.info("privacy.spent", epsilon=round(self.facts.epsilon, 3))
                 break
             self._in_flight -= 1
+            self._first_epoch.finished(result.tokens, result.seconds)
             await self._account(result.spent)
             stages = Stages()
             stages.add("train", result.seconds)
@@ -273,6 +277,7 @@ class RoundLoop:
     def _on_added(self, header: DeltaHeader) -> None:
         if header.tokens > KEYS_TOKENS:
             self._pace.record(header.sender, header.tokens, self._loop.time())
+            self._first_epoch.heard(header.sender, header.tokens, self._loop.time())
         if header.sender == self._me and self._privacy is not None:
             self._newest_at_peers = max(self._newest_at_peers, header.sequence)
             self.facts.epsilon = max(self.facts.epsilon, header.spent / 1000)
@@ -310,16 +315,16 @@ class RoundLoop:
         self._order_rounds()
 
     async def _wait_for_turn(self) -> None:
-        """Wait until the last sum is unmasked, then start a round from the new weights."""
+        """Wait for a masked sum or for slower members, then start from the new weights."""
         while not (self._may_train or self._run_is_complete):
-            await self._wait_for_change()
+            await self._wait_for_change(self._wait_for_others_s() or math.inf)
         await self._start_from_anchor()
         self._order_rounds()
 
-    async def _wait_for_change(self) -> None:
+    async def _wait_for_change(self, limit_s: float = math.inf) -> None:
         # A new member triggers a checkpoint, but new parameters do not, so poll as well.
         with suppress(TimeoutError):
-            async with asyncio.timeout(LOOK_FOR_TEXT_S):
+            async with asyncio.timeout(min(limit_s, LOOK_FOR_TEXT_S)):
                 await self._model.wait_for_change()
 
     @property
@@ -335,7 +340,12 @@ class RoundLoop:
     def _may_train(self) -> bool:
         if self._is_synchronous:
             return not self._in_flight and self._sender.can_send(self._model.terms)
-        return self._in_flight < ROUNDS_IN_FLIGHT
+        return self._in_flight < ROUNDS_IN_FLIGHT and not self._wait_for_others_s()
+
+    def _wait_for_others_s(self) -> float:
+        # A run without an end cannot be used up.
+        self._first_epoch.set_members(self._shards() if self._length() else {}, self._loop.time())
+        return self._first_epoch.wait_s(self._loop.time())
 
     @property
     def _run_is_complete(self) -> bool:
@@ -483,9 +493,11 @@ class RoundLoop:
         self._ordered += 1
         self._in_flight += 1
         mesh = self._model.mesh_now
+        steps = self._pace.steps(mesh.local_steps)
+        self._first_epoch.ordered(steps * self._step_tokens, self._loop.time())
         self._trainer.order_round(
             self._ordered,
-            steps=self._pace.steps(mesh.local_steps),
+            steps=steps,
             tokens_done=tokens_done,
             step_tokens=self._step_tokens_of_all,
             schedule=schedule(mesh, self._length()),

@@ -39,9 +39,7 @@ async def share_text(state: NodeState, trainer: TrainerProcess) -> None:
     me, text_tokens = state.node_id, state.shard_tokens
     assigned, watch = [me], Watch(state.ledger_changed, state.links.changed)
     while True:
-        members = state.member.replica.ledger.members
-        declared = {member: known.shard_tokens for member, known in members.items()}
-        sharing = sharers(me, text_tokens, declared)
+        sharing = sharers(me, text_tokens, state.shards())
         # A member that is only briefly unreachable keeps its part.
         state.shard_tokens = text_tokens // len(sharing)
         present = sharing.difference(state.member.liveness.lost, leaving(state.links), {me})

@@ -132,6 +132,11 @@ class NodeState:
         """Return the length of the run in tokens of the whole mesh, or 0 if it has no end."""
         return run_tokens(self.model, self.member.replica)
 
+    def shards(self) -> dict[bytes, int]:
+        """Return the size of each member's training data, in the mesh's unit."""
+        members = self.member.replica.ledger.members
+        return {member: known.shard_tokens for member, known in members.items()}
+
     @property
     def unit(self) -> Literal["tokens", "examples"]:
         """What the mesh counts its training data in."""
