@@ -13,10 +13,12 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from shoal.training.device import multiplies_bfloat16, pick_device
+from shoal.training.errors import TrainingError
 from shoal.training.lm.build import outline
 from shoal.training.lm.model import LanguageModel
 from shoal.training.models.adapters import add_adapters
-from shoal.training.models.frozen import STORAGE_DTYPE, freeze
+from shoal.training.models.frozen import STORAGE_DTYPE, convert_to_float32, freeze
 from shoal.training.models.inspection import layers_of
 from shoal.training.settings import WorkloadSettings
 
@@ -70,6 +72,8 @@ def step_bytes(settings: WorkloadSettings) -> int:
             freeze(module, bits=settings.base_bits, device=META)
             with META:
                 add_adapters(module, lora)
+        if prefers_float32_base(settings) and _is_float32_cpu(settings.device):
+            convert_to_float32([module])
         model = LanguageModel(module, META)
         if settings.activation_checkpointing:
             model.checkpoint_activations()
@@ -80,6 +84,24 @@ def step_bytes(settings: WorkloadSettings) -> int:
         loss.backward()  # type: ignore[no-untyped-call]
     needed: int = tensors.peak + MOMENTS_BYTES * model.size
     return needed - _held_by_others(module, holders)
+
+
+def prefers_float32_base(settings: WorkloadSettings) -> bool:
+    """Whether a CPU without bfloat16 products may keep a small frozen base in float32.
+
+    That doubles the base's memory, but converting it in each pass takes a fifth of a short step.
+    """
+    saves_memory = settings.activation_checkpointing or settings.shard_base
+    return settings.lora is not None and settings.base_bits == 16 and not saves_memory
+
+
+def _is_float32_cpu(name: str) -> bool:
+    try:
+        device = pick_device(name)
+    except TrainingError:
+        # The node may be meant for another machine.
+        return False
+    return device.type == "cpu" and not multiplies_bfloat16(device)
 
 
 def _held_by_others(module: torch.nn.Module, holders: int) -> int:

@@ -32,6 +32,7 @@ from shoal.training.lm.replay import Replay
 from shoal.training.lm.rewording import with_random_words, with_rewordings
 from shoal.training.lm.shared_corpus import part_of
 from shoal.training.lm.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
+from shoal.training.lm.step_memory import prefers_float32_base
 from shoal.training.lm.summary import Summary
 from shoal.training.lm.token_files import MEMORY_BYTES
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
@@ -50,6 +51,7 @@ from shoal.training.models.config import (
 )
 from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
 from shoal.training.models.frozen import convert_to_float32
+from shoal.training.models.fused_adapters import fuse_adapters
 from shoal.training.models.inspection import context_length, layers_of, output_layer
 from shoal.training.models.sharded_base import shard_base
 from shoal.training.models.weights_file import load_weights
@@ -168,6 +170,8 @@ class LanguageWorkload(Workload):
         model.in_one_row = settings.attention.startswith("flash")
         # FSDP gathers the output layer's shards only when the whole model is called.
         model.chunks_loss = not settings.shard_base
+        if model.device.type == "cpu" and not model.in_bfloat16:
+            self._speed_up_float32(model)
         # These probes call the model: run them before it is compiled, and in all ranks at once.
         separates = data.marks is None or model.separates
         _ = settings.compile and model.ends_with_output
@@ -203,6 +207,13 @@ class LanguageWorkload(Workload):
         questions = [[turns[-1]["content"], answer] for turns, answer in self._questions(own)]
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
         return Feed(own, sampler, status | {"rehearses": replay is not None})
+
+    def _speed_up_float32(self, model: LanguageModel) -> None:
+        if prefers_float32_base(self.settings):
+            convert_to_float32([model.module])
+        # The fused operation has no per-record gradients.
+        if self.settings.privacy is None:
+            fuse_adapters(model.module)
 
     def _replay(self, model: LanguageModel, data: Corpus) -> Replay | None:
         settings = self.settings
@@ -242,7 +253,7 @@ class LanguageWorkload(Workload):
         except OSError as error:
             return data, f"{uncached}the activation cache cannot be stored: {error.strerror}"
         model.activations = activations
-        if not model.in_bfloat16:
+        if not model.in_bfloat16 and prefers_float32_base(settings):
             convert_to_float32([*layers[len(cache.layers) :], *filter(None, [head])])
         cached = "layers below the first adapters run once for each document"
         return data.with_windows(settings.sequence), cached

@@ -3,7 +3,8 @@
 Embeddings and the output layer are stored in bfloat16, the type in which most models are published.
 Linear layers are stored in bfloat16, 8 bits or 4 bits. CPUs without bfloat16 instructions are many
 times slower in that type, and none computes in 8 or 4 bits. In those cases each layer is converted
-for its forward pass and again for its backward pass, instead of being stored in both types.
+for its forward pass and again for its backward pass, unless the model is small enough to keep in
+float32.
 
 Source: 4-bit weights as in QLoRA (Dettmers et al., 2023), implemented by bitsandbytes.
 """
@@ -22,8 +23,8 @@ STORAGE_DTYPE = torch.bfloat16
 BITS = (16, 8, 4)
 # The quantisation block size, by number of bits.
 BLOCK = {8: 256, 4: 64}
-# The most values that `convert_to_float32` converts to float32.
-READY_VALUES = 1 << 26
+# The most values that `convert_to_float32` converts, 1 GiB in float32.
+READY_VALUES = 1 << 28
 # A CPU converts this many weights at a time. They stay in its cache, whereas a copy of a whole
 # large layer needs new pages from the system, which costs more than the product.
 CONVERTED_VALUES = 1 << 20
@@ -71,7 +72,7 @@ class FrozenLinear(torch.nn.Linear):
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the product, in the type of autocast or else in that of the inputs."""
-        if _autocast_type(inputs) == STORAGE_DTYPE:
+        if (_autocast_type(inputs) or inputs.dtype) == self.weight.dtype:
             return super().forward(inputs)
         return self.product(inputs)
 

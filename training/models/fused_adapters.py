@@ -1,4 +1,4 @@
-"""A frozen linear layer and its LoRA adapter as one operation, for bfloat16 products on a CPU.
+"""A frozen linear layer and its LoRA adapter as one operation, for a CPU.
 
 peft computes the adapter's output separately, scales it and adds it. In a small model, these passes
 over memory take about a tenth of a step. Here the adapter's product is accumulated directly into
@@ -15,7 +15,7 @@ from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear
 
 
 def fuse_adapters(module: torch.nn.Module) -> None:
-    """Speed up the layers that `add_adapters` made. Without autocast, peft still computes them."""
+    """Speed up the layers that `add_adapters` made, while they compute in their stored type."""
     layer: Any
     for layer in module.modules():
         if hasattr(layer, "cast_input_dtype_enabled"):
@@ -30,10 +30,11 @@ def fuse_adapters(module: torch.nn.Module) -> None:
 def _forward(
     layer: Any, parts: tuple[torch.nn.Linear, ...], scale: float, inputs: torch.Tensor
 ) -> Any:
-    if layer.merged or not torch.is_autocast_enabled("cpu"):
-        return type(layer).forward(layer, inputs)
     base, down, up = parts
-    rows = inputs.reshape(-1, base.in_features).to(STORAGE_DTYPE)
+    dtype = STORAGE_DTYPE if torch.is_autocast_enabled("cpu") else inputs.dtype
+    if layer.merged or base.weight.dtype != dtype:
+        return type(layer).forward(layer, inputs)
+    rows = inputs.reshape(-1, base.in_features).to(dtype)
     outputs = _Adapted.apply(  # type: ignore[no-untyped-call]
         rows, base.weight, base.bias, down.weight, up.weight, scale
     )

@@ -167,3 +167,14 @@ def test_bfloat16_products_train_like_float32(tmp_path, monkeypatch, lora, setti
     (exact, exact_delta), (rounded, rounded_delta) = results
     assert rounded.loss == pytest.approx(exact.loss, abs=0.01) and rounded.loss != exact.loss
     assert torch.cosine_similarity(exact_delta, rounded_delta, dim=0) > 0.95
+
+
+def test_a_cpu_keeps_a_small_base_in_float32_unless_it_saves_memory(tmp_path):
+    deltas = []
+    for saves, dtype in ((False, torch.float32), (True, torch.bfloat16)):
+        (directory := tmp_path / str(saves)).mkdir()
+        model = {**TINY_MODEL, BY_EPOCHS: True}
+        session = session_in(directory, model, activation_checkpointing=saves)
+        assert session.model.module.get_output_embeddings().weight.dtype == dtype
+        deltas.append(train(session)[1])
+    assert (deltas[0] - deltas[1]).norm() < 0.01 * deltas[0].norm()

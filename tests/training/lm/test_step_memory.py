@@ -5,10 +5,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from shoal.training.lm import step_memory
 from shoal.training.lm.build import adapted_model
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.step_memory import MOMENTS_BYTES, Tensors, step_bytes
 from shoal.training.lora import Lora
+from shoal.training.models.frozen import convert_to_float32
 from shoal.training.settings import WorkloadSettings
 from tests.training.base_models import adapters_of, write_base
 from tests.training.worker_process import TINY_MODEL
@@ -44,15 +46,19 @@ def estimate(model, lora, **options) -> int:
     return step_bytes(WorkloadSettings(model=model, lora=lora, **options))
 
 
-def test_a_counted_step_is_a_real_one(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_bfloat16", [False, True])
+def test_a_counted_step_is_a_real_one(tmp_path: Path, monkeypatch, has_bfloat16) -> None:
+    monkeypatch.setattr(step_memory, "multiplies_bfloat16", lambda device: has_bfloat16)
     write_base(tmp_path)
     lora = adapters_of(tmp_path)
     with Tensors() as tensors:
         model = LanguageModel(adapted_model(TINY_MODEL, lora, tmp_path, seed=1, to_train=True))
+        if not has_bfloat16:
+            convert_to_float32([model.module])
         tensors.peak = tensors.held
         model.loss(torch.zeros((4, 33), dtype=torch.long)).backward()
-    counted = estimate(TINY_MODEL, lora, batch=4, sequence=32) - MOMENTS_BYTES * model.size
-    assert counted == pytest.approx(tensors.peak, rel=0.05)
+    counted = estimate(TINY_MODEL, lora, batch=4, sequence=32, device="cpu")
+    assert counted - MOMENTS_BYTES * model.size == pytest.approx(tensors.peak, rel=0.05)
 
 
 def test_logits_are_counted_for_some_tokens_at_a_time(

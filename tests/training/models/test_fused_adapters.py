@@ -5,7 +5,7 @@ import torch
 
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
-from shoal.training.models.frozen import freeze
+from shoal.training.models.frozen import convert_to_float32, freeze
 from shoal.training.models.fused_adapters import fuse_adapters
 
 LORA = Lora(rank=4, alpha=12, target_modules=["0", "2"], base="base", base_files={})
@@ -45,6 +45,16 @@ def test_without_autocast_nothing_is_rounded():
     expected = results(module, inputs, autocast=False)
     fuse_adapters(module)
     torch.testing.assert_close(results(module, inputs, autocast=False), expected)
+
+
+def test_a_base_in_float32_is_fused_without_rounding():
+    module, inputs = adapted(), torch.randn(2, 5, 16, requires_grad=True)
+    expected = results(module, inputs, autocast=False)
+    convert_to_float32([module])
+    fuse_adapters(module)
+    found = results(module, inputs, autocast=False)
+    assert "Adapted" in found[0].grad_fn.next_functions[0][0].name()
+    torch.testing.assert_close(found, expected)
 
 
 def test_a_merged_adapter_is_not_added_twice():
