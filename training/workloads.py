@@ -11,6 +11,7 @@ from shoal.training.models.config import (
     BUILTIN_TASK,
     BY_PROGRAMS,
     DATA_RULES,
+    OWN_GAIN,
     is_by_epochs,
     is_masked_lm,
     labels_of,
@@ -27,6 +28,8 @@ _LANGUAGE_MODEL = "shoal.training.lm.workload:LanguageWorkload"
 _BUILTIN_TASK = "shoal.training.tasks.workload:BuiltinWorkload"
 _CUSTOM_TASK = "shoal.training.user.task_workload:TaskWorkload"
 _PROGRAM = "shoal.training.user.program_workload:ProgramWorkload"
+# A configuration may come from another member, so its outer learning rate is bounded.
+GAIN_RANGE = 0.1, 4.0
 # The built-in task of a plain transformers model, by the end of its class name.
 _TASKS_BY_CLASS = {
     "ForSequenceClassification": "text-classification",
@@ -65,6 +68,15 @@ class Description:
     predicts: bool = False
     # Whether deltas are dense, so that trust can be measured on fewer parameters.
     has_dense_deltas: bool = False
+    # The outer learning rate for dense deltas, or None for the usual rule.
+    gain: float | None = None
+
+
+def _gain_of(config: Mapping[str, Any]) -> float | None:
+    gain, (least, most) = config.get(OWN_GAIN), GAIN_RANGE
+    if gain is None or (isinstance(gain, float) and least <= gain <= most):
+        return gain
+    raise TrainingError(f"{OWN_GAIN} must be a decimal number from {least} to {most}")
 
 
 def describe(config: Mapping[str, Any]) -> Description:
@@ -83,6 +95,7 @@ def describe(config: Mapping[str, Any]) -> Description:
             reads_data=True,
             predicts=True,
             has_dense_deltas=is_by_epochs(config),
+            gain=_gain_of(config),
         )
     if config.get(BY_PROGRAMS) is True:
         return Description(_PROGRAM, needs_program=True)

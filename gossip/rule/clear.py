@@ -74,12 +74,14 @@ def weigh(
 @dataclass
 class ClearRule:
     """schema: the trainable tensors. sampled: measure the gain and trust on a sample of them, with
-    about `sample_size` parameters; None is the default of weighting/sample.py."""
+    about `sample_size` parameters; None is the default of weighting/sample.py. own_gain: as in
+    `next_terms`."""
 
     schema: ModelSchema
     verify: Verify
     sampled: bool = False
     sample_size: int | None = None
+    own_gain: float | None = None
     is_sparse = True
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -127,7 +129,7 @@ class ClearRule:
                 contribution_of(delta.header, frame, terms=terms, schema=schema, load=load)
             )
         measured = schema if sample is None else sample.schema
-        return next_terms(base.terms(base.height), parts, roster, measured)
+        return next_terms(base.terms(base.height), parts, roster, measured, self.own_gain)
 
     def apply_cut(
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier

@@ -10,6 +10,7 @@ from fractions import Fraction
 
 import numpy as np
 
+from shoal.compression.layout import CHUNK
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.rule.rule import Roster
 from shoal.gossip.schema import ModelSchema
@@ -20,9 +21,16 @@ from shoal.gossip.weighting.weights import MemberShare, objective_weights, pace_
 
 
 def next_terms(
-    previous: DeltaTerms, contributions: Sequence[Contribution], roster: Roster, schema: ModelSchema
+    previous: DeltaTerms,
+    contributions: Sequence[Contribution],
+    roster: Roster,
+    schema: ModelSchema,
+    own_gain: float | None = None,
 ) -> DeltaTerms:
-    """Gives identical bits on every machine, for any order of members and contributions."""
+    """Gives identical bits on every machine, for any order of members and contributions.
+
+    `own_gain` replaces GAIN. Such a mesh also takes kappa as 1 while its deltas are dense.
+    """
     mesh, members, weights = roster
     keys = {(contribution.member, contribution.sequence) for contribution in contributions}
     assert len(keys) == len(contributions), "a cut must not contain a delta twice"
@@ -35,7 +43,7 @@ def next_terms(
     weights = weights or objective_weights(trusted, tokens)
     return DeltaTerms(
         height=previous.height + 1,
-        alpha=_next_alpha(previous.alpha, contributions, schema, weights, tokens),
+        alpha=_next_alpha(previous, contributions, schema, weights, tokens, own_gain),
         weights=weights,
         clip=_next_clip(previous.clip, contributions, mesh.clip_factor),
         kept_per_chunk=mesh.kept_per_chunk(len(members)),
@@ -46,21 +54,23 @@ def next_terms(
 
 
 def _next_alpha(
-    previous: float,
+    previous: DeltaTerms,
     contributions: Sequence[Contribution],
     schema: ModelSchema,
     weights: Sequence[tuple[bytes, float]],
     tokens: Mapping[bytes, int],
+    own_gain: float | None,
 ) -> float:
     members = len(weights)
     if members == 1:
         return 1.0
-    kappa = measure_gain(contributions, schema)
+    is_dense = own_gain is not None and previous.kept_per_chunk == CHUNK
+    kappa = Fraction(1) if is_dense else measure_gain(contributions, schema)
     if kappa is None:
-        return previous
+        return previous.alpha
     # kappa exceeds sqrt(n) only if a sum of magnitudes wrapped around.
-    gain = GAIN * min(max(1.0, float(min(kappa, Fraction(members)))), math.sqrt(members))
-    return gain * pace_gain(weights, tokens)
+    factor = min(max(1.0, float(min(kappa, Fraction(members)))), math.sqrt(members))
+    return (own_gain or GAIN) * factor * pace_gain(weights, tokens)
 
 
 def _next_clip(

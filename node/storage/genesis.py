@@ -114,7 +114,8 @@ class Genesis:
         it."""
         if self.privacy is None or not self.privacy.masked_sums:
             if self.workload.has_dense_deltas:
-                return ClearRule(self.schema.trainable, verify, True, sample.DENSE_PARAMETERS)
+                size, gain = sample.DENSE_PARAMETERS, self.workload.gain
+                return ClearRule(self.schema.trainable, verify, True, size, gain)
             return ClearRule(self.schema.trainable, verify, self.sampled)
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(

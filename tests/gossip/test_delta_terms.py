@@ -14,7 +14,11 @@ from hypothesis import strategies as st
 
 from shoal.compression.codec import encode
 from shoal.compression.frame import parse_frame, tensor_norms
+from shoal.compression.layout import CHUNK
 from shoal.gossip.errors import DeltaError, GossipError
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.next_terms import next_terms
+from shoal.gossip.rule.rule import Roster
 from shoal.gossip.schema import TENSORS_MAX
 from shoal.gossip.weighting.delta_terms import (
     GAIN,
@@ -91,6 +95,16 @@ def test_sparse_deltas_have_more_and_never_more_than_the_root_of_n() -> None:
     for n in (2, 3, 4):
         after = terms_after(previous, contributions(n, 3, previous), members(n), SCHEMA)
         assert GAIN < after.alpha <= GAIN * math.sqrt(n)
+
+
+def test_an_own_gain_is_exact_for_dense_deltas_and_still_makes_up_for_sparse_ones() -> None:
+    sparse = epoch(0, 4)
+    parts, roster = contributions(4, 3, sparse), Roster(MeshParameters(), members(4))
+    usual = next_terms(sparse, parts, roster, SCHEMA).alpha
+    assert next_terms(sparse, parts, roster, SCHEMA, GAIN / 2).alpha == usual / 2
+    dense = replace(sparse, kept_per_chunk=CHUNK)
+    assert next_terms(dense, parts, roster, SCHEMA, 1.25).alpha == pytest.approx(1.25, rel=0.02)
+    assert next_terms(dense, parts, roster, SCHEMA).alpha == usual > 1.2 * GAIN
 
 
 def test_the_last_member_of_a_mesh_counts_once_whatever_the_gain_was() -> None:

@@ -28,6 +28,8 @@ BUILTIN_TASK = "shoal_kind"
 BY_EPOCHS = "shoal_by_epochs"
 # The configuration key with the default batch size, so that members who join use the same one.
 BATCH = "shoal_batch"
+# The configuration key with a built-in task's own outer learning rate (gossip/rule/next_terms.py).
+OWN_GAIN = "shoal_gain"
 # The only files of a checkpoint's model that are in a folder: those of sentence-transformers.
 MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safetensors)")
 # Marks a mesh that respects a publisher's splits, detects formats and headers by their content,

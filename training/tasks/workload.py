@@ -18,6 +18,7 @@ from shoal.training.models.config import (
     BATCH,
     BY_EPOCHS,
     KEPT_TENSORS,
+    OWN_GAIN,
     is_by_epochs,
 )
 from shoal.training.models.flat_model import shared_tensors
@@ -109,6 +110,7 @@ class BuiltinWorkload(Workload):
         # DP-SGD samples its own batches, but the mark also leaves frozen tensors out of the deltas.
         config |= {} if is_private and lora else {BY_EPOCHS: True}
         config |= {} if is_private else {BATCH: recipe.batch}
+        config |= {} if is_private or recipe.gain is None else {OWN_GAIN: recipe.gain}
         config = {**task.config, **config, "architectures": [type(module).__name__]}
         base = str(task.files)
         self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))

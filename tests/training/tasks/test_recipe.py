@@ -10,12 +10,13 @@ import pytest
 import torch
 import transformers
 
+from shoal.node.common.errors import PeerError
 from shoal.node.creation.machine import node_defaults
 from shoal.node.models.open_model import open_checkpoint
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.data.examples import Example
-from shoal.training.models.config import BUILTIN_TASK, BY_EPOCHS
+from shoal.training.models.config import BUILTIN_TASK, BY_EPOCHS, OWN_GAIN
 from shoal.training.settings import WorkloadSettings
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
@@ -60,6 +61,21 @@ def test_an_image_classifier_trains_its_output_layer_from_zero(tmp_path):
     member.train(5)
     assert layer.weight.any()
     member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
+
+
+@pytest.mark.parametrize(
+    ("name", "task", "gain"), [("bert", SORT, 1.0), ("vit", SEE, 1.5), ("distilbert", TAG, None)]
+)
+def test_the_genesis_sets_a_classifiers_outer_learning_rate(tmp_path, name, task, gain):
+    genesis = Member(tmp_path, name, task).genesis
+    assert genesis.rule.own_gain == gain
+    content = json.loads(genesis.document)
+    content["model"].pop(OWN_GAIN, None)
+    assert parse_document(json.dumps(content).encode()).rule.own_gain is None
+    for invalid in (0.0, 100.0, math.nan, "1", True):
+        content["model"][OWN_GAIN] = invalid
+        with pytest.raises(PeerError, match=OWN_GAIN):
+            parse_document(json.dumps(content).encode())
 
 
 def test_logits_are_adjusted_by_the_members_labels_in_training_but_not_in_validation(tmp_path):
