@@ -140,5 +140,6 @@ ROWS = {
         Row("heart", "by hospital", HEART, BY_GROUP),
         Row("movies", "by user", MOVIES, BY_GROUP),
         Row("clothing", "disjoint labels", CLOTHING, BY_GROUP),
+        Row("clothing-late", "disjoint labels, three join late", CLOTHING, BY_GROUP, (), True),
     )
 }
