@@ -19,6 +19,10 @@ from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms, median_clip
 from shoal.gossip.weighting.gain import Contribution, measure_gain
 from shoal.gossip.weighting.weights import MemberShare, objective_weights, pace_gain, usual_steps
 
+# An own gain is 1 at height 1, and rises over this many further heights. At the peak learning rate,
+# a full gain makes a classifier swing between the members' labels.
+WARMUP_HEIGHTS = 3
+
 
 def next_terms(
     previous: DeltaTerms,
@@ -29,7 +33,7 @@ def next_terms(
 ) -> DeltaTerms:
     """Gives identical bits on every machine, for any order of members and contributions.
 
-    `own_gain` replaces GAIN. Such a mesh also takes kappa as 1 while its deltas are dense.
+    While deltas are dense, `own_gain` replaces GAIN and kappa, after a warm-up.
     """
     mesh, members, weights = roster
     keys = {(contribution.member, contribution.sequence) for contribution in contributions}
@@ -64,13 +68,15 @@ def _next_alpha(
     members = len(weights)
     if members == 1:
         return 1.0
-    is_dense = own_gain is not None and previous.kept_per_chunk == CHUNK
-    kappa = Fraction(1) if is_dense else measure_gain(contributions, schema)
+    if own_gain is not None and previous.kept_per_chunk == CHUNK:
+        share = min(1.0, previous.height / WARMUP_HEIGHTS)
+        return (1 + share * (own_gain - 1)) * pace_gain(weights, tokens)
+    kappa = measure_gain(contributions, schema)
     if kappa is None:
         return previous.alpha
     # kappa exceeds sqrt(n) only if a sum of magnitudes wrapped around.
-    factor = min(max(1.0, float(min(kappa, Fraction(members)))), math.sqrt(members))
-    return (own_gain or GAIN) * factor * pace_gain(weights, tokens)
+    gain = GAIN * min(max(1.0, float(min(kappa, Fraction(members)))), math.sqrt(members))
+    return gain * pace_gain(weights, tokens)
 
 
 def _next_clip(

@@ -11,7 +11,7 @@ root; it does not fix a long sum).
     weights = |D_i| / (S_i C_i) * trust_i, normalised, at most 3/n     weights.py
     steps   = mean of the members' steps of a delta, or 0              weights.py
 
-Classifiers replace the factor 1.6 with their own (rule/next_terms.py).
+Classifiers with dense deltas warm up to a constant instead of 1.6 kappa (rule/next_terms.py).
 
 The clip radius comes from the last cut, not from the round itself, so that each delta can be
 clipped on its own and the order of deltas does not matter.

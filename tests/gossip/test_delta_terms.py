@@ -97,14 +97,15 @@ def test_sparse_deltas_have_more_and_never_more_than_the_root_of_n() -> None:
         assert GAIN < after.alpha <= GAIN * math.sqrt(n)
 
 
-def test_an_own_gain_is_exact_for_dense_deltas_and_still_makes_up_for_sparse_ones() -> None:
-    sparse = epoch(0, 4)
+@pytest.mark.parametrize(("height", "gain"), [(0, 1.0), (1, 1.5), (2, 2.0), (3, 2.5), (9, 2.5)])
+def test_an_own_gain_warms_up_and_applies_only_to_dense_deltas(height, gain) -> None:
+    sparse = epoch(height, 4)
     parts, roster = contributions(4, 3, sparse), Roster(MeshParameters(), members(4))
     usual = next_terms(sparse, parts, roster, SCHEMA).alpha
-    assert next_terms(sparse, parts, roster, SCHEMA, GAIN / 2).alpha == usual / 2
+    assert next_terms(sparse, parts, roster, SCHEMA, 2.5).alpha == usual
     dense = replace(sparse, kept_per_chunk=CHUNK)
-    assert next_terms(dense, parts, roster, SCHEMA, 1.25).alpha == pytest.approx(1.25, rel=0.02)
-    assert next_terms(dense, parts, roster, SCHEMA).alpha == usual > 1.2 * GAIN
+    assert next_terms(dense, parts, roster, SCHEMA, 2.5).alpha == pytest.approx(gain, rel=0.02)
+    assert next_terms(dense, parts, roster, SCHEMA).alpha == usual
 
 
 def test_the_last_member_of_a_mesh_counts_once_whatever_the_gain_was() -> None:

@@ -34,10 +34,8 @@ LEARNED_OUTPUT_WIDTH = 768
 # In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on
 # non-IID data, so these pay for dense 2-bit deltas among 8 members, or 32 with adapters.
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
-# Outer learning rates of classifiers. With the usual one, about 2, the model swings between the
-# members' labels until the learning rate has fallen. An output layer that starts from zero has
-# further to go than an aligned one.
-ALIGNED_GAIN, LEARNED_OUTPUT_GAIN = 1.0, 1.5
+# The outer learning rate of classifiers after its warm-up.
+CLASSIFIER_GAIN = 2.0
 # For a run without an end. The default warm-up counts tokens, not examples.
 WARMUP_EXAMPLES = 128
 
@@ -62,9 +60,7 @@ def task_recipe(
     affordable = max(task.batch, BATCH_CHARACTERS * examples // max(1, characters))
     batch = min(max(fitting, least), limit, affordable)
     rate = RATES[trains] * task.rate_share
-    gain = ALIGNED_GAIN if task.aligns_output and trains == "top" else None
     if width and trains == "top and output":
-        gain = LEARNED_OUTPUT_GAIN
         rate *= min(1.0, LEARNED_OUTPUT_WIDTH / width)
     elif task.labels and width and trains != "adapters":
         is_aligned = task.aligns_output and trains != "output"
@@ -80,4 +76,5 @@ def task_recipe(
         "trust": not task.labels,
         "warmup_tokens": WARMUP_EXAMPLES,
     }
-    return Recipe(mesh, batch, gain)
+    is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
+    return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None)

@@ -64,7 +64,7 @@ def test_an_image_classifier_trains_its_output_layer_from_zero(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("name", "task", "gain"), [("bert", SORT, 1.0), ("vit", SEE, 1.5), ("distilbert", TAG, None)]
+    ("name", "task", "gain"), [("bert", SORT, 2.0), ("vit", SEE, 2.0), ("distilbert", TAG, None)]
 )
 def test_the_genesis_sets_a_classifiers_outer_learning_rate(tmp_path, name, task, gain):
     genesis = Member(tmp_path, name, task).genesis
