@@ -1,10 +1,11 @@
-"""When a node gives its training process a new starting point."""
+"""When a node gives its training process a new starting point, and new rounds."""
 
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.senders import ClearSender
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.daemon.round import Publisher, RoundFacts, RoundLoop
+from shoal.node.daemon.trainer import RoundResult
 from shoal.node.identity.identity import Identity
 from shoal.node.settings.node_settings import TrainSettings
 from tests.gossip.builders import header, member
@@ -60,7 +62,7 @@ class Model(SimpleNamespace):
         return work()
 
 
-def make_loop(place: Path, model: Any, trainer: Any) -> RoundLoop:
+def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoop:
     """The rounds of a node that has nothing else."""
     certain, identity = asyncio.Event(), Identity.create(place / "key")
     certain.set()
@@ -73,15 +75,14 @@ def make_loop(place: Path, model: Any, trainer: Any) -> RoundLoop:
         tell=lambda row: None,
         privacy=None,
         remember=lambda name, value: asyncio.sleep(0),
-        length=lambda: 0,
         begun=lambda: asyncio.sleep(0),
+        **{"length": lambda: 0, **options},
     )
 
 
-async def starting_points(place: Path, *, in_last_step: bool) -> int:
-    """How many there are in a round during which another's delta arrives."""
+def make_model() -> Model:
     schema = ModelSchema((TensorSchema("weight", (SIZE,), 10),))
-    model = Model(
+    return Model(
         schema=schema,
         live=Anchor(schema, np.zeros(SIZE, np.int32)),
         mesh_now=MeshParameters().worked_out(2),
@@ -90,7 +91,11 @@ async def starting_points(place: Path, *, in_last_step: bool) -> int:
         on_pending=[],
         on_anchor_change=[],
     )
-    trainer = Trainer(in_last_step=in_last_step)
+
+
+async def starting_points(place: Path, *, in_last_step: bool) -> int:
+    """How many there are in a round during which another's delta arrives."""
+    model, trainer = make_model(), Trainer(in_last_step=in_last_step)
     loop = make_loop(place, model, trainer)
     running = asyncio.create_task(loop.run())
     await asyncio.sleep(0.01)
@@ -108,3 +113,37 @@ def test_others_deltas_give_a_new_starting_point_except_in_the_last_step(
     tmp_path: Path, in_last_step: bool, expected: int
 ) -> None:
     assert asyncio.run(starting_points(tmp_path, in_last_step=in_last_step)) == expected
+
+
+class CachingTrainer(Trainer):
+    """Reports an hour for each round, but returns at once. It stops after `limit` rounds."""
+
+    def __init__(self, limit):
+        super().__init__(in_last_step=False)
+        self.limit, self.ordered, self.done = limit, 0, 0
+
+    def order_round(self, number, **values):
+        self.ordered += 1
+
+    async def next_result(self):
+        self.done += 1
+        return RoundResult(self.done, 1.0, 5, 5, 3600.0) if self.done <= self.limit else None
+
+
+@pytest.mark.parametrize("has_end", [False, True])
+def test_a_finite_run_waits_for_a_member_in_its_first_epoch(tmp_path, monkeypatch, has_end):
+    monkeypatch.setattr(RoundLoop, "_publish", AsyncMock(return_value=0))
+    model, trainer, seen = make_model(), CachingTrainer(limit=6), []
+
+    async def another_delta():
+        seen.append(trainer.ordered)
+        model.on_pending[0](header(member(1), len(seen), tokens=5))
+
+    model.height, model.wait_for_change = 0, another_delta
+
+    async def run():
+        options = {"length": lambda: 1000 * has_end, "shards": lambda: {member(1): 500}}
+        await make_loop(tmp_path, model, trainer, **options).run()
+
+    asyncio.run(run())
+    assert seen == ([2, 3, 4, 5, 6] if has_end else [])
