@@ -83,7 +83,8 @@ def test_a_session_trains_adapters_and_leaves_the_base_alone(tmp_path: Path) -> 
         owner, _, last = name.rpartition(".")
         adapted = f"{owner}.base_layer.{last}"
         held = frozen[name if name in frozen else adapted]
-        assert torch.equal(held, value.to(held.dtype))
+        # The base is rounded to bfloat16, even where it is then kept in float32.
+        assert torch.equal(held, value.bfloat16().to(held.dtype))
 
 
 def test_another_base_is_refused_before_anything_is_loaded(tmp_path: Path) -> None:
