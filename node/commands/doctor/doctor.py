@@ -404,7 +404,7 @@ async def _members(
             peers,
             advertised,
             running=local.running,
-            relays=local.status.reached_through if local.status is not None else (),
+            relays=network_facts.relays(local.status, has_proxy=proxy is not None),
             has_proxy=proxy is not None,
         ),
     ]

@@ -207,3 +207,14 @@ def carried(status: StatusReply | None) -> set[str]:
     """Return the IDs of members that the running node reaches through a relay."""
     peers = status.peers if status is not None else ()
     return {p.node_id for p in peers if p.through and p.state == "connected"}
+
+
+def relays(status: StatusReply | None, *, has_proxy: bool) -> list[str]:
+    """Return the IDs of the relays between the running node and members that cannot reach it.
+
+    Either end may open a relayed connection. Behind a proxy, those that this node opened count too.
+    """
+    if status is None:
+        return []
+    own = (p.through for p in status.peers if has_proxy and p.through and p.state == "connected")
+    return sorted({*status.reached_through, *own})
