@@ -7,7 +7,10 @@ new interpreter.
 """
 
 import json
-import multiprocessing
+
+# `join` would import this on a thread while the event loop closes the pipes, which can fail with
+# "Bad file descriptor".
+import multiprocessing.connection
 import os
 import select
 import subprocess
