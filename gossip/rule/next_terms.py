@@ -19,8 +19,8 @@ from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms, median_clip
 from shoal.gossip.weighting.gain import Contribution, measure_gain
 from shoal.gossip.weighting.weights import MemberShare, objective_weights, pace_gain, usual_steps
 
-# An own gain is 1 at height 1, and rises over this many further heights. At the peak learning rate,
-# a full gain makes a classifier swing between the members' labels.
+# A task's outer learning rate warms up from 1 over this many checkpoints after the first. At the
+# peak learning rate, its full value makes a classifier oscillate between the members' labels.
 WARMUP_HEIGHTS = 3
 
 

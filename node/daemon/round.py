@@ -315,7 +315,7 @@ class RoundLoop:
         self._order_rounds()
 
     async def _wait_for_turn(self) -> None:
-        """Wait for a masked sum or for slower members, then start from the new weights."""
+        """Wait for secure aggregation or for slower members, then start from the new weights."""
         while not (self._may_train or self._run_is_complete):
             await self._wait_for_change(self._wait_for_others_s() or math.inf)
         await self._start_from_anchor()
@@ -343,7 +343,7 @@ class RoundLoop:
         return self._in_flight < ROUNDS_IN_FLIGHT and not self._wait_for_others_s()
 
     def _wait_for_others_s(self) -> float:
-        # A run without an end cannot be used up.
+        # Only a finite run has a fixed number of steps that members compete for.
         self._first_epoch.set_members(self._shards() if self._length() else {}, self._loop.time())
         return self._first_epoch.wait_s(self._loop.time())
 

@@ -299,7 +299,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
             soon_s = seconds_to_checkpoint(
                 length, seconds_per_token, learned=tokens - model.terms.tokens, waited_s=waited_s
             )
-    data_size = sum(each.shard_tokens for each in state.member.replica.ledger.members.values())
+    data_size = sum(state.shards().values())
     return inspect_pb2.Run(
         tokens=min(tokens, length),
         length=length,

@@ -3,8 +3,8 @@
 Embeddings and the output layer are stored in bfloat16, the type in which most models are published.
 Linear layers are stored in bfloat16, 8 bits or 4 bits. CPUs without bfloat16 instructions are many
 times slower in that type, and none computes in 8 or 4 bits. In those cases each layer is converted
-for its forward pass and again for its backward pass, unless the model is small enough to keep in
-float32.
+for its forward pass and again for its backward pass. A small model that is not quantised can stay
+in float32 instead.
 
 Source: 4-bit weights as in QLoRA (Dettmers et al., 2023), implemented by bitsandbytes.
 """

@@ -41,7 +41,7 @@ WARMUP_EXAMPLES = 128
 
 
 class Recipe(NamedTuple):
-    """The mesh parameters, each member's default batch size, and any own outer learning rate."""
+    """The mesh parameters, the default batch size, and the outer learning rate (None: usual)."""
 
     mesh: dict[str, Any]
     batch: int
