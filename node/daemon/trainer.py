@@ -128,6 +128,7 @@ class TrainerProcess:
         self.fallbacks: deque[str] = deque(maxlen=FALLBACKS_SHOWN)
         self._child = child
         self._commands: asyncio.WriteTransport | None = None
+        self._event_source: asyncio.ReadTransport | None = None
         self._events = asyncio.StreamReader(limit=LINE_BYTES_MAX)
         self._rounds: asyncio.Queue[RoundResult | TrainingFailed | None] = asyncio.Queue()
         self._answers: dict[str, asyncio.Future[dict[str, Any]]] = {}
@@ -146,7 +147,7 @@ class TrainerProcess:
         if configuration.get("rehearsal") and configuration.get("lora"):
             self._loading += " and generating replay data"
         loop = asyncio.get_running_loop()
-        await loop.connect_read_pipe(
+        self._event_source, _ = await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(self._events), self._child.events
         )
         self._commands, _ = await loop.connect_write_pipe(asyncio.Protocol, self._child.commands)
@@ -337,12 +338,13 @@ class TrainerProcess:
 
     async def stop(self) -> None:
         """Ask the child to end, then kill it."""
-        if self._commands is None:
+        if self._commands is None or self._event_source is None:
             return
         self._commands.close()
         await asyncio.to_thread(self._child.wait)
         if self._reader is not None:
             await self._reader
+        self._event_source.close()
         self._vectors.close()
         self._child.memory.close()
 

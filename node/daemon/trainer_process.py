@@ -7,22 +7,20 @@ new interpreter.
 """
 
 import json
-
-# `join` would import this on a thread while the event loop closes the pipes, which can fail with
-# "Bad file descriptor".
-import multiprocessing.connection
+import multiprocessing
 import os
 import select
+import socket
 import subprocess
 import sys
 import tempfile
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import IO, Any, NoReturn, Self
+from typing import Any, NoReturn, Self
 
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.training.errors import TrainingError
@@ -37,21 +35,22 @@ WORKER = (sys.executable, "-P", "-m", "shoal.training.worker")
 
 
 class Trainer(ABC):
-    """Whatever runs a node's rounds, with its two pipes and the memory that both share."""
+    """Whatever runs a node's rounds, with its two channels and the memory that both share."""
 
     def __init__(self) -> None:
         # Unnamed, so nothing can be left behind; it gets its size when the model is known.
         self.memory = tempfile.TemporaryFile(  # noqa: SIM115
             prefix="shoal-", dir=_memory_directory()
         )
-        commands, events = os.pipe(), os.pipe()
-        self._start(commands, events)
-        self.commands: IO[bytes] = os.fdopen(commands[1], "wb", buffering=0)
-        self.events: IO[bytes] = os.fdopen(events[0], "rb", buffering=0)
+        # Not pipes: uvloop closes a pipe's descriptor twice, and another thread may have opened a
+        # file with that number in between.
+        self.commands, commands = socket.socketpair()
+        self.events, events = socket.socketpair()
+        self._start(commands.detach(), events.detach())
 
     @abstractmethod
-    def _start(self, commands: tuple[int, int], events: tuple[int, int]) -> None:
-        """Start, and take over the reading end of `commands` and the writing end of `events`."""
+    def _start(self, commands: int, events: int) -> None:
+        """Start, and take over the descriptors of the channels' other ends."""
 
     @abstractmethod
     def wait(self) -> None:
@@ -59,9 +58,8 @@ class Trainer(ABC):
 
     def close(self) -> None:
         """End it if it is still running (blocks)."""
-        for pipe in (self.commands, self.events):
-            with suppress(OSError):
-                pipe.close()
+        self.commands.close()
+        self.events.close()
         self.wait()
         self.memory.close()
 
@@ -70,13 +68,13 @@ class ProgramThread(Trainer):
     """Runs the rounds of a user program, which need too little to justify a process."""
 
     def __init__(self, serve: Callable[[int, int], None]) -> None:
-        """`serve` is called on the thread with its ends of the pipes."""
+        """`serve` is called on the thread with its ends of the channels."""
         self._serve = serve
         super().__init__()
 
-    def _start(self, commands: tuple[int, int], events: tuple[int, int]) -> None:
+    def _start(self, commands: int, events: int) -> None:
         self._thread = threading.Thread(
-            target=self._serve, args=(commands[0], events[1]), name="program", daemon=True
+            target=self._serve, args=(commands, events), name="program", daemon=True
         )
         self._thread.start()
 
@@ -93,14 +91,14 @@ class TrainerChild(Trainer):
         self._threads, self._is_prepared = threads, False
         super().__init__()
 
-    def _start(self, commands: tuple[int, int], events: tuple[int, int]) -> None:
+    def _start(self, commands: int, events: int) -> None:
         self._process = (
-            _forked(commands, events)
+            _forked(commands, events, (self.commands, self.events))
             if FORKS
-            else _Spawned(commands[0], events[1], self.memory.fileno())
+            else _Spawned(commands, events, self.memory.fileno())
         )
-        os.close(commands[0])
-        os.close(events[1])
+        os.close(commands)
+        os.close(events)
 
     def prepare_for(self, train: TrainSettings) -> Self | None:
         """Start loading the libraries, or end the process and return None if it is not needed."""
@@ -121,22 +119,21 @@ class TrainerChild(Trainer):
         """Run `workloads.suggest` in the process (blocks). Raises TrainingError, and it ends."""
         self._prepare()
         self._send({"cmd": "suggest", "request": request})
-        while line := self.events.readline(LINE_BYTES_MAX):
-            event = json.loads(line)
-            match event.pop("event"):
-                case "reading":
-                    progress(event["done"], event["of"])
-                case "suggested":
-                    return Suggestion(**event)
-                case _:
-                    raise TrainingError(event["message"])
+        with self.events.makefile("rb", buffering=0) as events:
+            while line := events.readline(LINE_BYTES_MAX):
+                event = json.loads(line)
+                match event.pop("event"):
+                    case "reading":
+                        progress(event["done"], event["of"])
+                    case "suggested":
+                        return Suggestion(**event)
+                    case _:
+                        raise TrainingError(event["message"])
         raise TrainingError("the training process ended unexpectedly")
 
     def _send(self, command: Mapping[str, Any]) -> None:
-        line = command_line(command)
-        with suppress(BrokenPipeError):
-            while line:
-                line = line[self.commands.write(line) :]
+        with suppress(ConnectionError):
+            self.commands.sendall(command_line(command))
 
     def wait(self) -> None:
         if self._is_prepared:
@@ -158,21 +155,21 @@ class _Spawned(subprocess.Popen[bytes]):
             self.wait(timeout)
 
 
-def _forked(commands: tuple[int, int], events: tuple[int, int]) -> BaseProcess:
+def _forked(commands: int, events: int, parent_ends: Sequence[socket.socket]) -> BaseProcess:
     process = multiprocessing.get_context("fork").Process(
-        target=_become_trainer, args=(commands, events), name="trainer"
+        target=_become_trainer, args=(commands, events, parent_ends), name="trainer"
     )
     process.start()
     return process
 
 
-def _become_trainer(commands: tuple[int, int], events: tuple[int, int]) -> NoReturn:
+def _become_trainer(commands: int, events: int, parent_ends: Sequence[socket.socket]) -> NoReturn:
     """Run `python -m shoal.training.worker` in this process."""
     # Close the parent's ends, or the child would outlive its node.
-    os.close(commands[1])
-    os.close(events[0])
-    os.dup2(commands[0], 0)
-    os.dup2(events[1], 1)
+    for each in parent_ends:
+        each.close()
+    os.dup2(commands, 0)
+    os.dup2(events, 1)
     # Ctrl-C on a terminal signals the whole group, but the child should exit when its input closes.
     # It gets a process group rather than a session, because Linux shares the CPU between sessions
     # and applies nice values only within one.

@@ -288,7 +288,7 @@ def read_commands(inbox: Inbox) -> None:
 
 
 def queue_commands(inbox: Inbox, descriptor: int) -> None:
-    """Queue the commands from a pipe until "stop" or its end, and close it."""
+    """Queue the commands from a descriptor until "stop" or its end, and close it."""
     with suppress(OSError), os.fdopen(descriptor, "rb") as lines:
         while line := lines.readline(COMMAND_BYTES_MAX):
             try:

@@ -216,7 +216,7 @@ class ProgramLoop(CommandLoop):
 
 
 def serve_program(commands: int, events: int) -> None:
-    """Serve a node over these pipes, like `python -m shoal.training.worker`, and close them.
+    """Serve a node over these descriptors, like `python -m shoal.training.worker`, and close them.
 
     Returns when the node closes `commands`, or after an error that is sent as an event.
     """

@@ -4,6 +4,9 @@ import asyncio
 import json
 import os
 import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,6 +15,7 @@ from structlog.testing import capture_logs
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.daemon import trainer as trainer_module
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess, TrainingFailed
+from shoal.node.daemon.trainer_process import ProgramThread
 
 
 class Child:
@@ -78,3 +82,35 @@ def test_nobody_waits_for_an_answer_of_a_process_that_has_ended() -> None:
         await trainer.stop()
 
     asyncio.run(asyncio.wait_for(story(), 20))
+
+
+def test_stopping_a_trainer_closes_no_file_of_another_thread() -> None:
+    """uvloop closes a pipe's descriptor twice, and another thread may have reused it by then."""
+    uvloop = pytest.importorskip("uvloop")
+    stopped = threading.Event()
+
+    def use_files() -> None:
+        while not stopped.is_set():
+            for each in [os.open(os.devnull, os.O_RDONLY) for _ in range(8)]:
+                os.close(each)
+
+    def serve(commands: int, events: int) -> None:
+        while os.read(commands, 1024):
+            pass
+        os.close(commands)
+        os.close(events)
+
+    async def start_and_stop() -> None:
+        for _ in range(300):
+            with closing(ProgramThread(serve)) as child:
+                trainer = TrainerProcess(child, size=8)
+                await trainer.start({})
+                await trainer.stop()
+
+    with ThreadPoolExecutor() as threads:
+        using = threads.submit(use_files)
+        try:
+            uvloop.run(start_and_stop())
+        finally:
+            stopped.set()
+    assert using.exception() is None
