@@ -50,8 +50,9 @@ def test_the_spawned_worker_ignores_modules_in_the_current_directory(tmp_path, m
     monkeypatch.setattr(trainer_process, "limit_threads", lambda _: None)
     child = trainer_process.TrainerChild(1)
     try:
-        child.commands.write(b'{"cmd": "clear"}\n')
-        assert b"the first command must be configure" in child.events.readline()
+        child.commands.sendall(b'{"cmd": "clear"}\n')
+        with child.events.makefile("rb") as events:
+            assert b"the first command must be configure" in events.readline()
     finally:
         child.close()
 
