@@ -17,6 +17,7 @@ works without them: pip install --no-deps flwr==1.41.0 pycryptodome iterators to
 """
 
 import argparse
+import os
 import shlex
 from datetime import UTC, datetime
 from itertools import groupby, product
@@ -105,6 +106,8 @@ def main() -> None:
             write_tables(MARKER, text)
         return
     torch.set_num_threads(1)
+    # Otherwise every timed process would compile its libraries again, which pip does only once.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     for workload, its_rows in groupby(rows, key=lambda row: row.workload):
         data = workload.read(fetch(workload.source, arguments.data, work / "data"))
         measure(Experiment(workload, data, work / workload.name), [*its_rows], arguments)
