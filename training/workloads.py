@@ -189,9 +189,11 @@ def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelReque
         task = detect_task(
             request.config, request.locate(request.whole_source or request.sources[0])
         )
-    if task not in TASKS and (request.labels or request.layers is not None or request.language):
+    if task not in (None, *TASKS) and request.layers is not None:
+        raise TrainingError("--layers does not apply to a custom task; remove it")
+    if task not in TASKS and (request.labels or request.language):
         raise TrainingError(
-            "--labels, --layers and --language do not apply to language models; remove them, or "
+            "--labels and --language do not apply to language models; remove them, or "
             f"pass a pretrained --model and choose a --task: {', '.join(TASKS)}"
         )
     for source in dict.fromkeys(request.sources) if task is None else ():

@@ -151,7 +151,8 @@ def init(
         int | None,
         typer.Option(
             min=0,
-            help="Number of top layers to fine-tune for a built-in task. 0 fine-tunes all layers.",
+            help="Number of top layers to fine-tune, for a built-in task or with --lora. "
+            "0 fine-tunes all layers.",
         ),
     ] = None,
     language: Annotated[

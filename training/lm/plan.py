@@ -1,12 +1,13 @@
 """Configure a language model for a new mesh: its tokenizer, adapters and hyperparameters."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from shoal.training.errors import TrainingError
+from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens
 from shoal.training.lm.shuffled_epochs import LARGE_MODEL_PARAMETERS
@@ -19,8 +20,10 @@ from shoal.training.lm.tokenizer import (
 )
 from shoal.training.lm.tokenizer_files import model_files
 from shoal.training.lora import USUAL_ADAPTERS, Lora, last_layers
+from shoal.training.models import activation_cache
+from shoal.training.models.build import count
 from shoal.training.models.config import as_trained, default_config, is_masked_lm
-from shoal.training.models.inspection import layers_of, output_layer
+from shoal.training.models.inspection import layers_of, output_layer, text_config
 from shoal.training.privacy.plan import ADAPTERS, LAST_SHARE
 from shoal.training.workload import ModelRequest
 
@@ -40,6 +43,8 @@ TUNED_PARAMETERS = 135_000_000
 # Large models forget more at that rate, so their adapters get a smaller factor. This gives 2e-4 for
 # 7B and 1e-4 for 33B, as in Dettmers et al. (2023).
 LARGE_ADAPTERS_TIMES = 1.5
+# The share of layers, from the top, that `chat_layers` adapts.
+CHAT_SHARE = 2 / 3
 
 
 def with_tokenizer(
@@ -77,6 +82,8 @@ def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: boo
     # DP noise overwhelms a full model, so use adapters unless the user planned the run.
     is_implied = request.privacy and request.base and not request.privacy_is_planned
     if request.lora is None and not is_implied:
+        if request.layers is not None:
+            raise TrainingError("--layers needs --lora for a language model; add --lora")
         return None
     if request.base is None:
         raise TrainingError(
@@ -91,12 +98,37 @@ def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: boo
         if isinstance(each, torch.nn.Linear | Conv1D) and each is not output_layer(module)
     }
     table = {**USUAL_ADAPTERS, "target_modules": sorted(targets), "base": request.base_name}
+    total = len([*layers_of(module)])
     if request.privacy is not None and not masked:
         table |= ADAPTERS
         # A [lora] table without `layers` adapts all layers.
         if not request.lora:
-            table["layers"] = last_layers(len([*layers_of(module)]), LAST_SHARE)
+            table["layers"] = last_layers(total, LAST_SHARE)
+    if (top := request.layers) is not None:
+        if request.adapters is not None or "layers" in (request.lora or {}):
+            source = "the checkpoint" if request.adapters else "[lora] layers"
+            raise TrainingError(f"{source} already determines the adapted layers; remove --layers")
+        table["layers"] = [*range(total - top, total)] if 0 < top < total else None
     return Lora.for_base(request.base, {**table, **(request.lora or {})})
+
+
+def chat_layers(module: torch.nn.Module, data: Sequence[Corpus]) -> list[int] | None:
+    """Return the layers of a causal model that get the default adapters, or None for all.
+
+    Leaving out the lower layers saves their time through the activation cache. A few facts are
+    memorised better with all layers, and so is running text. Data that is too large for the cache
+    can use their capacity. The effect on large models has not been measured.
+    """
+    width = getattr(text_config(module), "hidden_size", 0)
+    largest = max(len(each.train) + len(each.held_out) for each in data)
+    is_suitable = (
+        all(each.summary.conversations for each in data)
+        and sum(len(each.train) for each in data) > SMALL_DATA_TOKENS
+        and 0 < largest * width * torch.float32.itemsize <= activation_cache.BYTES_MAX
+        and count(module) < LARGE_MODEL_PARAMETERS
+    )
+    layers = last_layers(len([*layers_of(module)]), CHAT_SHARE)
+    return layers if is_suitable and layers[0] > 0 else None
 
 
 def tuning_defaults(parameters: int, lora: Lora | None, *, masked: bool) -> dict[str, float]:
