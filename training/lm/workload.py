@@ -3,7 +3,6 @@
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
