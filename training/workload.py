@@ -150,10 +150,6 @@ class Workload(ABC):
     def check(self, model: Any, data: Sequence[Any]) -> None:  # noqa: B027 - optional
         """Fail before a mesh is created if this model cannot train on this data."""
 
-    def fit_layers(self, data: Sequence[Any]) -> str:
-        """Choose the trained layers for the members' data, and say so if the proposal changed."""
-        return ""
-
     def fit_mesh(self, mesh: Mapping[str, Any], tokens: int) -> Mapping[str, Any]:
         """Adapt the proposed mesh parameters to the size of all members' training data."""
         return mesh

@@ -44,7 +44,6 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     data = [by_source[source] for source in chosen.sources]
     if request.privacy is not None and any(each.is_shared for each in data):
         raise TrainingError(SHARED_DATA_CONFLICT)
-    layers = workload.fit_layers([*by_source.values()]) or layers
     report_progress("creating the initial weights")
     model: Any = workload.build(request.seed)
     require_memory(model.size)

@@ -1,13 +1,12 @@
 """Configure a language model for a new mesh: its tokenizer, adapters and hyperparameters."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from shoal.training.errors import TrainingError
-from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens
 from shoal.training.lm.shuffled_epochs import LARGE_MODEL_PARAMETERS
@@ -20,10 +19,8 @@ from shoal.training.lm.tokenizer import (
 )
 from shoal.training.lm.tokenizer_files import model_files
 from shoal.training.lora import USUAL_ADAPTERS, Lora, last_layers
-from shoal.training.models import activation_cache
-from shoal.training.models.build import count
 from shoal.training.models.config import as_trained, default_config, is_masked_lm
-from shoal.training.models.inspection import layers_of, output_layer, text_config
+from shoal.training.models.inspection import layers_of, output_layer
 from shoal.training.privacy.plan import ADAPTERS, LAST_SHARE
 from shoal.training.workload import ModelRequest
 
@@ -43,8 +40,6 @@ TUNED_PARAMETERS = 135_000_000
 # Large models forget more at that rate, so their adapters get a smaller factor. This gives 2e-4 for
 # 7B and 1e-4 for 33B, as in Dettmers et al. (2023).
 LARGE_ADAPTERS_TIMES = 1.5
-# The share of layers, from the top, that `chat_layers` adapts.
-CHAT_SHARE = 2 / 3
 
 
 def with_tokenizer(
@@ -110,25 +105,6 @@ def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: boo
             raise TrainingError(f"{source} already determines the adapted layers; remove --layers")
         table["layers"] = [*range(total - top, total)] if 0 < top < total else None
     return Lora.for_base(request.base, {**table, **(request.lora or {})})
-
-
-def chat_layers(module: torch.nn.Module, data: Sequence[Corpus]) -> list[int] | None:
-    """Return the layers of a causal model that get the default adapters, or None for all.
-
-    Leaving out the lower layers saves their time through the activation cache. A few facts are
-    memorised better with all layers, and so is running text. Data that is too large for the cache
-    can use their capacity. The effect on large models has not been measured.
-    """
-    width = getattr(text_config(module), "hidden_size", 0)
-    largest = max(len(each.train) + len(each.held_out) for each in data)
-    is_suitable = (
-        all(each.summary.conversations for each in data)
-        and sum(len(each.train) for each in data) > SMALL_DATA_TOKENS
-        and 0 < largest * width * torch.float32.itemsize <= activation_cache.BYTES_MAX
-        and count(module) < LARGE_MODEL_PARAMETERS
-    )
-    layers = last_layers(len([*layers_of(module)]), CHAT_SHARE)
-    return layers if is_suitable and layers[0] > 0 else None
 
 
 def tuning_defaults(parameters: int, lora: Lora | None, *, masked: bool) -> dict[str, float]:

@@ -77,8 +77,6 @@ class LanguageWorkload(Workload):
         # Set only while a mesh is being created: the initial weights, and trained adapters.
         self._pretrained: Path | None = None
         self._adapters: Path | None = None
-        # Whether the user left the choice of adapted layers to `fit_layers`.
-        self._chooses_layers = False
         # Sequences per step, which `prepare` may reduce.
         self._batch = settings.batch
         # The untrained model's own answers, which the first `prepare` generates.
@@ -100,8 +98,6 @@ class LanguageWorkload(Workload):
             config |= {KEPT_TENSORS: kept} if (kept := tensors_to_keep(module)) else {}
         self = cls(request.settings(config, lora=lora, base=str(request.base) if lora else ""))
         self.tokenizer, self._pretrained, self._adapters = tokenizer, request.base, request.adapters
-        is_default = request.lora == {} and request.layers is None
-        self._chooses_layers = is_default and request.privacy is None and not masked
         mesh = plan.tuning_defaults(count(module), lora, masked=masked) if request.base else {}
         return Proposal(self, files, mesh, 0 if lora else count(module))
 
@@ -116,14 +112,6 @@ class LanguageWorkload(Workload):
         require_learning(model, sequence)
         for corpus in data:
             corpus.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
-
-    def fit_layers(self, data: Sequence[Corpus]) -> str:
-        lora, module = self.settings.lora, outline(self.settings.model)
-        if not (lora and self._chooses_layers and (layers := plan.chat_layers(module, data))):
-            return ""
-        self.settings = self.settings.model_copy(update={"lora": replace(lora, layers=layers)})
-        which = f"the top {len(layers)} of {layers[-1] + 1} layers"
-        return f"LoRA on {which}; change the number with --layers (0 for all)"
 
     def fit_mesh(self, mesh: Mapping[str, Any], tokens: int) -> Mapping[str, Any]:
         settings = self.settings
@@ -203,12 +191,15 @@ class LanguageWorkload(Workload):
         if (replay := self._replay(model, data)) is not None:
             own = with_rewordings(own, replay, self.tokenizer, settings.seed)
             own = replay.appended_to(own, settings.rehearsal)
+        own, lower_layers = self._with_activation_cache(model, own)
+        if lower_layers and own.windows is None:
+            fall_back(lower_layers)
         # Replay is mixed in by chance, at a fixed rate.
         in_epochs = is_by_epochs(settings.model) and own.marks is not None and replay is None
-        in_epochs = in_epochs and len(data.train) <= CORPUS_TOKENS_MAX
-        augments = in_epochs and settings.augment and data.summary.conversations > 0
-        own, lower_layers = self._augmented_or_cached(model, own, augments=augments)
-        if in_epochs:
+        if in_epochs and len(data.train) <= CORPUS_TOKENS_MAX:
+            # New tokens in each epoch would make an activation cache useless.
+            if settings.augment and data.summary.conversations and own.windows is None:
+                own = with_random_words(own, self.tokenizer, settings.seed, settings.run_tokens)
             epochs = ShuffledEpochs(own, tokens=step_tokens, sequence=sequence)
             sampler = epochs.sampler(settings.micro_batch)
         else:
@@ -237,26 +228,6 @@ class LanguageWorkload(Workload):
                 model, self.tokenizer, data, seed=settings.seed, run_tokens=settings.run_tokens
             )
         return self._replays.get(model)
-
-    def _augmented_or_cached(
-        self, model: LanguageModel, data: Corpus, *, augments: bool
-    ) -> tuple[Corpus, str]:
-        """New tokens in each epoch make an activation cache useless, so use only one of the two.
-
-        The cache takes precedence if it covers most layers.
-        """
-        settings, augmented = self.settings, data
-        if augments:
-            augmented = with_random_words(data, self.tokenizer, settings.seed, settings.run_tokens)
-        adapted = (settings.lora and settings.lora.layers) or [0]
-        if augmented is not data and adapted[0] <= len(adapted):
-            return augmented, ""
-        cached, lower_layers = self._with_activation_cache(model, data)
-        if cached.windows is not None:
-            return cached, lower_layers
-        if lower_layers:
-            fall_back(lower_layers)
-        return augmented, lower_layers
 
     def _with_activation_cache(self, model: LanguageModel, data: Corpus) -> tuple[Corpus, str]:
         """Cache the layers below the first adapters if possible, and say whether they are."""

@@ -12,13 +12,10 @@ from shoal.node.daemon import daemon
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.run_length import run_tokens
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.lm import plan
 from shoal.training.lm.build import count_parameters
 from shoal.training.lm.plan import rate_share, tuning_defaults
 from shoal.training.lora import Lora
-from shoal.training.models import activation_cache
 from shoal.training.models.config import is_by_epochs
-from tests.node.chat_model import chat_files
 from tests.node.creation.test_create_mesh import make
 from tests.training.base_models import write_base
 from tests.training.lm.test_step_memory import EIGHT_BILLION
@@ -113,49 +110,20 @@ def test_all_layers_get_adapters_unless_the_preset_names_some(tmp_path):
         assert {each.name.split(".layers.")[1][0] for each in genesis.schema.tensors} == set(layers)
 
 
-def make_chat(directory, rows=600, **changes):
-    """Return the adapted layers and the summary of a mesh whose chat model has six layers."""
-    base, data = directory / "base", directory / "chats.jsonl"
-    write_base(base, {**TINY_MODEL, "vocab_size": 280, "num_hidden_layers": 6})
-    chat_files(base)
-    chats = ({"prompt": f"What is {n}?", "completion": f"{n * 7 % 61}"} for n in range(rows))
-    data.write_text("\n".join(map(json.dumps, chats)))
-    options = {"nodes": 1, "model": base, "data": str(data), "lora": True} | changes
-    made = make(directory / "mesh", **options)
-    genesis, _, _ = load_genesis(directory / "mesh" / "node0" / "genesis")
-    layers = sorted({int(each.name.split(".layers.")[1][0]) for each in genesis.schema.tensors})
-    assert layers == (genesis.lora.layers or [*range(6)])
-    return layers, "\n".join(summary_lines(made))
-
-
-def test_conversations_adapt_the_top_layers_and_the_summary_says_so(tmp_path):
-    layers, summary = make_chat(tmp_path)
-    assert layers == [2, 3, 4, 5]
-    assert "LoRA on the top 4 of 6 layers; change the number with --layers" in summary
-
-
-@pytest.mark.parametrize("why", ["few facts", "too much for the cache", "large model", "preset"])
-def test_other_chat_meshes_adapt_all_layers(tmp_path, monkeypatch, why):
-    (preset := tmp_path / "preset.toml").write_text("[lora]\nrank = 2\n")
-    if why == "too much for the cache":
-        monkeypatch.setattr(activation_cache, "BYTES_MAX", 100_000)
-    if why == "large model":
-        monkeypatch.setattr(plan, "LARGE_MODEL_PARAMETERS", 1000)
-    changes = {"few facts": {"rows": 60}, "preset": {"preset": preset}}.get(why, {})
-    layers, summary = make_chat(tmp_path, **changes)
-    assert len(layers) == 6 and "--layers" not in summary
-
-
-@pytest.mark.parametrize(("asked", "first"), [(0, 0), (1, 5), (6, 0), (9, 0)])
-def test_the_user_chooses_the_number_of_adapted_layers(tmp_path, asked, first):
-    assert make_chat(tmp_path, layers=asked)[0] == [*range(first, 6)]
+@pytest.mark.parametrize(("top", "layers"), [(0, None), (1, [3]), (3, [1, 2, 3]), (9, None)])
+def test_the_user_chooses_the_number_of_adapted_layers(tmp_path, top, layers):
+    write_base(tmp_path / "base", {**TINY_MODEL, "num_hidden_layers": 4})
+    make(tmp_path / "mesh", nodes=1, model=tmp_path / "base", lora=True, layers=top)
+    genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
+    assert genesis.lora.layers == layers
 
 
 def test_layers_are_refused_without_adapters_or_if_the_preset_names_some(tmp_path):
+    write_base(base := tmp_path / "base", {**TINY_MODEL, "num_hidden_layers": 4})
     with pytest.raises(UserError, match="--layers needs --lora"):
-        make_chat(tmp_path, layers=2, lora=False)
+        make(tmp_path / "mesh", model=base, layers=2)
     with pytest.raises(UserError, match=r"\[lora\] layers already determines"):
-        make_chat(tmp_path, layers=2, preset=write_preset(tmp_path / "preset.toml"))
+        make(tmp_path / "mesh", write_preset(tmp_path / "preset.toml"), model=base, layers=2)
 
 
 @pytest.mark.parametrize(

@@ -169,18 +169,6 @@ def test_bfloat16_products_train_like_float32(tmp_path, monkeypatch, lora, setti
     assert torch.cosine_similarity(exact_delta, rounded_delta, dim=0) > 0.95
 
 
-@pytest.mark.parametrize(
-    ("layers", "epochs", "is_cached"), [([1, 2], 3, True), ([1, 2], 8, False), ([2], 8, True)]
-)
-def test_random_words_replace_a_cache_of_few_layers(tmp_path, layers, epochs, is_cached):
-    model = {**TINY_MODEL, "vocab_size": 280, "num_hidden_layers": 3, BY_EPOCHS: True}
-    size = len(session_in(tmp_path, model).data.train)
-    session = session_in(tmp_path, model, {"layers": layers}, run_tokens=epochs * size)
-    assert (session.model.activations is not None) == is_cached
-    assert (len(session.data.train) == size) == is_cached
-    assert train(session)[1].any()
-
-
 def test_a_cpu_keeps_a_small_base_in_float32_unless_it_saves_memory(tmp_path):
     deltas = []
     for saves, dtype in ((False, torch.float32), (True, torch.bfloat16)):
