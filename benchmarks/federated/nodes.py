@@ -159,7 +159,7 @@ def run_shoal(
         "seconds": seconds,
         "height": int(best.name),
         "has_end": bool(statuses[-1]["run"]["length"]),
-        **_reported(statuses[-1], learner.metric),
+        **_reported(statuses, learner.metric),
     }
     if milestone is not None and is_timed:
         result["milestone_cpu_s"] = None
@@ -228,9 +228,13 @@ def _merged(checkpoint: Path) -> Path:
     return merged
 
 
-def _reported(status: dict[str, Any], metric: str) -> Result:
+def _reported(statuses: Sequence[dict[str, Any]], metric: str) -> Result:
     """The metric of the whole mesh as the run itself reports it, with its sample size."""
-    validation = status.get("validation", {})
+    # A node may exit between two requests, so that its last status lacks some final scores.
+    validation = max(
+        (status.get("validation", {}) for status in reversed(statuses)),
+        key=lambda each: (each.get("full", False), each.get("members", 0)),
+    )
     metrics = {each["name"]: each["value"] for each in validation.get("metrics", ())}
     name = "micro_f1" if metric == "F1" else metric.lower()
     if metrics.get(name) is None:
