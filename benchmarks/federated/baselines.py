@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,8 @@ from benchmarks.federated.results import Result, Results
 from benchmarks.federated.trainer import Trainer, set_weights, weights_of
 
 RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1, 3e-1, 1.0, 3.0)
+# FedAvg's server learning rates, which are those that were compared for Shoal's outer rate.
+SERVER_RATES = (1.0, 2.0)
 # The pooled run saves its weights so many times if a milestone has to be found.
 PARTS = 24
 TUNING_SEED = 0
@@ -78,28 +80,31 @@ class Baselines:
         return self._result(best, split, seed) | {"rate": rate, "cached": self._is_cached}
 
     def fedavg(self, split: str, seed: int) -> Result:
-        """Train with FedAvg."""
+        """Train with FedAvg. The server's learning rate is tuned after the clients'."""
         rate = self._tuned("fedavg")
-        file = self._fedavg(split, rate, seed)
-        return self._result(file, split, seed) | {"rate": rate, "cached": self._is_cached}
+        server_rate = min(SERVER_RATES, key=partial(self._trial, "fedavg", rate))
+        file = self._fedavg(split, rate, server_rate, seed)
+        settings = {"rate": rate, "server_rate": server_rate, "cached": self._is_cached}
+        return self._result(file, split, seed) | settings
 
     def _tuned(self, method: str) -> float:
         """The best rate on the validation data. FedAvg's search starts at pooled's rate."""
-
-        def badness(rate: float) -> tuple[float, float]:
-            key = {"trial": method, "workload": self._workload.name, "rate": rate}
-            if not self._results.find(**key):
-                if method == "fedavg":
-                    file = self._fedavg(self._workload.hardest_split, rate, TUNING_SEED)
-                elif self._is_cached:
-                    file = self._pooled_cached(rate, TUNING_SEED)
-                else:
-                    file = self._script(rate, TUNING_SEED)[-1]
-                self._results.add(key | self._validated(file) | _costs(file))
-            return self._badness(self._results.find(**key)[-1])
-
         first = self._workload.first_rate if method == "pooled" else self._tuned("pooled")
-        return search(first, badness, self._workload.rates or RATES)
+        return search(first, partial(self._trial, method), self._workload.rates or RATES)
+
+    def _trial(self, method: str, rate: float, server_rate: float = 1.0) -> tuple[float, float]:
+        """The badness of a run on the validation data, which is measured only once."""
+        key = {"trial": method, "workload": self._workload.name, "rate": rate}
+        key |= {"server_rate": server_rate} if method == "fedavg" else {}
+        if not self._results.find(**key):
+            if method == "fedavg":
+                file = self._fedavg(self._workload.hardest_split, rate, server_rate, TUNING_SEED)
+            elif self._is_cached:
+                file = self._pooled_cached(rate, TUNING_SEED)
+            else:
+                file = self._script(rate, TUNING_SEED)[-1]
+            self._results.add(key | self._validated(file) | _costs(file))
+        return self._badness(self._results.find(**key)[-1])
 
     def _validated(self, file: Path) -> Result:
         scored = self._scored(file, "validation")
@@ -144,13 +149,15 @@ class Baselines:
 
         return train
 
-    def _fedavg(self, split: str, rate: float, seed: int) -> Path:
+    def _fedavg(self, split: str, rate: float, server_rate: float, seed: int) -> Path:
         clients = self._members(split, seed)
 
         def train(model: Any) -> int:
-            return fedavg(self._learner, model, clients, rate=rate, seed=seed)
+            return fedavg(
+                self._learner, model, clients, rate=rate, server_rate=server_rate, seed=seed
+            )
 
-        return self._trained(f"fedavg-{split}", rate, seed, train)
+        return self._trained(f"fedavg-{split}-{server_rate:g}", rate, seed, train)
 
     def _trained(self, name: str, rate: float, seed: int, train: Callable[[Any], int]) -> Path:
         """Return the file with the weights of a run in this process. `train` returns bytes sent."""

@@ -14,16 +14,22 @@ LOCAL_STEPS = 5
 
 
 def fedavg(
-    learner: Learner, model: Any, clients: Sequence[Sequence[Tensors]], *, rate: float, seed: int
+    learner: Learner,
+    model: Any,
+    clients: Sequence[Sequence[Tensors]],
+    *,
+    rate: float,
+    server_rate: float,
+    seed: int,
 ) -> int:
     """Train the model for the learner's epochs; returns the bytes sent to and from the server.
 
     All clients take part in every round and keep their optimiser state, as Shoal's members do.
-    Only trained tensors are sent.
+    Only trained tensors are sent. The server multiplies the mean update by `server_rate`.
     """
     try:
         from flwr.common import Code, FitRes, Status, ndarrays_to_parameters, parameters_to_ndarrays
-        from flwr.server.strategy import FedAvg
+        from flwr.server.strategy import FedAvgM
     except ImportError as error:
         raise SystemExit(f"FedAvg needs Flower ({error}); see --help") from None
 
@@ -41,7 +47,13 @@ def fedavg(
         tensors = map(torch.from_numpy, parameters_to_ndarrays(parameters))
         return dict(zip(trainable(model), tensors, strict=True))
 
-    strategy, shared, sent = FedAvg(fit_metrics_aggregation_fn=lambda _: {}), serialised(), 0
+    shared, sent = serialised(), 0
+    # Without momentum, this is FedAvg with a server learning rate.
+    strategy = FedAvgM(
+        initial_parameters=shared,
+        server_learning_rate=server_rate,
+        fit_metrics_aggregation_fn=lambda _: {},
+    )
     for number in range(1, rounds + 1):
         weights, replies = deserialised(shared), list[Any]()
         for trainer, data in zip(trainers, clients, strict=True):

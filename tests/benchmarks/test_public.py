@@ -19,7 +19,7 @@ from PIL import Image
 from benchmarks import public
 from benchmarks.federated import datasets, example_tasks, pooled, processes, sources
 from benchmarks.federated.activations import cached, skip_frozen_layers
-from benchmarks.federated.baselines import RATES, Baselines, search
+from benchmarks.federated.baselines import RATES, SERVER_RATES, Baselines, search
 from benchmarks.federated.datasets import Example, divided
 from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.learner import IGNORED
@@ -183,6 +183,17 @@ def test_fedavg_sends_the_trained_tensors_both_ways(experiment, tmp_path):
     )
     rounds = math.ceil(3 * len(experiment.data.train) / (4 * 5 * 4))
     assert result["bytes"] == pytest.approx(2 * 4 * rounds * 4 * trained, rel=0.1)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_fedavg_uses_the_server_rate_that_validates_best(experiment, tmp_path):
+    pytest.importorskip("flwr", reason="Flower is not installed")
+    results = Results(tmp_path / "results.jsonl")
+    result = Baselines(experiment, results).fedavg("iid", 0)
+    trials = results.find(trial="fedavg", rate=result["rate"])
+    assert len({each["validation_loss"] for each in trials}) == len(SERVER_RATES)
+    best = min(trials, key=lambda each: (-each["validation"], each["validation_loss"]))
+    assert result["server_rate"] == best["server_rate"]
 
 
 def test_the_heart_example_reads_what_the_benchmark_writes(tmp_path):
