@@ -15,7 +15,7 @@ from typing import Any
 import structlog
 
 from shoal.node.daemon.questions import Questions
-from shoal.node.daemon.round import RoundFacts
+from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.storage.checkpoints import model_file
 from shoal.node.telemetry.run_events import Evaluated, Row, loss_or_none, other_metrics

@@ -35,8 +35,10 @@ from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.model_card import keep_model_card
 from shoal.node.daemon.neighbour_watch import watch_neighbours
 from shoal.node.daemon.peer_selection import PeerSelection, contacts, ledger_version
+from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.questions import ANSWERS, Questions
-from shoal.node.daemon.round import Publisher, RoundFacts, RoundLoop
+from shoal.node.daemon.round import RoundLoop
+from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.run_extension import set_epochs
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text

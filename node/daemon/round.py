@@ -10,38 +10,30 @@ soon after deltas from peers arrive.
 """
 
 import asyncio
-import json
 import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 import psutil
 import structlog
 
 from shoal.compression.select import NonFiniteError
-from shoal.compression.vectors import Array
-from shoal.gossip.delta import DeltaHeader, make_delta
+from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.rule.rule import Change, Expired
-from shoal.gossip.rule.senders import KEYS_TOKENS, Draft, Sender
+from shoal.gossip.rule.senders import KEYS_TOKENS
 from shoal.gossip.weighting.first_epoch import FirstEpoch
 from shoal.gossip.weighting.pace import Pace
+from shoal.node.daemon.local_weights import LocalWeights
+from shoal.node.daemon.privacy_spent import PrivacySpent
+from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.residuals import InNode, InTrainer
-from shoal.node.daemon.shared_model import SharedModel
-from shoal.node.daemon.trainer import RoundResult, TrainerProcess, TrainingFailed
-from shoal.node.identity.identity import Identity
-from shoal.node.models.local_average import OwnMean
-from shoal.node.models.weight_snapshots import WeightSnapshots
+from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.run_length import schedule
-from shoal.node.telemetry.loss_trend import RecentLosses
 from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
 from shoal.training.privacy.settings import Privacy
 
@@ -64,89 +56,6 @@ PROGRAM_QUIET, ROUNDS_REMEMBERED = 0.85, 4
 ROUNDS_IN_FLIGHT = 2
 # How often to check whether a finished run has been extended.
 LOOK_FOR_TEXT_S = 1.0
-# The database key of the privacy budget spent so far.
-SPENT = "privacy"
-
-
-@dataclass(slots=True)
-class RoundFacts:
-    """The state of training for `shoal status`."""
-
-    state: str = "starting"
-    sequence: int = 0
-    loss: float = 0.0
-    losses: RecentLosses = field(default_factory=RecentLosses)
-    steps: int = 0
-    tokens: int = 0
-    tokens_per_second: float = 0.0
-    round_seconds: float = 0.0
-    computing_seconds: float = 0.0
-    began_at: float = 0.0
-    # The mesh's total tokens when training began.
-    began_tokens: int = 0
-    ended_at: float = 0.0
-    frame_bytes: int = 0
-    values_kept: int = 0
-    values_dense: int = 0
-    residual_norm: float = 0.0
-    evaluations: dict[int, float] = field(default_factory=dict)
-    # The latest values of other metrics, by name.
-    metrics: dict[str, float] = field(default_factory=dict)
-    # The privacy budget spent, and the steps that remain.
-    epsilon: float = 0.0
-    steps_left: int = 0
-
-
-@dataclass(slots=True)
-class Publisher:
-    """Signs and publishes this node's updates. `certain` is set once the node may sign."""
-
-    identity: Identity
-    model: SharedModel
-    sender: Sender
-    facts: RoundFacts
-    certain: asyncio.Event
-
-    async def publish(self, draft: Draft, stages: Stages) -> None:
-        """Number, sign, store and add a delta, which the member announces. Raises DeltaError."""
-        self.facts.sequence += 1
-        with stages("sign"):
-            delta = make_delta(
-                draft.frame,
-                mesh_id=self.model.mesh_id,
-                sender=self.identity.node_id,
-                sequence=self.facts.sequence,
-                height=draft.height,
-                steps=draft.steps,
-                tokens=draft.tokens,
-                sign=self.identity.sign,
-                spent=round(1000 * self.facts.epsilon),
-            )
-        with stages("publish"):
-            await self.model.add(delta, own=True, sparse=draft.sparse)
-
-    async def send_keys(self, *, trains: bool, length: Callable[[], int]) -> None:
-        """Publish secure-aggregation keys after each checkpoint, if required, until cancelled.
-
-        `length` returns the tokens after which the run ends, or 0.
-        """
-        await self.certain.wait()
-        while True:
-            while not self.sender.owes_keys():
-                await self.model.wait_for_change()
-            is_over = (
-                self.model.terms.tokens >= length() if length() else self.facts.state == "finished"
-            )
-            still_training = trains and not is_over and not self.facts.state.startswith("failed")
-            try:
-                if draft := await self.model.compute(
-                    partial(self.sender.keys, trains=still_training)
-                ):
-                    self.sender.keys_made += 1
-                    await self.publish(draft, Stages())
-            except DeltaError as error:
-                # This node has meanwhile left the mesh.
-                log.info("keys.refused", why=str(error))
 
 
 class RoundLoop:
@@ -178,19 +87,13 @@ class RoundLoop:
         self._trainer = trainer
         self._step_tokens = int(trainer.ready["step_tokens"])
         self._max_rounds = train.max_rounds
-        self._snapshots = WeightSnapshots(directory, train.snapshot_rounds)
-        self._own = OwnMean(directory, model.schema, train.own_mean_rounds)
-        # Whether starting weights must be kept to compute this node's local model.
-        self._keeps_starts = self._own.wanted or bool(train.snapshot_rounds)
-        self._writing: asyncio.Task[None] | None = None
+        self._local = LocalWeights(self._sender, model, trainer, train, directory)
         self._tell = tell
         self._privacy = privacy
-        self._remember = remember
+        self._spent = PrivacySpent(publisher, remember)
         self._length = length
         self._begun = begun
         self._shards = shards
-        # The newest delta of this node that peers hold.
-        self._newest_at_peers = 0
         # A round's number determines which data it reads, so a restarted node continues there.
         self._ordered = publisher.facts.sequence
         # The newest round whose delta is included in the anchor and the residual.
@@ -234,12 +137,13 @@ class RoundLoop:
                 break
             self._in_flight -= 1
             self._first_epoch.finished(result.tokens, result.seconds)
-            await self._account(result.spent)
+            if result.spent is not None:
+                await self._spent.record(result.spent)
             stages = Stages()
             stages.add("train", result.seconds)
             frame_bytes = await self._publish(result, stages)
             if frame_bytes:
-                await self._save_local_model()
+                await self._local.save(self.facts.sequence)
             self._accounted = result.round
             if self._sender.starts_each_round or self._peer_updates.is_set():
                 with stages("rebase"):
@@ -279,8 +183,7 @@ class RoundLoop:
             self._pace.record(header.sender, header.tokens, self._loop.time())
             self._first_epoch.heard(header.sender, header.tokens, self._loop.time())
         if header.sender == self._me and self._privacy is not None:
-            self._newest_at_peers = max(self._newest_at_peers, header.sequence)
-            self.facts.epsilon = max(self.facts.epsilon, header.spent / 1000)
+            self._spent.on_own_delta(header)
 
     def _on_change(self, change: Change) -> None:
         """Runs on the model's thread."""
@@ -295,7 +198,7 @@ class RoundLoop:
         return self.facts.sequence - self._sender.keys_made
 
     async def _finish(self) -> None:
-        await self._written()
+        await self._local.flush()
         self.facts.state = "finished"
         self.facts.ended_at = asyncio.get_running_loop().time()
         self._trainer.rest()
@@ -353,26 +256,6 @@ class RoundLoop:
         length = self._length()
         return 0 < length <= self._tokens_soon
 
-    async def _account(self, spent: Mapping[str, Any] | None) -> None:
-        """Persist the privacy cost before anything derived from the round is sent.
-
-        Raises TrainingFailed if this node has spent more than its directory records.
-        """
-        if spent is None:
-            return
-        settled = self._model.index.settled.floor(self._me)
-        if max(settled, self._newest_at_peers) > self.facts.sequence:
-            raise TrainingFailed(
-                "this node's directory is an outdated copy or a backup: other members hold "
-                "updates from this node that the directory has no record of. The privacy "
-                "budget spent is therefore unknown; join again with a new directory"
-            )
-        # Rounded up as in delta headers, so that all reports agree.
-        epsilon = max(self.facts.epsilon, math.ceil(1000 * spent["epsilon"]) / 1000)
-        await self._remember(SPENT, json.dumps({**spent, "epsilon": epsilon}).encode())
-        self.facts.epsilon = epsilon
-        self.facts.steps_left = spent["steps_left"]
-
     async def _next_result(self) -> RoundResult | None:
         """Wait for the next finished round, passing peers' deltas to the trainer meanwhile."""
         result = asyncio.ensure_future(self._trainer.next_result())
@@ -409,53 +292,18 @@ class RoundLoop:
         log.warning("round.held-back", why="too many deltas are waiting for a checkpoint")
         return True
 
-    async def _save_local_model(self) -> None:
-        """Store this node's local weights after a round, if configured."""
-        sequence = self.facts.sequence
-        wants_snapshot = sequence in self._snapshots.rounds
-        if not wants_snapshot and not self._own.wanted:
-            return
-        last = sequence == self._max_rounds
-        due = last or sequence % self._model.mesh_now.rounds_per_checkpoint == 0
-        # The weights from which the process started this round, or will start the next.
-        start = await self._trainer.weights_slot()
-
-        def keep() -> Array | None:
-            delta = self._sender.local_update
-            if len(delta) < len(start):
-                delta = np.pad(delta, (0, len(start) - len(delta)))
-            if self._own.wanted:
-                self._own.add(start, delta)
-            if wants_snapshot:
-                self._model.live.write_weights(live := np.empty_like(start))
-                kinds = {"own": start - delta, "live": live}
-                mean = {} if self._own.weights is None else {"mean": self._own.weights}
-                self._snapshots.keep(sequence, {**kinds, **mean})
-            # Copied, since the next round changes it while this one is being written.
-            return self._own.weights.copy() if due and self._own.weights is not None else None
-
-        mean = await self._model.compute(keep)
-        if mean is not None:
-            # A slow disk delays neither others' deltas nor the next round.
-            await self._written()
-            self._writing = asyncio.create_task(asyncio.to_thread(self._own.write, sequence, mean))
-
-    async def _written(self) -> None:
-        if self._writing is not None:
-            await self._writing
-
     async def _start_from_anchor(self, used: int | None = None) -> float:
         """Send new starting weights to the trainer: the live anchor and part of the residual.
 
         `used` is the last round, if its delta is no longer needed. Returns the seconds spent
         computing the weights.
         """
-        slot = await self._trainer.weights_slot(None if self._keeps_starts else used)
+        slot = await self._trainer.weights_slot(None if self._local.needs_starts else used)
         self._peer_updates.clear()
         # The training process takes the frozen weights from its first starting point and keeps
         # them. A user program may have overwritten them.
         is_program = self._trainer.ready.get("is_program")
-        with_frozen = self._is_first_start or self._keeps_starts or is_program
+        with_frozen = self._is_first_start or self._local.needs_starts or is_program
         self._is_first_start = False
 
         def fill() -> float:
@@ -466,7 +314,7 @@ class RoundLoop:
             return time.perf_counter() - began
 
         took_s = await self._model.compute(fill)
-        self._trainer.rebase(self._accounted, keep=self._keeps_starts)
+        self._trainer.rebase(self._accounted, keep=self._local.needs_starts)
         return took_s
 
     @property

@@ -24,7 +24,7 @@ from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.signals import Signal, scaled
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.questions import Questions
-from shoal.node.daemon.round import RoundFacts
+from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.identity.key_backup import backup_warnings

@@ -13,7 +13,7 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.questions import Questions
-from shoal.node.daemon.round import RoundFacts
+from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS, write_model
 from shoal.training.models.checkpoint_values import read_checkpoint

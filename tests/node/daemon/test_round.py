@@ -14,7 +14,9 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.senders import ClearSender
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.node.daemon.round import Publisher, RoundFacts, RoundLoop
+from shoal.node.daemon.publisher import Publisher
+from shoal.node.daemon.round import RoundLoop
+from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import RoundResult
 from shoal.node.identity.identity import Identity
 from shoal.node.settings.node_settings import TrainSettings

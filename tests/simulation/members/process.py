@@ -25,7 +25,8 @@ from shoal.node.common.counters import Meters
 from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.peer_selection import PeerSelection
-from shoal.node.daemon.round import Publisher, RoundFacts
+from shoal.node.daemon.publisher import Publisher
+from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.worker import perform_here
 from shoal.node.identity.signed_statements import header_statement

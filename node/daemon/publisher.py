@@ -1,0 +1,70 @@
+"""Sign and publish this node's deltas and its keys for secure aggregation."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import structlog
+
+from shoal.gossip.delta import make_delta
+from shoal.gossip.errors import DeltaError
+from shoal.gossip.rule.senders import Draft, Sender
+from shoal.node.daemon.round_facts import RoundFacts
+from shoal.node.daemon.shared_model import SharedModel
+from shoal.node.identity.identity import Identity
+from shoal.node.telemetry.run_events import Stages
+
+log = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class Publisher:
+    """Signs and publishes this node's updates. `certain` is set once the node may sign."""
+
+    identity: Identity
+    model: SharedModel
+    sender: Sender
+    facts: RoundFacts
+    certain: asyncio.Event
+
+    async def publish(self, draft: Draft, stages: Stages) -> None:
+        """Number, sign, store and add a delta, which the member announces. Raises DeltaError."""
+        self.facts.sequence += 1
+        with stages("sign"):
+            delta = make_delta(
+                draft.frame,
+                mesh_id=self.model.mesh_id,
+                sender=self.identity.node_id,
+                sequence=self.facts.sequence,
+                height=draft.height,
+                steps=draft.steps,
+                tokens=draft.tokens,
+                sign=self.identity.sign,
+                spent=round(1000 * self.facts.epsilon),
+            )
+        with stages("publish"):
+            await self.model.add(delta, own=True, sparse=draft.sparse)
+
+    async def send_keys(self, *, trains: bool, length: Callable[[], int]) -> None:
+        """Publish secure-aggregation keys after each checkpoint, if required, until cancelled.
+
+        `length` returns the tokens after which the run ends, or 0.
+        """
+        await self.certain.wait()
+        while True:
+            while not self.sender.owes_keys():
+                await self.model.wait_for_change()
+            is_over = (
+                self.model.terms.tokens >= length() if length() else self.facts.state == "finished"
+            )
+            still_training = trains and not is_over and not self.facts.state.startswith("failed")
+            try:
+                if draft := await self.model.compute(
+                    partial(self.sender.keys, trains=still_training)
+                ):
+                    self.sender.keys_made += 1
+                    await self.publish(draft, Stages())
+            except DeltaError as error:
+                # This node has meanwhile left the mesh.
+                log.info("keys.refused", why=str(error))
