@@ -67,7 +67,10 @@ class PeerError(ValueError):
     """A peer sent invalid data; `reason` is the counter's label in `shoal status`.
 
     proof: a signed boot that explains a refusal to the peer (identity/boots.py).
+    size: the bytes of the invalid message, where the error takes that message's place.
     """
+
+    size = 0
 
     def __init__(self, reason: str, detail: str = "", *, proof: bytes = b"") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)

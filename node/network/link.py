@@ -130,7 +130,7 @@ class Link:
             self.heard_at, self._pings, wait_s = self._loop.time(), 0, 0.0
             for frame in unpack(read):
                 try:
-                    wait_s = max(wait_s, self._receive(sound(frame), on_message))
+                    wait_s = max(wait_s, self._receive(frame, on_message))
                 except PeerError as error:
                     self._meters.rejected[error.reason] += 1
                     blame(error.reason)
@@ -138,15 +138,24 @@ class Link:
             if wait_s > 0:
                 await asyncio.sleep(wait_s)
 
-    def _receive(self, frame: Frame, on_message: Callable[[LinkMessage | None], None]) -> float:
+    def _receive(
+        self, read: Frame | PeerError, on_message: Callable[[LinkMessage | None], None]
+    ) -> float:
         """Handle one frame; returns for how many seconds to stop reading."""
-        message = parse_frame(frame)
+        try:
+            message = parse_frame(frame := sound(read))
+        except PeerError:
+            self._count("invalid", read.ByteSize() if isinstance(read, Frame) else read.size)
+            raise
         size = size_of(message, frame)
-        self._record.received_bytes += size
-        self._meters.received_bytes[kind_of(frame)] += size
+        self._count(kind_of(frame), size)
         wait_s = self._limits.spend(self.peer, message, size, self.heard_at)
         on_message(None if self._handle(message) else message)
         return wait_s
+
+    def _count(self, kind: str, size: int) -> None:
+        self._record.received_bytes += size
+        self._meters.received_bytes[kind] += size
 
     def _handle(self, message: LinkMessage) -> bool:
         """Handle a message that concerns only the link; returns whether it is one."""

@@ -117,6 +117,7 @@ class Screen(Generic[M]):
         try:
             return self.read(data)
         except PeerError as error:
+            error.size = len(data)
             return error
 
 

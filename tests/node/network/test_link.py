@@ -31,19 +31,20 @@ STORED[200] = bytes(SMALL_DELTA_BYTES_MAX + 1)
 class End:
     """A link, and the stream that it runs on."""
 
-    def __init__(self, batches):
+    def __init__(self, batches, blame=pytest.fail):
         self.inbox, self.written, self.messages, self.other = asyncio.Queue(), [], [], None
+        self.record, self.meters = PeerRecord(), Meters()
         self.link = Link(
             MEMBER,
             self,
             good_until=0.0,
             batches=batches,
-            record=PeerRecord(),
-            meters=Meters(),
+            record=self.record,
+            meters=self.meters,
             limits=PeerLimits(),
             load_delta=self.load,
         )
-        self.task = asyncio.create_task(self.link.run(self.messages.append, pytest.fail))
+        self.task = asyncio.create_task(self.link.run(self.messages.append, blame))
 
     async def load(self, member, sequence, delta_id):
         return STORED.get(sequence)
@@ -91,6 +92,29 @@ def test_a_large_delta_is_left_to_a_stream_and_a_missing_one_fails():
             assert await one.fetch(200) is None
             with pytest.raises(NotHeld):
                 await one.fetch(300)
+
+    asyncio.run(story())
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"\xff" * 300,
+        Frame(consensus=[bytes(300)], ping=make_frame(Ping(1)).ping).SerializeToString(),
+    ],
+    ids=["not protobuf", "two types in one frame"],
+)
+def test_an_invalid_frame_counts_as_received_bytes(data):
+    async def story():
+        reasons = []
+        end = End(batches=True, blame=reasons.append)
+        end.inbox.put_nowait(data)
+        await settle()
+        end.link.cut()
+        await end.task
+        assert len(reasons) == 1
+        assert end.record.received_bytes == len(data)
+        assert end.meters.received_bytes == {"invalid": len(data)}
 
     asyncio.run(story())
 
