@@ -230,7 +230,13 @@ class Node:
 
     @property
     def round_s(self) -> float:
-        return 0.0 if self.state.awaits_program else self.state.facts.round_seconds
+        facts = self.state.facts
+        if self.state.awaits_program:
+            return 0.0
+        # The first round lasts at least as long as it has so far. Without this estimate, each first
+        # delta of a slow model would follow a pause, and get a checkpoint of its own.
+        so_far = asyncio.get_running_loop().time() - facts.began_at if self.is_busy else 0.0
+        return facts.round_seconds or so_far
 
     @property
     def is_busy(self) -> bool:

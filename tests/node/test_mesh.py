@@ -245,6 +245,17 @@ def test_a_mesh_lives_through_new_leaves_of_all_its_nodes(
     asyncio.run(story())
 
 
+def test_a_long_first_round_lengthens_the_pause_that_causes_a_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setattr("testing.mesh.ROUND_SECONDS", 1000.0)
+
+    async def story() -> None:
+        async with running(found_mesh(tmp_path, nodes=1), rounds=0) as nodes:
+            await until(lambda: nodes[0].node.round_s > 0.5, nodes)
+            assert nodes[0].node.sequence == 0
+
+    asyncio.run(story())
+
+
 @pytest.mark.timeout(180)
 def test_a_slow_node_makes_short_rounds_and_publishes_with_the_others(tmp_path: Path) -> None:
     async def story() -> None:
