@@ -64,7 +64,7 @@ class Evaluation:
         self._asking = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._next: Callable[[], None] | None = None
-        self._rest_until = self._spent_s = 0.0
+        self._rest_until = self._spent_s = self._last_s = 0.0
         self._last_height = self._due_height = self._last_part = 0
 
     @property
@@ -91,7 +91,7 @@ class Evaluation:
         if (progress := self._progress()) is not None:
             part, self._last_part = self._last_part, int(RUN_PARTS * progress)
             budget_s = ALLOWANCE_S + self._facts.computing_seconds / EVALUATION_REST
-            return part != self._last_part or self._spent_s <= budget_s
+            return part != self._last_part or self._spent_s + self._last_s <= budget_s
         if asyncio.get_running_loop().time() < self._rest_until:
             return False
         if self._due_height <= self._last_height:
@@ -135,7 +135,8 @@ class Evaluation:
             return
         now = asyncio.get_running_loop().time()
         self._rest_until, self._last_height = now + EVALUATION_REST * found.seconds, height
-        # The first evaluation also fills the activation cache, so it is no guide to later ones.
+        self._last_s = found.seconds
+        # The evaluation before training is outside the budget.
         self._spent_s += found.seconds if height else 0.0
         # In a status, 0 means "not evaluated", but an easy task can reach a loss of 0.
         self._facts.evaluations[height] = score["loss"] or math.ulp(0)

@@ -18,7 +18,9 @@ from shoal.training.models.inspection import evaluating
 ANSWER_TOKENS = 32
 # After this many seconds, sample answers end as soon as they are as long as their references.
 ANSWER_S = 5.0
-PROMPT_TOKENS = 512
+# The prompts of all sample questions have at most this many tokens, and this share of a member's
+# tokens in the whole run. Answering costs several times as much as training on them.
+PROMPT_TOKENS, PROMPT_SHARE = 512, 0.005
 SAMPLE_TOKENS = 200
 # A placeholder that locates the message in a rendered template.
 MESSAGE = "MESSAGE"
@@ -61,13 +63,16 @@ def sample(
     return tokenizer.decode([token for token in new if token not in tokenizer.document_end])
 
 
-def affordable(tokenizer: Tokenizer, questions: Sequence[Question]) -> list[Question]:
-    """Return the first questions whose prompts fit into PROMPT_TOKENS together, at least one.
+def affordable(
+    tokenizer: Tokenizer, questions: Sequence[Question], run_tokens: int
+) -> list[Question]:
+    """Return the first few questions, since training pauses while the model answers them.
 
-    Training pauses while the model answers them.
+    `run_tokens` is this member's share of the run, or 0 if the run has no end.
     """
+    limit = min(PROMPT_TOKENS, PROMPT_SHARE * run_tokens or PROMPT_TOKENS)
     lengths = accumulate(len(prompt(tokenizer, messages)) for messages, _ in questions)
-    return [*questions[: max(1, sum(length <= PROMPT_TOKENS for length in lengths))]]
+    return [*questions[: max(1, sum(length <= limit for length in lengths))]]
 
 
 def continued(

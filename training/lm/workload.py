@@ -267,7 +267,8 @@ class LanguageWorkload(Workload):
     def _questions(self, data: Corpus) -> list[Question]:
         if self._masked or self.settings.shard_base:
             return []
-        return generation.affordable(self.tokenizer, data.summary.questions)
+        questions = data.summary.questions
+        return generation.affordable(self.tokenizer, questions, self.settings.run_tokens)
 
     def answers(self, model: LanguageModel, data: Corpus) -> list[str]:
         return generation.answers(model, self.tokenizer, self._questions(data))

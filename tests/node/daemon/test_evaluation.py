@@ -115,6 +115,28 @@ def test_sample_answers_take_a_small_share_of_the_training_time(tmp_path, second
     assert [call.args[1] for call in questions.ask.call_args_list] == expected
 
 
+def test_an_evaluation_that_would_exceed_the_budget_is_skipped(tmp_path):
+    facts = RoundFacts(state="training")
+    trainer = AsyncMock(**{"evaluate.return_value": Evaluated(Score({"loss": 2.5}), 6.0)})
+
+    async def run() -> None:
+        evaluation = Evaluation(
+            facts,
+            lambda row: None,
+            found=AsyncMock(),
+            progress=lambda: height / 8,
+            questions=AsyncMock(**{"ask.return_value": 0.0}),
+        )
+        await evaluation.before(trainer)
+        for height in ALL:
+            evaluation.soon(trainer, height, tmp_path)
+            while not evaluation.is_idle:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+
+    asyncio.run(run())
+    assert [*facts.evaluations] == [0, 2, 4, 6, 8]
+
+
 def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_path) -> None:
     asked, may_answer = asyncio.Queue(), asyncio.Semaphore(0)
 

@@ -89,6 +89,13 @@ def test_slow_sample_answers_end_at_the_length_of_their_reference(model, monkeyp
         assert answers(model, tokenizer, questions) == ["x" * length]
 
 
+@pytest.mark.parametrize(("run_tokens", "count"), [(0, 5), (10**6, 5), (50_000, 2), (100, 1)])
+def test_a_short_run_asks_fewer_sample_questions(run_tokens, count):
+    questions = [([{"role": "user", "content": f"{n}?"}], "Yes.") for n in range(10)]
+    tokenizer = SimpleNamespace(template=None, begin=(), encode=lambda text: [1] * 100)
+    assert generation.affordable(tokenizer, questions, run_tokens) == questions[:count]
+
+
 def continuation(
     model: LanguageModel,
     prompt: str,
