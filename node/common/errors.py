@@ -67,7 +67,7 @@ class PeerError(ValueError):
     """A peer sent invalid data; `reason` is the counter's label in `shoal status`.
 
     proof: a signed boot that explains a refusal to the peer (identity/boots.py).
-    size: the bytes of the invalid message, where the error takes that message's place.
+    size: the length of the invalid message in bytes, which `Screen.receive` sets.
     """
 
     size = 0

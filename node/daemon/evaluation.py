@@ -135,6 +135,7 @@ class Evaluation:
             return
         now = asyncio.get_running_loop().time()
         self._rest_until, self._last_height = now + EVALUATION_REST * found.seconds, height
+        # An estimate of the next evaluation. It is too high if this one filled the cache.
         self._last_s = found.seconds
         # The evaluation before training is outside the budget.
         self._spent_s += found.seconds if height else 0.0

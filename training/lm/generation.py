@@ -66,11 +66,11 @@ def sample(
 def affordable(
     tokenizer: Tokenizer, questions: Sequence[Question], run_tokens: int
 ) -> list[Question]:
-    """Return the first few questions, since training pauses while the model answers them.
+    """Return the first few questions, at least one. Training pauses while they are answered.
 
     `run_tokens` is this member's share of the run, or 0 if the run has no end.
     """
-    limit = min(PROMPT_TOKENS, PROMPT_SHARE * run_tokens or PROMPT_TOKENS)
+    limit = min(PROMPT_TOKENS, PROMPT_SHARE * run_tokens) if run_tokens else PROMPT_TOKENS
     lengths = accumulate(len(prompt(tokenizer, messages)) for messages, _ in questions)
     return [*questions[: max(1, sum(length <= limit for length in lengths))]]
 

@@ -31,7 +31,7 @@ def skip_unread_tokens(layer: torch.nn.Module, logits: Logits) -> None:
                 hooks.enter_context(each.register_forward_pre_hook(lambda it, _: called.append(it)))
         expected = logits()
 
-    def error(linear: torch.nn.Module, position: int) -> float:
+    def error(linear: torch.nn.Module, position: int, *, repeats: bool) -> float:
         try:
             with _restrict(linear, position, repeats=repeats):
                 return float((logits() - expected).abs().max())
@@ -45,7 +45,7 @@ def skip_unread_tokens(layer: torch.nn.Module, logits: Logits) -> None:
     for each in reversed(called):
         # The second token shows whether the test can fail at all. A new adapter, for example, has
         # no effect yet.
-        if error(each, 0) < ROUNDING * error(each, 1):
+        if error(each, 0, repeats=repeats) < ROUNDING * error(each, 1, repeats=repeats):
             _restrict(each, 0, repeats=repeats)
         else:
             repeats = True
