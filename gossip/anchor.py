@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from shoal.compression.codec import SparseDelta
 from shoal.compression.frame import Frame
 from shoal.compression.vectors import Vector, blocks
-from shoal.gossip.chunks.tree import bind_root, leaves_of
+from shoal.gossip.chunks.tree import LEAF_BYTES, bind_root, leaves_of
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.schema import ModelSchema
 
@@ -65,13 +65,15 @@ class Anchor:
     """The parameters as fixed-point integers: int32 [P], changed in place.
 
     They are an array in memory or in a mapped file, or a tensor on any device. Only tensors need
-    torch, so nodes and followers run without it.
+    torch, so nodes and followers run without it. The frozen values must not change.
     """
 
     def __init__(self, schema: ModelSchema, values: "NDArray[np.int32] | torch.Tensor") -> None:
         assert values.shape == (schema.layout.total,), "an anchor is one flat vector"
         self.schema = schema
         self._values = values
+        # The Merkle leaves that cover only frozen values, once computed. Copies share the list.
+        self._frozen_leaves: list[bytes] = []
         if isinstance(values, np.ndarray):
             assert values.flags.c_contiguous, "an anchor must be contiguous"
         else:
@@ -171,7 +173,9 @@ class Anchor:
     def copy(self) -> "Anchor":
         """An independent copy in memory."""
         array = isinstance(self._values, np.ndarray)
-        return Anchor(self.schema, self.array.copy() if array else self.values.clone())
+        copy = Anchor(self.schema, self.array.copy() if array else self.values.clone())
+        copy._frozen_leaves = self._frozen_leaves
+        return copy
 
     def apply(self, delta: SparseDelta, increments: NDArray[np.int32]) -> None:
         """A[idx] -= increments[tensor, code]. `increments`: int32 [T, 4]."""
@@ -192,7 +196,11 @@ class Anchor:
 
     def merkle_leaves(self) -> list[bytes]:
         """SHA-256 of each 64 KiB of the little-endian int32 bytes, the last piece shorter."""
-        return leaves_of(self.data)
+        data = self.data
+        frozen = LEAF_BYTES * math.ceil(4 * self.schema.trainable.layout.total / LEAF_BYTES)
+        if not self._frozen_leaves:
+            self._frozen_leaves[:] = leaves_of(data[frozen:])
+        return leaves_of(data[:frozen]) + self._frozen_leaves
 
     def root(self) -> bytes:
         """32 bytes, equal if and only if the schema and all values are equal."""

@@ -12,7 +12,13 @@ from hypothesis import strategies as st
 
 from shoal.compression.codec import SparseDelta
 from shoal.gossip.anchor import MAGNITUDE_MAX, Anchor, increments
-from shoal.gossip.chunks.tree import LEAF_BYTES, LEAVES_PER_CHUNK, chunk_addresses, merkle_root
+from shoal.gossip.chunks.tree import (
+    LEAF_BYTES,
+    LEAVES_PER_CHUNK,
+    chunk_addresses,
+    leaves_of,
+    merkle_root,
+)
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from testing.deltas import table_ids
@@ -265,6 +271,22 @@ def test_leaves_are_64_kib_of_little_endian_integers() -> None:
         hashlib.sha256(b"\x00" + data[:LEAF_BYTES]).digest(),
         hashlib.sha256(b"\x00" + data[LEAF_BYTES:]).digest(),
     ]
+
+
+@pytest.mark.parametrize("trained", [5, LEAF_BYTES // 4, LEAF_BYTES // 4 + 1])
+@pytest.mark.parametrize("frozen", [3, LEAF_BYTES])
+def test_a_copy_hashes_only_the_leaves_that_deltas_can_change(monkeypatch, trained, frozen):
+    tensors = TensorSchema("trained", (trained,), 28), TensorSchema("frozen", (frozen,), 28)
+    first = hashed_anchor("start", ModelSchema(tensors, frozen=1))
+    before, copy = first.root(), first.copy()
+    copy.trainable.array[[0, -1]] += 1
+    expected, hashed = Anchor(ModelSchema(tensors), copy.array).root(), []
+    monkeypatch.setattr(
+        "shoal.gossip.anchor.leaves_of", lambda data: hashed.append(len(data)) or leaves_of(data)
+    )
+    assert copy.root() == expected != before
+    assert sum(hashed) < 4 * trained + LEAF_BYTES
+    assert first.root() == before
 
 
 @pytest.mark.parametrize("count", [*range(1, 70), 255, 256, 257, 1000])
