@@ -1,7 +1,7 @@
 """The vectors that a node shares with its training process: P float32 values each, in one file.
 
-The file is sparse and lives in memory. A vector uses memory only between being written and being
-released.
+The file is sparse and lives in memory. A large vector uses most of its memory only between being
+written and being released.
 """
 
 import ctypes
@@ -22,8 +22,9 @@ from shoal.training.errors import TrainingError
 COUNT = 4
 # The slots: the next starting point, the deltas of odd and even rounds, and weights to evaluate.
 WEIGHTS_IN, DELTA_OUT, EVALUATE_IN = 0, (1, 2), 3
-# Smaller vectors keep their memory, because getting it back costs more than writing them.
-RELEASED_BYTES_MIN = 2 << 20
+# The start of each vector keeps its memory, because getting it back costs several times as much as
+# writing it. The trained tensors come first, and often fit.
+KEPT_BYTES = 32 << 20
 
 
 @cache
@@ -88,15 +89,15 @@ class SharedVectors:
             yield part
 
     def forget(self, number: int) -> None:
-        """Release a vector's memory until it is written again, if the system supports that.
+        """Release a large vector's memory until it is written again, if the system supports that.
 
         The event loop must not call this, because the system may wait for the other process.
         """
         size = len(self._map) // COUNT
         # Release only whole pages, since the neighbouring vectors share the first and the last one.
-        start = -(-number * size // mmap.PAGESIZE) * mmap.PAGESIZE
+        start = -(-(number * size + KEPT_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE
         end = (number + 1) * size // mmap.PAGESIZE * mmap.PAGESIZE
-        if end - start >= RELEASED_BYTES_MIN and hasattr(mmap, "MADV_REMOVE"):
+        if end > start and hasattr(mmap, "MADV_REMOVE"):
             # Unlike `mmap.madvise`, this releases the GIL, which a program's thread shares with the
             # event loop.
             address = ctypes.c_void_p(self._values.ctypes.data + start)
