@@ -89,6 +89,8 @@ class TrainingSession:
         self._progress = Progress(model.flat[: model.delta_size])
         self._has_frozen_weights = self._moved = False
         self._leader: Leader | None = None
+        # The last checkpoint whose sampled score is also its full one.
+        self._scored: dict[Path, Score] = {}
         schedule = Schedule(
             learning_rate=config.learning_rate,
             warmup_tokens=config.warmup_tokens,
@@ -118,6 +120,7 @@ class TrainingSession:
         with self._together("share", members=[*members]):
             feed = self.workload.prepare(self.model, self._all_data, members)
         self.data, self.trainer.sampler, self.status = feed
+        self._scored = {}
 
     @property
     def lower_layers(self) -> str:
@@ -199,8 +202,13 @@ class TrainingSession:
 
     def evaluate_file(self, path: Path | None, *, full: bool = False) -> Score:
         """Score a checkpoint, or the current weights for None; raises FileNotFoundError."""
+        if full and path in self._scored:
+            return self._scored[path]
         with self._weights_of(path) as weights:
-            return self.evaluate(weights, full=full)
+            score = self.evaluate(weights, full=full)
+        if path is not None and self.workload.is_sample_complete(self.data):
+            self._scored = {path: score}
+        return score
 
     def answers(self, path: Path | None) -> list[str]:
         """Return the answers to the sample questions. `path` is as in `evaluate_file`."""

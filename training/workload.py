@@ -180,6 +180,10 @@ class Workload(ABC):
     def validation_batches(self, data: Any, *, full: bool = False) -> Iterable[Any]:
         """Return a fixed sample of the validation data, or with `full` all of it up to a limit."""
 
+    def is_sample_complete(self, data: Any) -> bool:
+        """Whether the validation data is so small that `full` does not change the score."""
+        return False
+
     def evaluate(self, model: Any, data: Any, *, full: bool = False) -> Score:
         """Score the model's current weights on the validation batches."""
         score: Score = model.score(self.validation_batches(data, full=full))

@@ -260,9 +260,15 @@ class LanguageWorkload(Workload):
 
     def validation_batches(self, data: Corpus, *, full: bool = False) -> Iterator[Batch]:
         batches, sequence = self.settings.eval_batches, self.settings.sequence
+        full = full or self.is_sample_complete(data)
         return validation_batches(
             data, batches=batches, batch=self._batch, sequence=sequence, full=full
         )
+
+    def is_sample_complete(self, data: Corpus) -> bool:
+        sampled = self.settings.eval_batches * self._batch * self.settings.sequence
+        # Older meshes keep their sample, so that their stored losses remain comparable.
+        return is_by_epochs(self.settings.model) and len(data.held_out) <= sampled
 
     def _questions(self, data: Corpus) -> list[Question]:
         if self._masked or self.settings.shard_base:

@@ -237,6 +237,10 @@ class BuiltinWorkload(Workload):
             group = (each for at, each in enumerate(examples) if (at in first) == is_first)
             yield from batched(sorted(group, key=_length), size)
 
+    def is_sample_complete(self, data: Dataset) -> bool:
+        sampled = self.settings.eval_batches * self.settings.batch
+        return len(data.held_out) <= min(sampled, self.task.predicted_max or sampled)
+
     def evaluate(self, model: BuiltinModel, data: Dataset, *, full: bool = False) -> Score:
         return model.score(self.validation_batches(data, full=full), self._predicted(full))
 

@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -148,6 +149,23 @@ def test_only_a_marked_mesh_trains_in_epochs(tmp_path, by_epochs):
     report, delta = train(session)
     assert report.tokens == 4 * session.step_tokens and delta.any()
     assert (session.step_tokens < 4 * 48) == by_epochs
+
+
+@pytest.mark.parametrize(("batch", "batches", "evaluations"), [(4, 8, 2), (1, 1, 4)])
+def test_a_sample_of_all_validation_data_is_not_scored_again(
+    tmp_path, monkeypatch, batch, batches, evaluations
+):
+    model = {**TINY_MODEL, "vocab_size": 280, BY_EPOCHS: True}
+    session = session_in(tmp_path, model, batch=batch, eval_batches=batches)
+    paths = tmp_path / "1", tmp_path / "2"
+    for path in paths:
+        train(session)
+        path.write_bytes(bytes(8) + session.model.flat.numpy().tobytes())
+    expected = session.evaluate_file(None, full=True)
+    monkeypatch.setattr(session, "evaluate", evaluate := Mock(wraps=session.evaluate))
+    scores = [session.evaluate_file(path, full=full) for path in paths for full in (False, True)]
+    assert scores[1] != scores[3] == expected
+    assert evaluate.call_count == evaluations
 
 
 @pytest.mark.parametrize(
