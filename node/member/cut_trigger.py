@@ -57,6 +57,9 @@ def watch_for_cuts(
     """Notify the attestor whenever a checkpoint is due."""
     pending, since = 0, run.now
     height, committed_at = model.height, run.now
+    # A start-up or a pause in training does not count as waiting for a checkpoint. Otherwise the
+    # first delta after it would get one of its own.
+    waiting_since = run.now
     members, until_height = set(model.terms.members), 0
     while True:
         yield from _pause(run, me, model, replica)
@@ -66,6 +69,8 @@ def watch_for_cuts(
             # progress when the members changed.
             members, until_height = set(replica.ledger.members), model.height + 1
         count = model.index.pending_count
+        if not pending or model.height != height:
+            waiting_since = now
         if count != pending:
             pending, since = count, now
         if model.height != height:
@@ -83,7 +88,7 @@ def watch_for_cuts(
                 run_tokens(model, replica),
                 committed=model.terms.tokens,
                 tokens=model.tokens,
-                waited_s=now - committed_at,
+                waited_s=now - waiting_since,
                 quiet_s=now - since,
             )
         is_outdated = members != set(model.terms.members) and model.height <= until_height

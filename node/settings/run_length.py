@@ -22,8 +22,8 @@ WARMUP_SHARE = 0.05
 # The warm-up of a member that joins late is short, since the whole run may have only a hundred
 # steps.
 LATE_WARMUP_STEPS = 8
-# The number of checkpoints in a run, and the longest time between two. The best one is kept, and
-# they show the user that training makes progress.
+# The number of checkpoints in a run, and the longest time that a delta waits for one. The best one
+# is kept, and they show the user that training makes progress.
 CHECKPOINTS = 8
 CHECKPOINT_S = 150.0
 # The last checkpoint waits this long for members that are still in their last round.
@@ -64,7 +64,7 @@ def why_due(length: int, *, committed: int, tokens: int, waited_s: float, quiet_
     """Return the reason why a checkpoint is due now, or "" if none is.
 
     committed, tokens: the tokens trained on by the last checkpoint and by the live model. waited_s,
-    quiet_s: the seconds since the last checkpoint and since the last delta.
+    quiet_s: the seconds since the first delta after that checkpoint, and since the last one.
     """
     if not length or tokens == committed:
         return ""
@@ -72,7 +72,7 @@ def why_due(length: int, *, committed: int, tokens: int, waited_s: float, quiet_
         return "the run had ended" if quiet_s >= LAST_QUIET_S else ""
     if CHECKPOINTS * (tokens - committed) >= length:
         return f"another 1/{CHECKPOINTS} of the run was complete"
-    return f"the last checkpoint was {waited_s:.0f} s old" if waited_s >= CHECKPOINT_S else ""
+    return f"a delta had waited for {waited_s:.0f} s" if waited_s >= CHECKPOINT_S else ""
 
 
 def seconds_to_checkpoint(length: int, token_s: float, *, learned: int, waited_s: float) -> float:
