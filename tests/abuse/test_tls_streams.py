@@ -124,7 +124,7 @@ def test_a_link_begins_again_with_the_next_leaf() -> None:
             await within(10, lambda: first not in theirs._links.get(OWN.node_id, [first]))
             assert theirs.admitted.leaf is not leaf
             assert theirs.admitted.leaf.not_after > leaf.not_after
-            await within(10, lambda: len(here.links._links[MEMBER.node_id]) == 1)
+            await within(10, lambda: len(here.links._links.get(MEMBER.node_id, ())) == 1)
 
     asyncio.run(story())
 
