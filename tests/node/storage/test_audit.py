@@ -170,7 +170,9 @@ def test_the_commands_answer_people_and_programs(
     assert "checkpoint 1 of" in found.out and "checkpoint 2 of" in found.out
     facts = json.loads(shoal("audit", mesh[0] / "checkpoints" / "1", "--json").out)
     assert [audit["reproduced"] for audit in facts["audits"]] == [True]
-    assert len(facts["audits"][0]["shares"]) == 4
+    # A quorum is enough for a checkpoint, so the slowest member may have no share in it.
+    contributors = {entry.member.hex() for entry in record_of(mesh[0] / "checkpoints" / "1").cut}
+    assert {share["member"] for share in facts["audits"][0]["shares"]} == contributors
     genesis = mesh[1] / "genesis" / "genesis.json"
     proof = shoal("verify", mesh[0], "--trust", genesis, "--json")
     assert proof.code == OK
