@@ -295,7 +295,11 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         if (trained := tokens - facts.began_tokens) > 0:
             seconds_per_token = (now - facts.began_at) / trained
             left_s = seconds_per_token * max(0, length - tokens)
-            waited_s = now - state.committed_at if state.committed_at else now - facts.began_at
+            waited_s = state.member.cut_history.waited_s(now)
+            if waited_s is None:
+                # The wait begins with the delta of the current round.
+                steps_left = max(0, model.mesh_now.local_steps - state.trainer.steps_done)
+                waited_s = -seconds_per_token * step_tokens * steps_left
             soon_s = seconds_to_checkpoint(
                 length, seconds_per_token, learned=tokens - model.terms.tokens, waited_s=waited_s
             )

@@ -1,9 +1,9 @@
 """A history of recent checkpoints: which member delayed each, how long, and what was left out.
 
-Used by `shoal explain` only; keeps KEPT heights. A cut is due when a quorum of validators has
-enough deltas pending each. So exactly one of them is waited for, the one that completes the quorum.
-The rest of the time goes into checking the proposer's candidate and ordering it. Times are this
-node's own; other nodes may report slightly different ones.
+It keeps KEPT heights for `shoal explain`. A cut is due when a quorum of validators has enough
+deltas pending each. So exactly one of them is waited for, the one that completes the quorum. The
+rest of the time goes into checking the proposer's candidate and ordering it. Times are this node's
+own; other nodes may report slightly different ones.
 """
 
 from collections import Counter
@@ -56,6 +56,23 @@ class CutHistory:
     def __init__(self, states: Callable[[], Mapping[bytes, str]]) -> None:
         self._states = states
         self._accounts: dict[int, Account] = {}
+        # The height after which deltas are pending, and when the first of them was seen.
+        self._waiting: tuple[int, float] | None = None
+
+    def note_pending(self, now: float, height: int, *, is_any: bool) -> None:
+        """Record whether any delta after the checkpoint of this height waits for the next one."""
+        if not is_any:
+            self._waiting = None
+        elif self._waiting is None or self._waiting[0] != height:
+            self._waiting = height, now
+
+    def waited_s(self, now: float) -> float | None:
+        """Return how long deltas have waited for a checkpoint, or None if there are none.
+
+        A start-up or a pause in training does not count. Otherwise the first delta after it would
+        get a checkpoint of its own.
+        """
+        return None if self._waiting is None else now - self._waiting[1]
 
     def watch(
         self,

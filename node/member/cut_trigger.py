@@ -57,9 +57,6 @@ def watch_for_cuts(
     """Notify the attestor whenever a checkpoint is due."""
     pending, since = 0, run.now
     height, committed_at = model.height, run.now
-    # A start-up or a pause in training does not count as waiting for a checkpoint. Otherwise the
-    # first delta after it would get one of its own.
-    waiting_since = run.now
     members, until_height = set(model.terms.members), 0
     while True:
         yield from _pause(run, me, model, replica)
@@ -69,8 +66,6 @@ def watch_for_cuts(
             # progress when the members changed.
             members, until_height = set(replica.ledger.members), model.height + 1
         count = model.index.pending_count
-        if not pending or model.height != height:
-            waiting_since = now
         if count != pending:
             pending, since = count, now
         if model.height != height:
@@ -80,6 +75,7 @@ def watch_for_cuts(
         pending_of = {each: model.index.pending_of(each) for each in replica.validators.keys}
         quorum = replica.validators.quorum
         cut_history.watch(now, coming, pending_of, quorum=quorum, rounds_wanted=rounds)
+        cut_history.note_pending(now, model.height, is_any=count > 0)
         quiet_s = max(QUIET_S, 4 * training.round_s)
         quiet = quiet_s if now - since > quiet_s else None
         why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
@@ -88,7 +84,7 @@ def watch_for_cuts(
                 run_tokens(model, replica),
                 committed=model.terms.tokens,
                 tokens=model.tokens,
-                waited_s=now - waiting_since,
+                waited_s=cut_history.waited_s(now) or 0.0,
                 quiet_s=now - since,
             )
         is_outdated = members != set(model.terms.members) and model.height <= until_height

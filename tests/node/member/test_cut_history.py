@@ -84,3 +84,14 @@ def test_the_view_says_it_in_words() -> None:
     fresh = example_explanation()
     fresh.committed, fresh.due_seconds = False, -1.0
     assert "not due yet" in text_of(explain_view(fresh))
+
+
+def test_the_wait_for_a_checkpoint_begins_with_the_first_delta_after_the_last_one():
+    cut_history = CutHistory(dict)
+    cut_history.note_pending(10.0, 0, is_any=False)
+    assert cut_history.waited_s(50.0) is None
+    for now in (60.0, 70.0):
+        cut_history.note_pending(now, 0, is_any=True)
+    assert cut_history.waited_s(75.0) == 15.0
+    cut_history.note_pending(80.0, 1, is_any=True)
+    assert cut_history.waited_s(85.0) == 5.0
