@@ -25,7 +25,7 @@ import httpx
 from benchmarks.federated.datasets import Example, medquad
 from benchmarks.federated.nodes import POLL_S, Mesh
 from benchmarks.federated.pretrained import Chat
-from benchmarks.federated.processes import Process
+from benchmarks.federated.processes import Process, exit_on_signals
 from benchmarks.federated.sources import fetch
 from shoal.node.common.free_ports import free_ports
 from shoal.node.models.llama_process import LlamaProcess
@@ -176,4 +176,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    exit_on_signals()
     sys.exit(main())

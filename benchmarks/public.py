@@ -28,7 +28,7 @@ import torch
 from benchmarks.federated.baselines import Baselines
 from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.nodes import run_shoal
-from benchmarks.federated.processes import ROOT
+from benchmarks.federated.processes import ROOT, exit_on_signals
 from benchmarks.federated.results import METHODS, Results, current_commit, key_of
 from benchmarks.federated.rows import ROWS, Row
 from benchmarks.federated.sources import fetch
@@ -114,4 +114,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    exit_on_signals()
     main()

@@ -1,6 +1,7 @@
 """Run commands of Shoal, and measure the CPU time and memory of each with all its descendants."""
 
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -12,6 +13,14 @@ import psutil
 ROOT = Path(__file__).parents[2]
 SHOAL = (sys.executable, "-m", "shoal.node")
 STOP_S = 60
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def exit_on_signals() -> None:
+    """Raise SystemExit on a stop signal, so that a benchmark ends the commands that it started."""
+    for each in STOP_SIGNALS:
+        if signal.getsignal(each) is not signal.SIG_IGN:
+            signal.signal(each, lambda number, _: sys.exit(128 + number))
 
 
 class Process:

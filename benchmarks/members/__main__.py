@@ -34,7 +34,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.federated.processes import ROOT
+from benchmarks.federated.processes import ROOT, STOP_SIGNALS, exit_on_signals
 from benchmarks.federated.results import Result, Results, current_commit
 from benchmarks.federated.table import write_tables
 from benchmarks.members.mesh import Mesh
@@ -53,7 +53,6 @@ SCENARIOS = {
     # Starting a daemon takes seconds of CPU time, which two busy cores can spare for only a few.
     "fill": "grow=62 grow=76 grow=88 grow=100 hold=70",
 }
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def parse_phases(words: Sequence[str]) -> list[tuple[str, float]]:
@@ -120,9 +119,7 @@ def run(phases: Sequence[tuple[str, float]], arguments: argparse.Namespace) -> N
     print(f"the nodes and their logs are in {directory}", file=sys.stderr)
     # The programs warn whenever a daemon is slow, which the benchmark causes on purpose.
     logging.getLogger("shoal").setLevel(logging.ERROR)
-    for each in STOP_SIGNALS:
-        if signal.getsignal(each) is not signal.SIG_IGN:
-            signal.signal(each, lambda number, _: sys.exit(128 + number))
+    exit_on_signals()
     try:
         runner.start()
         for name, number in phases:

@@ -231,6 +231,16 @@ def test_the_cpu_time_of_a_command_includes_its_children(tmp_path, monkeypatch):
     assert process.cpu_s >= 0.3
 
 
+def test_a_terminated_benchmark_cleans_up():
+    script = (
+        "import signal\nfrom benchmarks.federated.processes import exit_on_signals\n"
+        "exit_on_signals()\ntry: signal.raise_signal(signal.SIGTERM)\nfinally: print('cleaned')"
+    )
+    words = [sys.executable, "-c", script]
+    done = subprocess.run(words, cwd=processes.ROOT, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (143, "cleaned\n")
+
+
 def test_real_nodes_train_a_row(experiment, monkeypatch):
     monkeypatch.setattr(processes, "SHOAL", SHOAL)
     row = Row("things", "IID", experiment.workload, "iid")
