@@ -123,6 +123,8 @@ class RoundLoop:
         self.facts.began_tokens = self._model.tokens
         await self._start_from_anchor()
         await self._begun()
+        self.facts.preparing_seconds = self._loop.time() - self.facts.began_at
+        self.facts.began_tokens = self._model.tokens
         self._order_rounds()
         with suppress(TimeoutError):
             await asyncio.wait_for(self._publisher.certain.wait(), CERTAIN_S)

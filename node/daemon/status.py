@@ -293,7 +293,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         # Assume that the other members are as far into their rounds as this node.
         tokens += step_tokens * state.trainer.steps_done
         if (trained := tokens - facts.began_tokens) > 0:
-            seconds_per_token = (now - facts.began_at) / trained
+            seconds_per_token = (now - facts.began_at - facts.preparing_seconds) / trained
             left_s = seconds_per_token * max(0, length - tokens)
             waited_s = state.member.cut_history.waited_s(now)
             if waited_s is None:

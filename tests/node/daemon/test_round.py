@@ -77,8 +77,7 @@ def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoo
         tell=lambda row: None,
         privacy=None,
         remember=lambda name, value: asyncio.sleep(0),
-        begun=lambda: asyncio.sleep(0),
-        **{"length": lambda: 0, **options},
+        **{"length": lambda: 0, "begun": lambda: asyncio.sleep(0), **options},
     )
 
 
@@ -115,6 +114,23 @@ def test_others_deltas_give_a_new_starting_point_except_in_the_last_step(
     tmp_path: Path, in_last_step: bool, expected: int
 ) -> None:
     assert asyncio.run(starting_points(tmp_path, in_last_step=in_last_step)) == expected
+
+
+def test_the_evaluation_before_training_is_timed_apart_from_the_steps(tmp_path):
+    async def facts():
+        model, trainer = make_model(), Trainer(in_last_step=False)
+
+        async def evaluate():
+            await asyncio.sleep(0.05)
+            model.tokens = 40
+
+        loop = make_loop(tmp_path, model, trainer, begun=evaluate)
+        trainer.ended.set()
+        await loop.run()
+        return loop.facts
+
+    found = asyncio.run(facts())
+    assert found.preparing_seconds > 0.04 and found.began_tokens == 40
 
 
 class CachingTrainer(Trainer):

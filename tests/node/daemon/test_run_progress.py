@@ -19,8 +19,8 @@ def test_the_time_limit_of_a_checkpoint_counts_from_the_first_delta(waited_s, be
         state = Mock(run_tokens=lambda: 10_000, shards=lambda: {b"me": 1000})
         state.member.cut_history = history
         state.trainer = Mock(ready={"step_tokens": 1}, steps_done=2)
-        state.facts = Mock(state="training", sequence=4, began_tokens=0, began_at=now - 220)
-        state.facts.evaluations = {}
+        state.facts = Mock(state="training", sequence=4, began_tokens=0, began_at=now - 320)
+        state.facts.evaluations, state.facts.preparing_seconds = {}, 100
         state.model = Mock(tokens=20, has_committed=lambda _: False)
         state.model.terms = Mock(tokens=15, members=[b"me"])
         state.model.mesh_now = Mock(local_steps=5, epochs=10)
