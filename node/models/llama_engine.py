@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
+    Callable,
     Collection,
     Iterator,
     Mapping,
@@ -204,11 +205,14 @@ def start_engine(
     source: Source,
     label: Label,
     file: Path | None = None,
+    *,
+    written: Callable[[], None] = lambda: None,
 ) -> LlamaEngine:
     """Start an engine for a model; blocks.
 
-    label: writes the GGUF metadata; file: the model's own GGUF file, if it has one. Raises
-    UserError if llama.cpp cannot run the model, or would differ from transformers.
+    label: writes the GGUF metadata; file: the model's own GGUF file, if it has one; written:
+    called before llama.cpp loads the file, to free memory. Raises UserError if llama.cpp cannot run
+    the model, or would differ from transformers.
     """
     if any(text.settings.rules):
         raise UserError(
@@ -229,6 +233,7 @@ def start_engine(
         if file is None:
             file = Path(place) / "model.gguf"
             write_gguf(file, source, label, settings.precision)
+        written()
         # It keeps the file open, which may then be deleted.
         process = LlamaProcess(
             file,

@@ -1,6 +1,7 @@
 """Load a checkpoint for generation with llama.cpp where it supports the model, or with torch."""
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -13,6 +14,7 @@ from shoal.node.models.generate import text_model
 from shoal.node.models.gguf_file import source_of
 from shoal.node.models.gguf_writer import Label, label_of
 from shoal.node.models.llama_engine import EngineSettings, start_engine
+from shoal.node.models.offload import offload
 from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
 from shoal.node.verify.verify import Proof
@@ -74,13 +76,16 @@ class TextOpener:
     ) -> Opened:
         """label, file: as in `start_engine`."""
         chat = chat_format(directory, open_template)
+        model.drop_buffers()
         device = CPU if self._engine_required else device_for_generation(model.module, self._device)
         text = text_model(directory, model, tokenizer, device)
         if self._engine is None or device.type != "cpu":
             return Opened(text, None, chat)
         try:
             source = source_of(directory, model, tokenizer, text.settings.ends)
-            engine = start_engine(self._engine, text, source, label, file)
+            # torch now only computes log probabilities, and takes over if llama.cpp fails.
+            written = partial(offload, model.module)
+            engine = start_engine(self._engine, text, source, label, file, written=written)
         except UserError as error:
             if self._engine_required:
                 raise

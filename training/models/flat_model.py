@@ -125,6 +125,11 @@ class FlatModel(ABC):
     def score(self, batches: Iterable[Any]) -> Score:
         """Return the loss and the metrics over these batches. Call it in evaluation mode."""
 
+    def drop_buffers(self) -> None:
+        """Leave the weights to the module alone, and free the gradients. This ends training."""
+        self.module.zero_grad()
+        self.flat = self.trained_flat = self.gradient = torch.empty(0, device=self.device)
+
     def names_and_shapes(self) -> list[tuple[str, tuple[int, ...]]]:
         """Return the name and shape of each tensor, in the order of `flat`."""
         return [(name, tuple(tensor.shape)) for name, tensor in self.tensors.items()]

@@ -2,11 +2,13 @@
 
 import asyncio
 import json
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import httpx
+import psutil
 import pytest
 
 from shoal.node.common.errors import UserError
@@ -104,6 +106,19 @@ def test_it_remembers_the_last_texts_and_forgets_older_ones(directory: Path) -> 
                 await reused(digit)
             assert await reused(7) > 800
             assert await reused(0) < 100
+
+    asyncio.run(story())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the mappings of a process")
+def test_the_copy_for_torch_is_a_mapped_file_without_gradients(directory):
+    async def story():
+        async with loopback(directory, engine=ENGINE) as here:
+            mappings = psutil.Process().memory_maps(grouped=False)
+            files = [each.addr.split("-") for each in mappings if "/" in each.path]
+            for each in here.serving.served.model._module.parameters():
+                assert any(int(low, 16) <= each.data_ptr() < int(end, 16) for low, end in files)
+                assert each.grad is None
 
     asyncio.run(story())
 
