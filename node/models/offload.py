@@ -10,15 +10,20 @@ import torch
 from shoal.training.errors import fall_back
 from shoal.training.process import release_memory
 
+# A smaller model is not worth the time and disk space of a file for each checkpoint.
+SMALL_BYTES = 1 << 30
+
 
 def offload(module: torch.nn.Module) -> None:
-    """Replace a module's float32 parameters by a mapped file, which takes memory only when read.
+    """Replace a large module's float32 parameters by a mapped file.
 
-    The file has no name, and the system frees it together with the module.
+    The file takes memory only when it is read, and the system deletes it together with the module.
     """
     parameters = [*module.parameters()]
+    if (size := sum(each.nbytes for each in parameters)) < SMALL_BYTES:
+        return
     try:
-        values = _mapped(parameters)
+        values = _mapped(parameters, size)
     except OSError as error:
         fall_back(
             "the model stays in memory twice, because it cannot be offloaded to "
@@ -31,10 +36,10 @@ def offload(module: torch.nn.Module) -> None:
     release_memory()
 
 
-def _mapped(tensors: list[torch.nn.Parameter]) -> torch.Tensor:
-    """Return the concatenation of tensors, mapped from a new file; raises OSError."""
+def _mapped(tensors: list[torch.nn.Parameter], size: int) -> torch.Tensor:
+    """Return the tensors of `size` bytes as one vector in a new file; raises OSError."""
     # The GGUF file of the next checkpoint must still fit, and it may be as large.
-    if shutil.disk_usage(tempfile.gettempdir()).free < 2 * sum(each.nbytes for each in tensors):
+    if shutil.disk_usage(tempfile.gettempdir()).free < 2 * size:
         raise OSError(errno.ENOSPC, "too little free space")
     with tempfile.TemporaryFile(prefix="shoal-") as file:
         for each in tensors:

@@ -111,7 +111,9 @@ def test_it_remembers_the_last_texts_and_forgets_older_ones(directory: Path) -> 
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the mappings of a process")
-def test_the_copy_for_torch_is_a_mapped_file_without_gradients(directory):
+def test_the_copy_for_torch_is_a_mapped_file_without_gradients(directory, monkeypatch):
+    monkeypatch.setattr("shoal.node.models.offload.SMALL_BYTES", 0)
+
     async def story():
         async with loopback(directory, engine=ENGINE) as here:
             mappings = psutil.Process().memory_maps(grouped=False)

@@ -15,6 +15,7 @@ TOKENS = torch.tensor([[1, 5, 2]])
 @pytest.fixture
 def module(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr("shoal.node.models.offload.SMALL_BYTES", 100)
     layers = torch.nn.Embedding(8, 4), torch.nn.Linear(4, 4), torch.nn.Linear(4, 8)
     layers[1].weight.data = layers[1].weight.data.T
     layers[2].weight = layers[0].weight
@@ -28,6 +29,12 @@ def test_tied_and_transposed_weights_give_the_same_output_and_leave_no_file(modu
     assert module[0].weight is module[2].weight
     assert len({each.untyped_storage().data_ptr() for each in module.parameters()}) == 1
     assert not [*tmp_path.iterdir()]
+
+
+def test_a_small_model_stays_in_memory(module):
+    before = module[1].bias.data_ptr()
+    offload(module[1])
+    assert module[1].bias.data_ptr() == before
 
 
 def test_a_model_that_would_fill_the_disk_stays_in_memory(module, monkeypatch):
