@@ -67,6 +67,16 @@ def shared_tensors(
     return {prefix + name.removeprefix(prefix): each for name, each in (first | last).items()}
 
 
+def _untouched_zeros(size: int, device: torch.device) -> torch.Tensor:
+    """Return zeros that take a CPU's memory only once they are written, which inference never does.
+
+    `torch.zeros` writes them all, whereas NumPy asks the system for empty pages.
+    """
+    if device.type == "cpu":
+        return torch.from_numpy(np.zeros(size, np.float32))
+    return torch.zeros(size, device=device)
+
+
 class FlatModel(ABC):
     """A module whose shared tensors are views of one float32 vector of P values, and its loss."""
 
@@ -99,7 +109,7 @@ class FlatModel(ABC):
         self.flat = torch.empty(self.size, device=self.device)
         # The part that the optimiser changes, and its gradient.
         self.trained_flat = self.flat[:trained_size]
-        self.gradient = torch.zeros(trained_size, device=self.device)
+        self.gradient = _untouched_zeros(trained_size, self.device)
         offset = 0
         for tensor in self.tensors.values():
             end = offset + tensor.numel()
