@@ -4,6 +4,7 @@ import psutil
 import torch
 
 from shoal.training.models.flat_model import FlatModel
+from shoal.training.scores import Score
 
 WIDTH = 5000
 
@@ -13,7 +14,7 @@ class Model(FlatModel):
         return self.module(batch).sum()
 
     def score(self, batches):
-        raise NotImplementedError
+        return Score({"loss": float(sum(map(self.loss, batches)))})
 
 
 def test_the_gradient_takes_no_memory_before_a_backward_pass():
