@@ -19,9 +19,9 @@ class RoundFacts:
     round_seconds: float = 0.0
     computing_seconds: float = 0.0
     began_at: float = 0.0
-    # The seconds from then to the first step, in which the initial model is evaluated, and the
-    # mesh's total tokens at that step.
+    # The seconds from `began_at` to the first step, in which the initial model is evaluated.
     preparing_seconds: float = 0.0
+    # The mesh's total tokens at the first step.
     began_tokens: int = 0
     ended_at: float = 0.0
     frame_bytes: int = 0

@@ -59,9 +59,9 @@ class CutHistory:
         # The height after which deltas are pending, and when the first of them was seen.
         self._waiting: tuple[int, float] | None = None
 
-    def note_pending(self, now: float, height: int, *, is_any: bool) -> None:
+    def note_pending(self, now: float, height: int, *, has_pending: bool) -> None:
         """Record whether any delta after the checkpoint of this height waits for the next one."""
-        if not is_any:
+        if not has_pending:
             self._waiting = None
         elif self._waiting is None or self._waiting[0] != height:
             self._waiting = height, now

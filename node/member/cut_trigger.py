@@ -75,7 +75,7 @@ def watch_for_cuts(
         pending_of = {each: model.index.pending_of(each) for each in replica.validators.keys}
         quorum = replica.validators.quorum
         cut_history.watch(now, coming, pending_of, quorum=quorum, rounds_wanted=rounds)
-        cut_history.note_pending(now, model.height, is_any=count > 0)
+        cut_history.note_pending(now, model.height, has_pending=count > 0)
         quiet_s = max(QUIET_S, 4 * training.round_s)
         quiet = quiet_s if now - since > quiet_s else None
         why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)

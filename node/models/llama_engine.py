@@ -206,12 +206,12 @@ def start_engine(
     label: Label,
     file: Path | None = None,
     *,
-    written: Callable[[], None] = lambda: None,
+    before_loading: Callable[[], None] = lambda: None,
 ) -> LlamaEngine:
     """Start an engine for a model; blocks.
 
-    label: writes the GGUF metadata; file: the model's own GGUF file, if it has one; written:
-    called before llama.cpp loads the file, to free memory. Raises UserError if llama.cpp cannot run
+    label: writes the GGUF metadata; file: the model's own GGUF file, if it has one;
+    before_loading: frees memory once the file is written. Raises UserError if llama.cpp cannot run
     the model, or would differ from transformers.
     """
     if any(text.settings.rules):
@@ -233,7 +233,7 @@ def start_engine(
         if file is None:
             file = Path(place) / "model.gguf"
             write_gguf(file, source, label, settings.precision)
-        written()
+        before_loading()
         # It keeps the file open, which may then be deleted.
         process = LlamaProcess(
             file,

@@ -76,7 +76,7 @@ class TextOpener:
     ) -> Opened:
         """label, file: as in `start_engine`."""
         chat = chat_format(directory, open_template)
-        model.drop_buffers()
+        model.end_training()
         device = CPU if self._engine_required else device_for_generation(model.module, self._device)
         text = text_model(directory, model, tokenizer, device)
         if self._engine is None or device.type != "cpu":
@@ -84,8 +84,8 @@ class TextOpener:
         try:
             source = source_of(directory, model, tokenizer, text.settings.ends)
             # torch now only computes log probabilities, and takes over if llama.cpp fails.
-            written = partial(offload, model.module)
-            engine = start_engine(self._engine, text, source, label, file, written=written)
+            free = partial(offload, model.module)
+            engine = start_engine(self._engine, text, source, label, file, before_loading=free)
         except UserError as error:
             if self._engine_required:
                 raise

@@ -68,9 +68,9 @@ def shared_tensors(
 
 
 def _untouched_zeros(size: int, device: torch.device) -> torch.Tensor:
-    """Return zeros that take a CPU's memory only once they are written, which inference never does.
+    """Return zeros that on a CPU take no memory until they are written.
 
-    `torch.zeros` writes them all, whereas NumPy asks the system for empty pages.
+    Inference never writes the gradient. `torch.zeros` touches every page, whereas NumPy does not.
     """
     if device.type == "cpu":
         return torch.from_numpy(np.zeros(size, np.float32))
@@ -135,8 +135,8 @@ class FlatModel(ABC):
     def score(self, batches: Iterable[Any]) -> Score:
         """Return the loss and the metrics over these batches. Call it in evaluation mode."""
 
-    def drop_buffers(self) -> None:
-        """Leave the weights to the module alone, and free the gradients. This ends training."""
+    def end_training(self) -> None:
+        """Free the gradients, and drop the flat vectors so that only the module holds weights."""
         self.module.zero_grad()
         self.flat = self.trained_flat = self.gradient = torch.empty(0, device=self.device)
 

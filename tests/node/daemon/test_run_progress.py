@@ -14,7 +14,7 @@ from shoal.node.settings.run_length import CHECKPOINT_S
 def test_the_time_limit_of_a_checkpoint_counts_from_the_first_delta(waited_s, beyond_s):
     async def estimate():
         now, history = asyncio.get_running_loop().time(), CutHistory(dict)
-        history.note_pending(now - (waited_s or 0), 0, is_any=waited_s is not None)
+        history.note_pending(now - (waited_s or 0), 0, has_pending=waited_s is not None)
         # Steps take 10 seconds, and three of this round's five are left.
         state = Mock(run_tokens=lambda: 10_000, shards=lambda: {b"me": 1000})
         state.member.cut_history = history

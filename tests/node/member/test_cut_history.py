@@ -88,10 +88,10 @@ def test_the_view_says_it_in_words() -> None:
 
 def test_the_wait_for_a_checkpoint_begins_with_the_first_delta_after_the_last_one():
     cut_history = CutHistory(dict)
-    cut_history.note_pending(10.0, 0, is_any=False)
+    cut_history.note_pending(10.0, 0, has_pending=False)
     assert cut_history.waited_s(50.0) is None
     for now in (60.0, 70.0):
-        cut_history.note_pending(now, 0, is_any=True)
+        cut_history.note_pending(now, 0, has_pending=True)
     assert cut_history.waited_s(75.0) == 15.0
-    cut_history.note_pending(80.0, 1, is_any=True)
+    cut_history.note_pending(80.0, 1, has_pending=True)
     assert cut_history.waited_s(85.0) == 5.0
