@@ -58,6 +58,8 @@ def mesh_state(reply: StatusReply, names: Mapping[str, str] | None = None) -> Me
     has_problem = bool(away) or training.state.startswith("failed")
     if not committed:
         sentence = _joined(f"starting: {last}", loss, learning, away)
+        if training.state == "training" and training.round:
+            sentence = f"training: {_joined(loss, learning, 'no checkpoint yet', away)}"
         return MeshState(False, sentence, "warn" if has_problem else "plain")
     newest = max(reply.checkpoints, key=lambda each: each.height, default=CheckpointReply())
     checkpoint = f"checkpoint {newest.height} was committed {duration(silent_s)} ago"

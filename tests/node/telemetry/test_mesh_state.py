@@ -72,7 +72,7 @@ def seen(
         (
             {"silent_s": -1.0, "up_s": 200.0, "pending": 9, "rounds": 1000},
             False,
-            "starting: no checkpoint for 3 min 20 s",
+            "training: no checkpoint yet",
         ),
         (
             {"silent_s": 200.0, "view_active": False},
@@ -89,7 +89,7 @@ def seen(
             True,
             "checkpoint 41 was committed 12 s ago; this node: failed: no memory",
         ),
-        ({"silent_s": -1.0, "up_s": 9.0}, False, "starting: no checkpoint for 9 s"),
+        ({"silent_s": -1.0, "up_s": 9.0, "round": 0}, False, "starting: no checkpoint for 9 s"),
         ({"role": "joining"}, False, "joining for 15 min 00 s: not a member yet"),
     ],
 )
