@@ -106,19 +106,24 @@ def answers(client: httpx.Client, examples: Sequence[Example]) -> dict[str, str]
     return found
 
 
-def ask_server(node: Path, folder: Path, examples: Sequence[Example]) -> None:
-    """Question the model through `shoal serve`."""
+def ask_server(node: Path, folder: Path, examples: Sequence[Example], *options: str) -> None:
+    """Question the model through `shoal serve`, and then request log probabilities from torch."""
     address, began, found = f"127.0.0.1:{free_ports(1)[0]}", time.monotonic(), None
-    server = Process(folder / "serve.log", "serve", node, "--listen", address)
+    server = Process(folder / "serve.log", "serve", node, "--listen", address, *options)
     try:
         with httpx.Client(base_url=f"http://{address}", timeout=TIMEOUT_S) as client:
             while found is None and server.is_running():
                 time.sleep(POLL_S)
                 with suppress(httpx.ConnectError):
                     found = answers(client, examples)
+            server.is_running()
+            server.check()
+            held = round(server.resident_bytes / 2**30, 2)
+            report("serve", server, began, options=options, resident_gib=held, answers=found)
+            body = {"model": "shoal", "prompt": "Hello", "max_tokens": 1, "logprobs": 1}
+            client.post("/v1/completions", json=body).raise_for_status()
         server.is_running()
-        server.check()
-        report("serve", server, began, answers=found)
+        report("logprobs", server, began, options=options)
     finally:
         server.stop()
 
@@ -155,8 +160,10 @@ def measure(folder: Path, options: argparse.Namespace) -> bool:
     base = local_model(Path(options.model)) or Path(options.model)
     files = [folder / f"{site}.jsonl" for site in SITES]
     is_better = [loss("mesh", checkpoint, each) < loss("base", base, each) for each in files]
-    ask_server(node, folder, [test[0] for test in tests])
-    ask_gguf(checkpoint, folder, [test[0] for test in tests])
+    questions = [test[0] for test in tests]
+    ask_server(node, folder, questions)
+    ask_server(node, folder, questions, "--quantize", "q8_0")
+    ask_gguf(checkpoint, folder, questions)
     return all(is_better)
 
 

@@ -218,6 +218,10 @@ class Workload(ABC):
     def open(self, directory: Path) -> torch.nn.Module:
         """Load a checkpoint on the CPU."""
 
+    def open_compact(self, directory: Path) -> torch.nn.Module:
+        """Like `open`, but frozen weights may stay in bfloat16. The model computes in float32."""
+        return self.open(directory)
+
     @abstractmethod
     def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
         """Score an opened checkpoint on all of a source."""

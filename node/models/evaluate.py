@@ -88,7 +88,8 @@ def evaluate(
     options = train.model_dump(include={"sequence", "batch", "task"}) if train else {}
     options |= {"sequence": sequence} if sequence else {}
     options |= {"task": task} if task and ":" in task else {}
-    workload, module = open_checkpoint(checkpoint, own_base(checkpoint, base), config, **options)
+    base = own_base(checkpoint, base)
+    workload, module = open_checkpoint(checkpoint, base, config, compact=True, **options)
     source = local_data(data) if describe(config).reads_data else data
     report_progress(f"scoring {data}")
     return Result(checkpoint, data, *workload.evaluate_source(module, source, device))

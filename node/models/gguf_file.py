@@ -101,7 +101,7 @@ def export(
             write_adapters(made, proof)
             made.rename(file)
             return Exported(file, proof, precision)
-        model, tokenizer = open_model(proof.directory, base)
+        model, tokenizer = open_model(proof.directory, base, compact=True)
         write_gguf(made, model, tokenizer, proof, precision)
         report_progress("comparing tokens")
         _require_same_tokens(made, tokenizer)
@@ -146,7 +146,8 @@ def matches(file: Path, checkpoint: Path, *, base: Path | None, trust: bytes | N
         if "adapter.type" in fields:
             write_adapters(again, proof)
         else:
-            write_gguf(again, *open_model(proof.directory, base), proof, precision, recipe)
+            model, tokenizer = open_model(proof.directory, base, compact=True)
+            write_gguf(again, model, tokenizer, proof, precision, recipe)
         if not filecmp.cmp(file, again, shallow=False):
             raise DamagedError(f"{file} does not match an export of the checkpoint {checkpoint}")
     return Exported(file, proof, precision)
@@ -160,7 +161,7 @@ def write_gguf(
     precision: str,
     recipe: int = len(FINER) - 1,
 ) -> None:
-    """Write the model of a verified checkpoint; its adapters stay merged into the base afterwards.
+    """Write the model of a verified checkpoint; its adapters may stay merged into the base.
 
     recipe: an index into FINER. Raises UserError if llama.cpp cannot run it.
     """
@@ -176,7 +177,7 @@ def source_of(
     module: Any = model.module
     # With the defaults of its class, which the checkpoint's own file may leave out.
     config = by_usual_names(module.config.to_dict())
-    tensors = ((name, each.detach().float().numpy()) for name, each in merged_parameters(module))
+    tensors = ((name, each.numpy()) for name, each in merged_parameters(module))
     return Source(directory, config, tensors, model.context_length or 0, tokenizer, ends)
 
 

@@ -4,6 +4,7 @@ Each tensor is taken, converted and written before the next one, so that little 
 """
 
 import json
+import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -174,11 +175,13 @@ def write_gguf(
     if template or recipe >= ALWAYS_TEMPLATE:
         writer.add_chat_template(template or PLAIN_TEMPLATE)
     named = Names(config, architecture)
-    for given, values in source.tensors:
-        tensor, values = named.of(given), named.arranged(given, values)
-        held_as = GGMLQuantizationType[_type_of(tensor, values, precision, recipe, config).upper()]
-        writer.add_tensor(tensor, quantize(values, held_as), raw_dtype=held_as)
-    finish(writer)
+    # The header lists every tensor's type, so the data waits in a file until all are known.
+    with tempfile.TemporaryFile(dir=file.parent) as writer.temp_file:
+        for given, values in source.tensors:
+            tensor, values = named.of(given), named.arranged(given, values)
+            kind = GGMLQuantizationType[_type_of(tensor, values, precision, recipe, config).upper()]
+            writer.add_tensor(tensor, quantize(values, kind), raw_dtype=kind)
+        finish(writer)
 
 
 def _type_of(

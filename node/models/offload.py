@@ -15,11 +15,12 @@ SMALL_BYTES = 1 << 30
 
 
 def offload(module: torch.nn.Module) -> None:
-    """Replace a large module's float32 parameters by a mapped file.
+    """Replace a large module's parameters by a mapped file.
 
     The file takes memory only when it is read, and the system deletes it together with the module.
     """
-    parameters = [*module.parameters()]
+    # With the widest type first, every tensor is aligned.
+    parameters = sorted(module.parameters(), key=torch.Tensor.element_size, reverse=True)
     if (size := sum(each.nbytes for each in parameters)) < SMALL_BYTES:
         return
     try:
@@ -30,20 +31,20 @@ def offload(module: torch.nn.Module) -> None:
             f"{tempfile.gettempdir()}: {error.strerror}; set TMPDIR to another directory"
         )
         return
-    parts = torch.split(values, [each.numel() for each in parameters])
+    parts = torch.split(values, [each.nbytes for each in parameters])
     for each, part in zip(parameters, parts, strict=True):
-        each.data = part.view(each.shape)
+        each.data = part.view(each.dtype).view(each.shape)
     release_memory()
 
 
 def _mapped(tensors: list[torch.nn.Parameter], size: int) -> torch.Tensor:
-    """Return the tensors of `size` bytes as one vector in a new file; raises OSError."""
+    """Return the `size` bytes of the tensors as one vector in a new file; raises OSError."""
     # The GGUF file of the next checkpoint must still fit, and it may be as large.
     if shutil.disk_usage(tempfile.gettempdir()).free < 2 * size:
         raise OSError(errno.ENOSPC, "too little free space")
     with tempfile.TemporaryFile(prefix="shoal-") as file:
         for each in tensors:
-            file.write(each.detach().contiguous().numpy().data)
+            file.write(each.detach().flatten().view(torch.uint8).numpy().data)
         file.flush()
         mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-    return torch.frombuffer(mapping, dtype=torch.float32)
+    return torch.frombuffer(mapping, dtype=torch.uint8)

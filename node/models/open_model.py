@@ -27,7 +27,12 @@ from shoal.training.workloads import describe, with_known_loss, workload_of
 
 
 def open_checkpoint(
-    directory: Path, base: Path | None, config: Mapping[str, Any] | None = None, **options: Any
+    directory: Path,
+    base: Path | None,
+    config: Mapping[str, Any] | None = None,
+    *,
+    compact: bool = False,
+    **options: Any,
 ) -> tuple[Workload, Any]:
     """Return a checkpoint's workload, and its module on the CPU in evaluation mode.
 
@@ -37,6 +42,7 @@ def open_checkpoint(
     Args:
         base: The directory of the base model, for a checkpoint of adapters.
         config: Replaces the checkpoint's configuration.
+        compact: Whether the frozen weights of a large model may stay in bfloat16.
         options: Fields of TrainingOptions.
     """
     config, lora = config or read_configuration(directory), adapters_of(directory)
@@ -48,16 +54,19 @@ def open_checkpoint(
     elif config.get("model_type") == low_rank.TYPE:
         module = low_rank.build(config)
         load_weights(directory / MODEL_WEIGHTS, shared_tensors(module))
-    elif lora is not None:
-        # Only the workload that trained adapters knows which other tensors are stored with them.
-        stored = settings.model_copy(update={"model": dict(read_configuration(directory))})
-        module = workload_of(stored).open(directory)
     else:
-        module = workload.open(directory)
+        owner = workload
+        if lora is not None:
+            # Only the workload that trained adapters knows which other tensors they come with.
+            stored = {"model": dict(read_configuration(directory))}
+            owner = workload_of(settings.model_copy(update=stored))
+        module = owner.open_compact(directory) if compact else owner.open(directory)
     return workload, module.eval()
 
 
-def open_model(directory: Path, base: Path | None = None) -> tuple[LanguageModel, Tokenizer]:
+def open_model(
+    directory: Path, base: Path | None = None, *, compact: bool = False
+) -> tuple[LanguageModel, Tokenizer]:
     """Open a language model like `open_checkpoint`; raises UserError for any other model."""
     config = with_known_loss(read_configuration(directory))
     if (described := describe(config)).unit != "tokens":
@@ -67,7 +76,8 @@ def open_model(directory: Path, base: Path | None = None) -> tuple[LanguageModel
             f"{directory} is a checkpoint of {task}, which does not generate text; {serve}open it "
             "with shoal.load(DIR) in Python"
         )
-    return LanguageModel(open_checkpoint(directory, base, config)[1]), load_tokenizer(directory)
+    _, module = open_checkpoint(directory, base, config, compact=compact)
+    return LanguageModel(module), load_tokenizer(directory)
 
 
 def adapters_of(directory: Path) -> Lora | None:

@@ -12,8 +12,9 @@ from shoal.node.models.average import mean
 from shoal.node.models.checkpoint_watcher import Opened, chat_format
 from shoal.node.models.generate import text_model
 from shoal.node.models.gguf_file import source_of
-from shoal.node.models.gguf_writer import Label, label_of
+from shoal.node.models.gguf_writer import ARCHITECTURES, Label, label_of
 from shoal.node.models.llama_engine import EngineSettings, start_engine
+from shoal.node.models.model_files import read_configuration
 from shoal.node.models.offload import offload
 from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
@@ -48,7 +49,7 @@ class TextOpener:
     def __call__(self, proofs: Sequence[Proof]) -> Opened:
         """Open the newest checkpoint, or the mean of several; raises UserError."""
         newest = proofs[-1].directory
-        model, tokenizer = open_model(newest, self.base)
+        model, tokenizer = self._open(newest)
         if len(proofs) > 1:
             means = mean([proof.directory / proof.weights_name for proof in proofs])
             in_order = [means[name].flatten() for name, _ in model.names_and_shapes()]
@@ -61,10 +62,16 @@ class TextOpener:
         own = directory / GGUF_WEIGHTS
         return self._opened(
             directory,
-            *open_model(directory, self.base),
+            *self._open(directory),
             label=lambda writer: None,
             file=own if own.is_file() else None,
         )
+
+    def _open(self, directory: Path) -> tuple[LanguageModel, Tokenizer]:
+        """A compact model generates slowly, so it is only for those that llama.cpp will run."""
+        has_engine = self._engine is not None and (self._engine_required or self._device == CPU)
+        compact = has_engine and read_configuration(directory).get("model_type") in ARCHITECTURES
+        return open_model(directory, self.base, compact=compact)
 
     def _opened(
         self,

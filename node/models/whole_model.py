@@ -3,6 +3,7 @@
 import json
 import shutil
 import tempfile
+from itertools import chain
 from pathlib import Path
 
 from safetensors.torch import save_file
@@ -23,12 +24,10 @@ def write_whole(
     if directory.exists():
         raise UserError(f"{directory} already exists; choose a new output directory")
     (proof,) = prove([checkpoint], trust, report_progress)
-    _, module = open_checkpoint(checkpoint, base)
+    _, module = open_checkpoint(checkpoint, base, compact=True)
     saved = module.state_dict().keys()
-    tensors = [
-        *merged_parameters(module),
-        *(each for each in module.named_buffers() if each[0] in saved),
-    ]
+    buffers = (each for each in module.named_buffers() if each[0] in saved)
+    tensors = chain(merged_parameters(module), buffers)
     files = json.loads((checkpoint / "genesis.json").read_bytes())["tokenizer"]
     directory.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=directory.parent, prefix=".shoal-") as place:

@@ -22,6 +22,7 @@ from shoal.training.lm.build import (
     load_model,
     outline,
 )
+from shoal.training.lm.checkpoint import load_checkpoint
 from shoal.training.lm.corpus import Corpus, documents_of, load
 from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.evaluation import document_batches, validation_batches
@@ -40,11 +41,9 @@ from shoal.training.lm.trial import require_learning
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.build import count
 from shoal.training.models.config import (
-    ADAPTER_WEIGHTS,
     BY_EPOCHS,
     DATA_RULES,
     KEPT_TENSORS,
-    MODEL_WEIGHTS,
     has_legacy_data_rules,
     is_by_epochs,
     is_masked_lm,
@@ -298,18 +297,10 @@ class LanguageWorkload(Workload):
         return Corpus("a trial", tokens, tokens, marks=(marks, marks), owners=owners)
 
     def open(self, directory: Path) -> torch.nn.Module:
-        config, lora = self.settings.model, self.settings.lora
-        module: Any
-        if not (directory / "genesis.json").is_file():
-            module = load_model(config, directory)
-        elif lora is None:
-            module = build_model(config, seed=0)
-            load_weights(directory / MODEL_WEIGHTS, shared_tensors(module))
-        else:
-            module = adapted_model(config, lora, Path(self.settings.base), seed=0)
-            load_weights(directory / ADAPTER_WEIGHTS, shared_tensors(module))
-        module.name_or_path = str(directory)
-        return module  # type: ignore[no-any-return]
+        return load_checkpoint(self.settings, directory)
+
+    def open_compact(self, directory: Path) -> torch.nn.Module:
+        return load_checkpoint(self.settings, directory, compact=True)
 
     def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
         legacy = has_legacy_data_rules(self.settings.model)

@@ -6,22 +6,37 @@ defaults for everything that the mesh does not set.
 """
 
 import warnings
+from collections import defaultdict
 from collections.abc import Iterator
+from typing import Any
 
 import torch
 
 from shoal.training.errors import TrainingError, one_line
 from shoal.training.lora import Lora
+from shoal.training.models.frozen import STORAGE_DTYPE
 
 
-def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Parameter]]:
-    """Add the adapters of a model, if any, to its base, and yield the base's parameters by name."""
-    for each in module.modules():
-        if hasattr(each, "base_layer") and callable(merge := getattr(each, "merge", None)):
-            merge()
+def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield a model's parameters by name and in float32, with any adapters added to their base.
+
+    Float32 weights are merged in place. That would round bfloat16 weights, so they are copied.
+    """
+    unmerged = defaultdict[int, list[Any]](list)
+    layer: Any
+    for layer in module.modules():
+        if hasattr(layer, "base_layer") and callable(getattr(layer, "merge", None)):
+            weight = getattr(layer.base_layer, "weight", None)
+            if weight is not None and weight.dtype == STORAGE_DTYPE:
+                unmerged[id(weight)].append(layer)
+            else:
+                layer.merge()
     for name, parameter in module.named_parameters():
         if ".lora_" not in name:
-            yield name.replace(".base_layer.", "."), parameter
+            values = parameter.detach().float()
+            for layer in unmerged[id(parameter)]:
+                values += layer.get_delta_weight(*layer.active_adapters).detach()
+            yield name.replace(".base_layer.", "."), values
 
 
 def add_adapters(module: torch.nn.Module, lora: Lora) -> None:
