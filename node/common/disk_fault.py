@@ -1,6 +1,7 @@
 """Recognise a full or read-only disk behind an exception of any kind."""
 
 import errno
+import re
 import sys
 from collections.abc import Iterator
 from types import ModuleType
@@ -10,6 +11,10 @@ _WHAT = {
     errno.EDQUOT: "the disk quota is used up; free some space and try again",
     errno.EROFS: "the disk is read-only; remount it writable and try again",
 }
+# NumPy reports a failed write without its error number.
+_SHORT_WRITE = re.compile(r"\d+ requested and \d+ written")
+# safetensors has the number only in its message.
+_NOT_SAVED = re.compile(r"Error while serializing: I/O error: [^(]*\(os error (\d+)\)")
 
 
 def disk_fault(error: BaseException) -> str:
@@ -18,6 +23,10 @@ def disk_fault(error: BaseException) -> str:
     for each in _behind(error, seen=set()):
         if isinstance(each, OSError) and each.errno in _WHAT:
             return f"{each.filename}: {_WHAT[each.errno]}" if each.filename else _WHAT[each.errno]
+        if isinstance(each, OSError) and _SHORT_WRITE.fullmatch(str(each)):
+            return _WHAT[errno.ENOSPC]
+        if (found := _NOT_SAVED.match(str(each))) and int(found[1]) in _WHAT:
+            return _WHAT[int(found[1])]
         # Python's own message, also raised when another library looks for one on import.
         if isinstance(each, FileNotFoundError) and "usable temporary directory" in str(each):
             return "cannot write to /tmp, because the disk is full or read-only; free some space"

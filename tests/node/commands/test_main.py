@@ -8,6 +8,7 @@ from pathlib import Path
 import apsw
 import pytest
 import typer
+from safetensors import SafetensorError
 
 from shoal.node.commands import main
 from shoal.node.commands.options import parse_overrides
@@ -241,6 +242,11 @@ def test_version(shoal: Shoal) -> None:
         (UserError("the disk\nis damaged", DAMAGED), DAMAGED, "the disk is damaged"),
         (PermissionError(13, "Permission denied", "/x"), BAD_INPUT, "/x: Permission denied"),
         (OSError(28, "No space left on device", "/x"), NO_SPACE, f"/x: {FULL}"),
+        (
+            SafetensorError("Error while serializing: I/O error: No space (os error 28)"),
+            NO_SPACE,
+            FULL,
+        ),
         (ExceptionGroup("", [apsw.FullError("database or disk is full")]), NO_SPACE, FULL),
         (
             FileNotFoundError(2, "No usable temporary directory found in ['/tmp']"),

@@ -12,6 +12,7 @@ import torch
 
 from benchmarks.export import PIECE_TOKENS, Predictions, compare
 from shoal.node.commands.main import main
+from shoal.node.common.errors import NO_SPACE
 from shoal.node.creation.measure import first_anchor
 from shoal.node.models import gguf_file
 from shoal.node.models.gguf_writer import PRECISIONS
@@ -132,6 +133,15 @@ def test_adapters_alone_beside_their_base_are_the_merged_model(tmp_path: Path) -
             base=None,
             adapters_alone=True,
         )
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
+def test_a_full_disk_is_named_and_leaves_no_file(tmp_path, monkeypatch, capsys):
+    checkpoint = certify(tmp_path / "node", 5, model=default_config())
+    monkeypatch.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("w+b"))  # noqa: SIM115
+    assert main(["export", str(checkpoint), "--gguf", str(tmp_path / "out/model.gguf")]) == NO_SPACE
+    assert "the disk is full" in capsys.readouterr().err
+    assert not [*(tmp_path / "out").iterdir()]
 
 
 def test_a_file_names_its_checkpoint_and_is_proved_by_it(
