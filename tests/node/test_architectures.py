@@ -17,6 +17,7 @@ from shoal.gossip.manifest import Manifest
 from shoal.node.common.errors import UserError
 from shoal.node.creation.create import create_mesh
 from shoal.node.creation.request import MeshRequest
+from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import anchor_to_bytes, load_genesis
 from shoal.training.rounds import RoundOrder
@@ -216,3 +217,21 @@ def test_the_manual_names_these_architectures():
     rows = re.findall(r"^\| `([\w-]+)` \| (causal|masked) \| (.+) \|$", page, re.MULTILINE)
     known = {"causal": CAUSAL, "masked": MASKED}
     assert rows == [(name, kind, known[kind][name][0]) for kind, name in ALL]
+
+
+@pytest.mark.parametrize(("kind", "name"), ALL)
+def test_a_base_in_bfloat16_trains_default_adapters_and_keeps_its_logits(
+    tmp_path, tokenizer, text, monkeypatch, kind, name
+):
+    pytest.importorskip("peft", reason="the extra `lora` is not installed")
+    base = write_base(tmp_path / "base", kind, name, tokenizer)
+    factory(kind).from_pretrained(base).bfloat16().save_pretrained(base)
+    # This includes a trial training step.
+    create_mesh(
+        MeshRequest(tmp_path / "mesh", host="127.0.0.1", data=str(text), model=base, lora=True)
+    )
+    monkeypatch.setattr("shoal.training.lm.checkpoint.READY_VALUES", 0)
+    models = (open_model(base, compact=each)[0] for each in (False, True))
+    expected, actual = (each.logits(torch.arange(5, 21)[None]) for each in models)
+    # Some architectures round the input or output of an embedding to the type of its weights.
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0.03 * float(expected.std()))

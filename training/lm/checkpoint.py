@@ -7,7 +7,8 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from shoal.training.lm.build import adapted_model, build_model, load_model
-from shoal.training.models.config import ADAPTER_WEIGHTS, MODEL_WEIGHTS
+from shoal.training.lm.tokenizer import load_tokenizer
+from shoal.training.models.config import ADAPTER_WEIGHTS, MODEL_WEIGHTS, is_masked_lm
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.frozen import READY_VALUES, STORAGE_DTYPE, freeze
 from shoal.training.models.weights_file import load_weights
@@ -24,6 +25,8 @@ def load_checkpoint(
     config, lora = settings.model, settings.lora
     module: Any
     if not (directory / "genesis.json").is_file():
+        if is_masked_lm(config) and "mask_token_id" not in config:
+            config = {**config, "mask_token_id": load_tokenizer(directory).mask_token}
         if compact and _is_large_in_bfloat16(directory):
             freeze(module := load_model(config, directory, STORAGE_DTYPE))
         else:

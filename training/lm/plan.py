@@ -20,7 +20,7 @@ from shoal.training.lm.tokenizer import (
 from shoal.training.lm.tokenizer_files import model_files
 from shoal.training.lora import USUAL_ADAPTERS, Lora, last_layers
 from shoal.training.models.config import as_trained, default_config, is_masked_lm
-from shoal.training.models.inspection import layers_of, output_layer
+from shoal.training.models.inspection import bypassed_layers, layers_of, output_layer
 from shoal.training.privacy.plan import ADAPTERS, LAST_SHARE
 from shoal.training.workload import ModelRequest
 
@@ -87,10 +87,11 @@ def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: boo
         )
     if "modules_to_save" in (request.lora or {}):
         raise TrainingError("[lora] modules_to_save applies only to built-in tasks; remove it")
+    excluded = {output_layer(module), *bypassed_layers(module, "dt_proj", "out_proj")}
     targets = {
         name.rpartition(".")[2]
         for name, each in module.named_modules()
-        if isinstance(each, torch.nn.Linear | Conv1D) and each is not output_layer(module)
+        if isinstance(each, torch.nn.Linear | Conv1D) and each not in excluded
     }
     table = {**USUAL_ADAPTERS, "target_modules": sorted(targets), "base": request.base_name}
     total = len([*layers_of(module)])

@@ -17,7 +17,7 @@ import torch
 from torch.nn import functional
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.inspection import output_layer
+from shoal.training.models.inspection import bypassed_layers, output_layer
 
 STORAGE_DTYPE = torch.bfloat16
 BITS = (16, 8, 4)
@@ -145,10 +145,10 @@ def freeze(module: torch.nn.Module, *, bits: int = 16, device: torch.device | No
     """
     assert bits in BITS, f"{bits} bits"
     module.requires_grad_(False)
-    held = set()
+    held, bypassed = set(), bypassed_layers(module, "dt_proj")
     for each in module.modules():
         # Subclasses may compute in another way.
-        if type(each) in FROZEN_CLASSES:
+        if type(each) in FROZEN_CLASSES and each not in bypassed:
             each.__class__ = FROZEN_CLASSES[type(each)]
             held |= {id(tensor) for tensor in each.parameters(recurse=False)}
         elif isinstance(each, torch.nn.Embedding):

@@ -47,10 +47,17 @@ def context_length(module: torch.nn.Module) -> int | None:
     for name, table in module.named_modules():
         if isinstance(table, torch.nn.Embedding) and POSITIONS.search(name):
             unused = getattr(table, "offset", None)
-            if unused is None and table.weight.requires_grad and table.padding_idx is not None:
+            is_learned = "Sinusoidal" not in type(table).__name__
+            if unused is None and is_learned and table.padding_idx is not None:
                 unused = table.padding_idx + 1
             limits.append(table.num_embeddings - (unused or 0))
     return min(limits, default=None)
+
+
+def bypassed_layers(module: torch.nn.Module, *names: str) -> set[torch.nn.Module]:
+    """Return these layers of state-space mixers, which may use their weights without a call."""
+    mixers = (each for each in module.modules() if type(each).__name__.endswith("Mixer"))
+    return {layer for each in mixers for name, layer in each.named_children() if name in names}
 
 
 def is_close(logits: torch.Tensor, expected: torch.Tensor) -> bool:
