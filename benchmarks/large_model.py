@@ -118,8 +118,7 @@ def ask_server(node: Path, folder: Path, examples: Sequence[Example], *options: 
                     found = answers(client, examples)
             server.is_running()
             server.check()
-            held = round(server.resident_bytes / 2**30, 2)
-            report("serve", server, began, options=options, resident_gib=held, answers=found)
+            report("serve", server, began, options=options, answers=found)
             body = {"model": "shoal", "prompt": "Hello", "max_tokens": 1, "logprobs": 1}
             client.post("/v1/completions", json=body).raise_for_status()
         server.is_running()

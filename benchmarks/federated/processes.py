@@ -27,7 +27,7 @@ class Process:
     """A `shoal` command that writes its output to `log`."""
 
     def __init__(self, log: Path, *words: object) -> None:
-        self.log, self.cpu_s, self.resident_bytes, self.peak_bytes = log, 0.0, 0, 0
+        self.log, self.cpu_s, self.peak_bytes = log, 0.0, 0
         with log.open("ab") as file:
             self._process = subprocess.Popen(
                 [*SHOAL, *map(str, words)],
@@ -39,7 +39,7 @@ class Process:
         self._own_cpu_s: dict[int, float] = {}
 
     def is_running(self) -> bool:
-        """Update the CPU time and the memory, and say whether the command still runs."""
+        """Update `cpu_s` and `peak_bytes`, and say whether the command still runs."""
         if self._process.returncode is not None:
             return False
         with suppress(psutil.Error):
@@ -47,8 +47,7 @@ class Process:
             tree = (parent, *parent.children(recursive=True))
             for each in tree:
                 self._own_cpu_s[each.pid] = sum(each.cpu_times()[:2])
-            self.resident_bytes = sum(each.memory_info().rss for each in tree)
-            self.peak_bytes = max(self.peak_bytes, self.resident_bytes)
+            self.peak_bytes = max(self.peak_bytes, sum(each.memory_info().rss for each in tree))
         pid, status, usage = os.wait4(self._process.pid, os.WNOHANG)
         # The kernel's total misses children that were not waited for, and the samples miss the end.
         self.cpu_s = max(
