@@ -219,7 +219,7 @@ class Workload(ABC):
         """Load a checkpoint on the CPU."""
 
     def open_compact(self, directory: Path) -> torch.nn.Module:
-        """Like `open`, but frozen weights may stay in bfloat16. The model computes in float32."""
+        """Load a checkpoint like `open`, but frozen weights may stay in bfloat16 to save memory."""
         return self.open(directory)
 
     @abstractmethod

@@ -39,7 +39,7 @@ def offload(module: torch.nn.Module) -> None:
 
 def _mapped(tensors: list[torch.nn.Parameter], size: int) -> torch.Tensor:
     """Return the `size` bytes of the tensors as one vector in a new file; raises OSError."""
-    # The GGUF file of the next checkpoint must still fit, and it may be as large.
+    # Leave as much space again, since the next checkpoint also needs temporary files.
     if shutil.disk_usage(tempfile.gettempdir()).free < 2 * size:
         raise OSError(errno.ENOSPC, "too little free space")
     with tempfile.TemporaryFile(prefix="shoal-") as file:

@@ -55,12 +55,12 @@ def open_checkpoint(
         module = low_rank.build(config)
         load_weights(directory / MODEL_WEIGHTS, shared_tensors(module))
     else:
-        owner = workload
+        loader = workload
         if lora is not None:
             # Only the workload that trained adapters knows which other tensors they come with.
             stored = {"model": dict(read_configuration(directory))}
-            owner = workload_of(settings.model_copy(update=stored))
-        module = owner.open_compact(directory) if compact else owner.open(directory)
+            loader = workload_of(settings.model_copy(update=stored))
+        module = loader.open_compact(directory) if compact else loader.open(directory)
     return workload, module.eval()
 
 

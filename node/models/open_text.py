@@ -68,7 +68,7 @@ class TextOpener:
         )
 
     def _open(self, directory: Path) -> tuple[LanguageModel, Tokenizer]:
-        """A compact model generates slowly, so it is only for those that llama.cpp will run."""
+        """Keep bfloat16 weights only if llama.cpp will run: torch converts them for each token."""
         has_engine = self._engine is not None and (self._engine_required or self._device == CPU)
         compact = has_engine and read_configuration(directory).get("model_type") in ARCHITECTURES
         return open_model(directory, self.base, compact=compact)

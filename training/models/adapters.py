@@ -20,7 +20,8 @@ from shoal.training.models.frozen import STORAGE_DTYPE
 def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield a model's parameters by name and in float32, with any adapters added to their base.
 
-    Float32 weights are merged in place. That would round bfloat16 weights, so they are copied.
+    Float32 weights are merged in place. bfloat16 weights are merged into a float32 copy, since
+    merging in place would round the sum.
     """
     unmerged = defaultdict[int, list[Any]](list)
     layer: Any

@@ -55,7 +55,10 @@ def context_length(module: torch.nn.Module) -> int | None:
 
 
 def bypassed_layers(module: torch.nn.Module, *names: str) -> set[torch.nn.Module]:
-    """Return these layers of state-space mixers, which may use their weights without a call."""
+    """Return the layers with these names in all state-space (Mamba) mixers.
+
+    A mixer may multiply by a layer's weight directly, which skips the layer's `forward`.
+    """
     mixers = (each for each in module.modules() if type(each).__name__.endswith("Mixer"))
     return {layer for each in mixers for name, layer in each.named_children() if name in names}
 
