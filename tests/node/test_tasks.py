@@ -18,7 +18,7 @@ from shoal.node.commands.main import main
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
-from shoal.node.daemon.trainer import Evaluated
+from shoal.node.daemon.trainer import Evaluated, RoundResult
 from shoal.node.models.evaluate import evaluate
 from shoal.node.models.generate import continue_text
 from shoal.node.settings.node_settings import load_settings
@@ -44,7 +44,7 @@ PRESET = f"""
 [mesh]
 local_steps = {STEPS}
 rounds_per_checkpoint = 4
-learning_rate = 5e-3
+learning_rate = 2e-3
 warmup_tokens = 0
 budget = 1.0
 
@@ -65,7 +65,11 @@ def _digits(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 class OwnSteps(MadeUpTraining):
-    """The training process, but in this one: steps are made as soon as they are ordered."""
+    """The training process, but in this one.
+
+    A round's steps are made when it ends, because the real process takes peers' deltas before each
+    step. Made when they are ordered, they would be two rounds stale, and training would oscillate.
+    """
 
     def __init__(self, configuration: Mapping[str, Any]) -> None:
         self.session = TrainingSession(SessionConfig.from_json(configuration))
@@ -73,11 +77,12 @@ class OwnSteps(MadeUpTraining):
         self.ready["step_tokens"] = self.session.step_tokens
         self._done: deque[int] = deque(maxlen=2)
 
-    def order_round(self, number: int, *, steps: int, **further: Any) -> None:
-        super().order_round(number, steps=steps, **further)
-        order = RoundOrder(round=number, steps=steps, tokens_done=0, tokens_per_step=128)
-        self.session.run_round(order, self.delta_tensor(number), before_step=lambda: None)
-        self._done.append(number)
+    async def next_result(self) -> RoundResult:
+        result = await super().next_result()
+        order = RoundOrder(round=result.round, steps=STEPS, tokens_done=0, tokens_per_step=128)
+        self.session.run_round(order, self.delta_tensor(result.round), before_step=lambda: None)
+        self._done.append(result.round)
+        return result
 
     def rebase(self, number: int, *, keep: bool = False) -> None:
         newer = [self.delta_tensor(done) for done in self._done if done > number]
