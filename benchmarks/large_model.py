@@ -4,8 +4,8 @@
 
 Each member has the questions of one web site, with the start of their answers. After the run, the
 best checkpoint is verified, scored against the base model on questions from other pages of each
-site, and questioned through `shoal serve` and as a GGUF file. Each of these stages prints its time
-and its peak resident memory. --data is as in public.py.
+site, and questioned through `shoal generate`, `shoal serve` and as a GGUF file. Each of these
+stages prints its time and its peak resident memory. --data is as in public.py.
 
 Exits with 1 unless the checkpoint has a lower loss than the base on both sites.
 """
@@ -106,6 +106,13 @@ def answers(client: httpx.Client, examples: Sequence[Example]) -> dict[str, str]
     return found
 
 
+def generate(node: Path, folder: Path, example: Example) -> None:
+    """Ask one question with `shoal generate`."""
+    began, log = time.monotonic(), folder / "generate.log"
+    words = ("--prompt", example[0][-1]["content"], "--tokens", ANSWER_TOKENS, "--temperature", 0)
+    report("generate", command(log, "generate", node, *words), began, output=log.read_text())
+
+
 def ask_server(node: Path, folder: Path, examples: Sequence[Example], *options: str) -> None:
     """Question the model through `shoal serve`, and then request log probabilities from torch."""
     address, began, found = f"127.0.0.1:{free_ports(1)[0]}", time.monotonic(), None
@@ -160,6 +167,7 @@ def measure(folder: Path, options: argparse.Namespace) -> bool:
     files = [folder / f"{site}.jsonl" for site in SITES]
     is_better = [loss("mesh", checkpoint, each) < loss("base", base, each) for each in files]
     questions = [test[0] for test in tests]
+    generate(node, folder, questions[0])
     ask_server(node, folder, questions)
     ask_server(node, folder, questions, "--quantize", "q8_0")
     ask_gguf(checkpoint, folder, questions)

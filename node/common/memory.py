@@ -71,6 +71,18 @@ def container_limit(
     return 0
 
 
+def available_bytes() -> int:
+    """Return how much more memory this process can take, within the limit of its container."""
+    import psutil
+
+    facts = memory_facts()
+    if not facts.limit:
+        return facts.available
+    # The system reclaims the pages of mapped files, so they do not count.
+    own = psutil.Process().memory_info()
+    return max(0, min(facts.available, facts.limit - (own.rss - own.shared)))
+
+
 def needed_bytes(parameters: int, *, trains: bool = True) -> int:
     """Return the memory that a node needs for a model of this size, without its activations."""
     each = NODE_BYTES + (SHARED_BYTES + TRAINING_BYTES if trains else 0)

@@ -6,6 +6,7 @@ from typing import Any
 import torch
 
 from shoal.node.common.errors import UserError
+from shoal.node.common.memory import available_bytes, gib
 from shoal.node.common.terminal import printable
 from shoal.node.models.checkpoint_watcher import chat_format
 from shoal.node.models.model_files import settings_in
@@ -13,10 +14,12 @@ from shoal.node.models.open_model import open_model
 from shoal.serving.errors import RequestError
 from shoal.serving.sampling import Sampling
 from shoal.serving.text_model import TextModel
-from shoal.training.device import CPU, device_for_generation
+from shoal.training.device import CPU, GENERATION_MEMORY, device_for_generation, free_memory
+from shoal.training.errors import fall_back
 from shoal.training.lm.chat_template import open_template
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
+from shoal.training.models.frozen import is_compact
 
 NEW_TOKENS = 200
 # Temperature if neither the caller nor the model sets one.
@@ -43,6 +46,21 @@ def text_model(
     return TextModel(model.module.to(device or model.device), tokenizer, settings)
 
 
+def use_float32_if_it_fits(module: torch.nn.Module, device: torch.device) -> None:
+    """Convert a bfloat16 base model once, so that torch need not convert it for each token."""
+    if not is_compact(module):
+        return
+    size = sum(each.numel() for each in module.parameters()) * torch.float32.itemsize
+    needed = round(GENERATION_MEMORY * size)
+    if needed <= (free := available_bytes() if device.type == "cpu" else free_memory(device)):
+        module.to(device, torch.float32)
+    else:
+        fall_back(
+            f"the model needs {gib(needed)} of memory in float32, but {device} has {gib(free)} "
+            "free, so it stays in bfloat16 and generates more slowly"
+        )
+
+
 def continue_text(
     directory: Path,
     prompt: str,
@@ -60,8 +78,11 @@ def continue_text(
     tokens: None for up to 200; temperature: None for the model's own, or else 0.8, and for an
     answer 0.3. Other generation settings come from the checkpoint's files.
     """
-    model, tokenizer = open_model(directory, base)
-    writer = text_model(directory, model, tokenizer, device_for_generation(model.module, device))
+    model, tokenizer = open_model(directory, base, compact=True)
+    model.end_training()
+    device = device_for_generation(model.module, device)
+    use_float32_if_it_fits(model.module, device)
+    writer = text_model(directory, model, tokenizer, device)
     drawing = {"temperature": TEMPERATURE, **writer.settings.drawing}
     rendered, begin = prompt, True
     try:

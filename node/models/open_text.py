@@ -10,11 +10,10 @@ import torch
 from shoal.node.common.errors import UserError
 from shoal.node.models.average import mean
 from shoal.node.models.checkpoint_watcher import Opened, chat_format
-from shoal.node.models.generate import text_model
+from shoal.node.models.generate import text_model, use_float32_if_it_fits
 from shoal.node.models.gguf_file import source_of
-from shoal.node.models.gguf_writer import ARCHITECTURES, Label, label_of
+from shoal.node.models.gguf_writer import Label, label_of
 from shoal.node.models.llama_engine import EngineSettings, start_engine
-from shoal.node.models.model_files import read_configuration
 from shoal.node.models.offload import offload
 from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
@@ -49,7 +48,7 @@ class TextOpener:
     def __call__(self, proofs: Sequence[Proof]) -> Opened:
         """Open the newest checkpoint, or the mean of several; raises UserError."""
         newest = proofs[-1].directory
-        model, tokenizer = self._open(newest)
+        model, tokenizer = open_model(newest, self.base, compact=True)
         if len(proofs) > 1:
             means = mean([proof.directory / proof.weights_name for proof in proofs])
             in_order = [means[name].flatten() for name, _ in model.names_and_shapes()]
@@ -62,16 +61,10 @@ class TextOpener:
         own = directory / GGUF_WEIGHTS
         return self._opened(
             directory,
-            *self._open(directory),
+            *open_model(directory, self.base, compact=True),
             label=lambda writer: None,
             file=own if own.is_file() else None,
         )
-
-    def _open(self, directory: Path) -> tuple[LanguageModel, Tokenizer]:
-        """Keep bfloat16 weights only if llama.cpp will run: torch converts them for each token."""
-        has_engine = self._engine is not None and (self._engine_required or self._device == CPU)
-        compact = has_engine and read_configuration(directory).get("model_type") in ARCHITECTURES
-        return open_model(directory, self.base, compact=compact)
 
     def _opened(
         self,
@@ -85,21 +78,21 @@ class TextOpener:
         chat = chat_format(directory, open_template)
         model.end_training()
         device = CPU if self._engine_required else device_for_generation(model.module, self._device)
-        text = text_model(directory, model, tokenizer, device)
-        if self._engine is None or device.type != "cpu":
-            return Opened(text, None, chat)
-        try:
-            source = source_of(directory, model, tokenizer, text.settings.ends)
-            # torch now only computes log probabilities, and takes over if llama.cpp fails.
-            free = partial(offload, model.module)
-            engine = start_engine(self._engine, text, source, label, file, before_loading=free)
-        except UserError as error:
-            if self._engine_required:
-                raise
-            log.info(
-                "serve.torch",
-                why=f"generating with torch, because llama.cpp cannot run this model: {error}",
-            )
-            self._engine = None
-            return Opened(text, None, chat)
-        return Opened(text, engine, chat)
+        if self._engine is not None and device.type == "cpu":
+            text = text_model(directory, model, tokenizer, device)
+            try:
+                source = source_of(directory, model, tokenizer, text.settings.ends)
+                # torch now only computes log probabilities, and takes over if llama.cpp fails.
+                free = partial(offload, model.module)
+                engine = start_engine(self._engine, text, source, label, file, before_loading=free)
+                return Opened(text, engine, chat)
+            except UserError as error:
+                if self._engine_required:
+                    raise
+                log.info(
+                    "serve.torch",
+                    why=f"generating with torch, because llama.cpp cannot run this model: {error}",
+                )
+                self._engine = None
+        use_float32_if_it_fits(model.module, device)
+        return Opened(text_model(directory, model, tokenizer, device), None, chat)

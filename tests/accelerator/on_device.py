@@ -21,12 +21,14 @@ from shoal.node.commands.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.models import serve, serve_task
+from shoal.node.models.open_text import TextOpener
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
 from shoal.serving.sampling import Sampling
 from shoal.training import device_check
 from shoal.training.device import accelerator, pick_device
 from shoal.training.errors import FallbackWarning
+from shoal.training.models.config import MODEL_WEIGHTS
 from shoal.training.optim import loss_scaling
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import SessionConfig, TrainingSession
@@ -35,6 +37,7 @@ from testing import emulated_gpu
 from testing.forks.python import PYTHON
 from testing.mesh import TEXT, found_mesh
 from testing.processes import materialised_height, root_at, run_node, status, wait_until
+from tests.node.models.test_compact_base import write_rounded
 from tests.node.serving_fixtures import ENDLESS, certify
 from tests.training.example_tasks import write_line
 from tests.training.tasks.test_builtin_tasks import Member
@@ -276,6 +279,24 @@ def test_a_model_that_does_not_fit_generates_on_the_cpu(node, capsys, monkeypatc
     with pytest.warns(FallbackWarning, match="so the CPU is used"):
         output_of(capsys, "generate", node, "--prompt", "The shoal", "--tokens", 2)
     assert devices_used == {"cpu"}
+
+
+@emulated_only
+def test_a_base_that_fits_only_in_bfloat16_generates_on_the_gpu(tmp_path, monkeypatch):
+    monkeypatch.setattr("shoal.training.lm.checkpoint.READY_VALUES", 0)
+    base = write_rounded(tmp_path)
+
+    def generated():
+        model = TextOpener(base=None, device=pick_device("auto")).plain(base).model
+        pieces = model.stream([*b"The tide"], Sampling(temperature=0, tokens_max=4))
+        weight = model._module.lm_head.weight
+        return [each.text for each in pieces], weight.device.type, weight.dtype
+
+    text, *place = generated()
+    assert place == [DEVICE, torch.float32]
+    monkeypatch.setattr(emulated_gpu.card, "memory", 2 * (base / MODEL_WEIGHTS).stat().st_size)
+    with pytest.warns(FallbackWarning, match="so it stays in bfloat16"):
+        assert generated() == (text, DEVICE, torch.bfloat16)
 
 
 def test_chat_uses_the_accelerator(node, capsys, monkeypatch, devices_used):

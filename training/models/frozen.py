@@ -84,10 +84,14 @@ class FrozenLinear(torch.nn.Linear):
         return product
 
     def weights(self, dtype: torch.dtype) -> Iterator[torch.Tensor]:
-        """Yield the weights in a type, in blocks of rows."""
-        is_whole = not self.weight.is_cpu or self.weight.dtype == dtype
-        rows = self.out_features if is_whole else max(1, CONVERTED_VALUES // self.in_features)
-        return (block.to(dtype) for block in torch.split(self.weight, rows))
+        """Yield the weights in a type, in blocks of rows. Each block overwrites the last one."""
+        if not self.weight.is_cpu or self.weight.dtype == dtype:
+            yield self.weight.to(dtype)
+            return
+        blocks = torch.split(self.weight, max(1, CONVERTED_VALUES // self.in_features))
+        buffer = torch.empty_like(blocks[0], dtype=dtype)
+        for block in blocks:
+            yield buffer[: len(block)].copy_(block)
 
 
 class PackedLinear(FrozenLinear):

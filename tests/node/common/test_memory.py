@@ -1,10 +1,13 @@
 """A model that does not fit into this machine is refused before anything is fetched."""
 
+from types import SimpleNamespace
+
+import psutil
 import pytest
 
 from shoal.node.common import memory
 from shoal.node.common.errors import UserError
-from shoal.node.common.memory import MemoryFacts, needed_bytes, require_memory
+from shoal.node.common.memory import MemoryFacts, available_bytes, needed_bytes, require_memory
 
 GIB = 1 << 30
 
@@ -23,3 +26,12 @@ def test_what_does_not_fit_is_refused_with_both_figures(monkeypatch: pytest.Monk
 
 def test_a_node_that_does_not_train_needs_less() -> None:
     assert needed_bytes(10**9, trains=False) < needed_bytes(10**9) / 2
+
+
+@pytest.mark.parametrize(("limit", "available"), [(0, 20), (32, 20), (8, 6), (1, 0)])
+def test_a_container_limits_the_available_memory(monkeypatch, limit, available):
+    facts = MemoryFacts(24 * GIB, 20 * GIB, limit=limit * GIB)
+    monkeypatch.setattr(memory, "memory_facts", lambda: facts)
+    used = SimpleNamespace(rss=5 * GIB, shared=3 * GIB)
+    monkeypatch.setattr(psutil.Process, "memory_info", lambda _: used)
+    assert available_bytes() == available * GIB

@@ -4,16 +4,19 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from shoal.node.common.errors import UserError
 from shoal.node.creation.measure import first_anchor
 from shoal.node.models import gguf_file
 from shoal.node.models.evaluate import evaluate
-from shoal.node.models.generate import text_model
+from shoal.node.models.generate import continue_text, text_model
+from shoal.node.models.llama_engine import EngineSettings
 from shoal.node.models.offload import offload
 from shoal.node.models.open_model import open_model
+from shoal.node.models.open_text import TextOpener
 from shoal.node.models.whole_model import write_whole
 from shoal.serving.sampling import Sampling
 from shoal.training.device import CPU
-from shoal.training.errors import TrainingError
+from shoal.training.errors import FallbackWarning, TrainingError
 from shoal.training.lm.build import adapted_model
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
@@ -131,3 +134,30 @@ def test_a_server_computes_the_same_after_merging_and_offloading(
     expected = generated()
     count_as_large()
     assert len(expected) == 6 and generated() == pytest.approx(expected, abs=1e-4)
+
+
+def test_generation_stays_in_bfloat16_only_if_memory_is_short(
+    checkpoint, base, count_as_large, monkeypatch
+):
+    def generated():
+        return continue_text(checkpoint, "The tide", base=base, tokens=8, temperature=0, seed=0)
+
+    expected = generated()
+    count_as_large()
+    assert generated() == expected
+    monkeypatch.setattr("shoal.node.models.generate.available_bytes", lambda: 1000)
+    with pytest.warns(FallbackWarning, match="cpu has 0.0 GiB free, so it stays in bfloat16"):
+        assert generated() == expected
+
+
+@pytest.mark.parametrize("engine", [None, EngineSettings()], ids=["chosen", "as a fallback"])
+def test_a_server_converts_the_model_when_torch_generates(
+    base, count_as_large, monkeypatch, engine
+):
+    def refuse(*_):
+        raise UserError("not supported")
+
+    monkeypatch.setattr("shoal.node.models.open_text.source_of", refuse)
+    count_as_large()
+    opened = TextOpener(base=None, device=CPU, engine=engine).plain(base)
+    assert {each.dtype for each in opened.model._module.parameters()} == {torch.float32}
