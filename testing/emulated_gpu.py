@@ -24,7 +24,6 @@ from collections import Counter
 from pathlib import Path
 
 import torch
-from torch.utils._pytree import tree_map
 
 SHIM = r"""
 #include <ATen/detail/CUDAHooksInterface.h>
@@ -86,7 +85,7 @@ def install() -> None:
     if torch.accelerator.is_available():
         return
     # Compiled code would be CUDA's own.
-    os.environ["TORCHDYNAMO_DISABLE"] = "1"
+    torch.compiler.set_stance("force_eager")
     with contextlib.suppress(ImportError):
         # Before it can see a GPU, so that it takes its kernels in plain torch.
         import bitsandbytes  # noqa: F401
@@ -163,6 +162,15 @@ def _check(name: str, args: tuple, kwargs: dict, others: list[torch.Tensor]) -> 
         )
 
 
+def _mapped(function, value):
+    """Apply a function to the leaves of a kernel's arguments or results. `tree_map` is slower."""
+    if isinstance(value, list):
+        return [_mapped(function, each) for each in value]
+    if isinstance(value, tuple):
+        return tuple([_mapped(function, each) for each in value])
+    return function(value)
+
+
 def _kernel(name: str, operation: torch._ops.OpOverload):
     if operation.is_view or name == "set_":
         return lambda *args, **kwargs: operation.redispatch(ON_CPU, *args, **kwargs)
@@ -200,11 +208,12 @@ def _kernel(name: str, operation: torch._ops.OpOverload):
                 _kept[0].show(original._cdata, value._cdata, True)
             return original
 
-        low_args, low_kwargs = tree_map(lowered, (args, kwargs))
+        low_args = _mapped(lowered, args)
+        low_kwargs = {key: _mapped(lowered, each) for key, each in kwargs.items()}
         _check(name, args, kwargs, others)
         # The code for all devices behind a CPU kernel must not cast again.
         with torch._C._AutoDispatchBelowADInplaceOrView(), torch._C._DisableAutocast():
-            return tree_map(raised, run(*low_args, **low_kwargs))
+            return _mapped(raised, run(*low_args, **low_kwargs))
 
     return kernel
 
