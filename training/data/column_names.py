@@ -7,6 +7,7 @@ If a file has several of them, the one listed first wins. Names may also have a 
 import re
 import unicodedata
 from collections.abc import Collection, Iterable
+from functools import lru_cache
 
 TEXT, MESSAGES, PROMPT, COMPLETION = "text", "messages", "prompt", "completion"
 SYSTEM, TOOLS = "system", "tools"
@@ -20,10 +21,17 @@ TARGET = "target"
 SPLIT = "split"
 # The columns that hold the targets of regression.
 SCORE_NAMES = ("score", "rating", "star", "similarity", "relatedness", "price")
+# The search for a header treats every cell of the first rows as a name, even a whole document.
+_NAME_CHARACTERS = 1000
 
 
 def plain(name: str) -> str:
-    """Normalise a name by removing case, accents and punctuation."""
+    """Normalise a name by removing case, accents and punctuation. Long texts are unchanged."""
+    return name if len(name) > _NAME_CHARACTERS else _normalised(name)
+
+
+@lru_cache(maxsize=4096)
+def _normalised(name: str) -> str:
     spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).replace("_", " ")
     letters = unicodedata.normalize("NFKD", spaced).casefold()
     bare = "".join(each for each in letters if not unicodedata.combining(each))

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, NamedTuple
 
 from shoal.training.data.column_names import plain
@@ -16,6 +17,8 @@ from shoal.training.data.report import NoColumns
 HEAD_ROWS = 20
 # The number of rows from which the content of a column is judged.
 SAMPLE_ROWS = 1000
+# Long lines are sampled up to this size, because each possible separator parses all of them.
+SAMPLE_CHARACTERS = 1 << 20
 SEPARATORS = (",", ";", "\t", "|")
 # The separator of MovieLens and similar datasets, which have no quoting.
 DOUBLE_COLON = "::"
@@ -106,6 +109,17 @@ class HeaderFinder:
                 names = names[:-1]
             return Header([*numbered(names)], header - 1)
         return Header(names, header)
+
+
+def sample_lines(lines: Iterable[str]) -> list[str]:
+    """Return the first lines of a table, from which its layout is inferred."""
+    sample, size = list[str](), 0
+    for line in islice(lines, SAMPLE_ROWS):
+        sample.append(line)
+        size += len(line)
+        if size > SAMPLE_CHARACTERS and len(sample) >= HEAD_ROWS:
+            break
+    return sample
 
 
 def numbered(cells: Iterable[Any]) -> dict[str, Any]:

@@ -31,6 +31,7 @@ from shoal.training.data.layout import (
     is_numeric,
     is_summary,
     numbered,
+    sample_lines,
     split_lines,
 )
 from shoal.training.data.optional import library
@@ -330,7 +331,7 @@ def _csv_rows(file: DataFile) -> Rows:
     # The library's own limit is 128 KiB; it is the same for all readers of a process.
     csv.field_size_limit(ROW_CHARACTERS_MAX)
     with file.text() as text:
-        head = list(islice(text, SAMPLE_ROWS))
+        head = sample_lines(text)
     separator, header = HeaderFinder(file.select, file.legacy).of_lines(head)
     name = separator.replace("\t", "a tab")
     yield from _body(file, str(file.path), _csv_cells(file, separator, header), header, name)

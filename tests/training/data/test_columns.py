@@ -3,9 +3,11 @@
 import csv
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from shoal.training.data import column_names, layout
 from shoal.training.data.conversations import Conversation
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.examples import Columns, ExampleReader
@@ -233,3 +235,25 @@ def test_all_workloads_select_nested_columns(tmp_path: Path) -> None:
     as_jsonl(tmp_path / "a.jsonl", ["qa"], [[{"q": q, "a": a}] for q, a in ROWS])
     source = f"{tmp_path}?prompt=qa.q&completion=qa.a"
     assert learned(FileDocuments.of(source)) == examples(source) == ROWS
+
+
+def test_long_documents_do_not_multiply_the_work_of_finding_the_header(tmp_path, monkeypatch):
+    rows = [
+        (f"Is room {n} free?", "Yes, it is upstairs; go on. " * 500 + "Bye.") for n in range(400)
+    ]
+    as_csv(path := tmp_path / "notes.csv", ("question", "answer"), rows)
+    parse = Mock(wraps=layout._parsed)
+    normalise = Mock(wraps=column_names._normalised)
+    monkeypatch.setattr(layout, "_parsed", parse)
+    monkeypatch.setattr(column_names, "_normalised", normalise)
+    assert learned(FileDocuments.of(str(path))) == rows
+    sampled = max(sum(map(len, call.args[0])) for call in parse.call_args_list)
+    assert sampled < 1.1 * layout.SAMPLE_CHARACTERS < path.stat().st_size / 4
+    assert max(len(call.args[0]) for call in normalise.call_args_list) < len(rows[0][1]) / 10
+
+
+def test_a_column_with_a_very_long_name_can_be_selected(tmp_path):
+    name = "How_did_you_like_it" * 100
+    as_csv(path := tmp_path / "survey.csv", (name, "mood"), ROWS)
+    reader = ExampleReader(f"{path}?text={name}&label=mood", Columns(("text",), ("label",)))
+    assert [each[:2] for each in reader] == ROWS
