@@ -25,6 +25,9 @@ PLAIN_TEMPLATE = (
 )
 # Templates may change the white space within an answer, so only its end is compared.
 COMPARED_CHARACTERS = 4
+# From this message on, answers are located in an excerpt of the conversation. Rendering all earlier
+# messages for each answer would take quadratic time.
+EXCERPTS_FROM = 32
 # The character range of an answer.
 Span = tuple[int, int]
 # Renders messages and tools as text. The flag appends the generation prompt.
@@ -86,15 +89,15 @@ def render_with_spans(conversation: Conversation, render: Render) -> tuple[str, 
     """
     messages, learned, tools = conversation[:3]
     text = render(messages, tools, False)
-    spans = []
+    spans, previous = [], None
     for number, (message, is_target) in enumerate(zip(messages, learned, strict=True)):
         if not is_target:
             continue
-        before = render(messages[:number], tools, True)
-        until = len(text)
-        if number + 1 < len(messages):
-            until = _common_prefix(text, render(messages[: number + 1], tools, False))
-        start = min(_common_prefix(text, before), until)
+        found = None
+        if previous and EXCERPTS_FROM <= number < len(messages) - 1:
+            found = _locate_in_excerpt(conversation, render, text, number, *previous)
+        start, until = found or _locate(messages, tools, render, text, number)
+        previous = number, start
         # The line end after the last token of a turn is never generated.
         end = start + len(text[start:until].rstrip())
         if render is plain_chat and text.startswith(PLAIN_CHAT_STOP, end):
@@ -107,6 +110,39 @@ def render_with_spans(conversation: Conversation, render: Render) -> tuple[str, 
     if not spans:
         raise TemplateRefusal(f"the chat template omits or alters the {ASSISTANT} messages")
     return text, spans
+
+
+def _locate(
+    messages: list[Message], tools: list[Any] | None, render: Render, text: str, number: int
+) -> Span:
+    """Return the range of answer `number` in the text of the messages."""
+    before = render(messages[:number], tools, True)
+    until = len(text)
+    if number + 1 < len(messages):
+        until = _common_prefix(text, render(messages[: number + 1], tools, False))
+    return min(_common_prefix(text, before), until), until
+
+
+def _locate_in_excerpt(
+    conversation: Conversation, render: Render, text: str, number: int, previous: int, at: int
+) -> Span | None:
+    """Locate an answer relative to the answer `previous`, which starts `at` this character.
+
+    The excerpt omits the messages from the first answer to the previous one. Returns None if the
+    template renders it differently from the whole conversation, for example by numbering the turns.
+    """
+    messages, _, tools = conversation[:3]
+    first = next(index for index, each in enumerate(messages) if each["role"] == ASSISTANT)
+    excerpt = [*messages[:first], *messages[previous : number + 2]]
+    try:
+        short = render(excerpt, tools, False)
+        origin, _ = _locate(excerpt, tools, render, short, first)
+        start, until = _locate(excerpt, tools, render, short, first + number - previous)
+    except TemplateRefusal:
+        return None
+    if origin >= start or not text.startswith(short[origin : until + 1], at):
+        return None
+    return at + start - origin, at + until - origin
 
 
 def _common_prefix(one: str, other: str) -> int:

@@ -71,9 +71,7 @@ class DocumentEncoder:
         if not text:
             return _marked(encoded.tokens, np.True_)
         tokens = encoded.tokens
-        is_target = np.zeros(len(tokens), bool)
-        for begin, end in spans:
-            is_target |= (encoded.starts < end) & (encoded.ends > begin)
+        is_target = _overlap(encoded, spans)
         length = len(text.rstrip())
         last = tokens[np.argmax(encoded.ends >= length)]
         if int(last) not in self.tokenizer.special:
@@ -86,6 +84,14 @@ class DocumentEncoder:
             tokens = np.concatenate([before, tokens])
             is_target = np.insert(is_target, 0, np.zeros(len(before), bool))
         return _marked(tokens, is_target)
+
+
+def _overlap(encoded: TokenOffsets, spans: Sequence[Span]) -> npt.NDArray[np.bool_]:
+    """Return whether each token overlaps any span."""
+    begins, ends = np.array(sorted(spans)).T
+    # How far the spans reach that begin before each token's end.
+    reach = np.maximum.accumulate([0, *ends])[np.searchsorted(begins, encoded.ends)]
+    return np.asarray(reach > encoded.starts)
 
 
 def _without_surrogates(text: str) -> str:

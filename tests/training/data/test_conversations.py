@@ -2,10 +2,12 @@
 
 import json
 import os
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import jinja2
 import numpy as np
 import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
@@ -14,7 +16,7 @@ from shoal.training.data.columns import DocumentColumns
 from shoal.training.data.conversations import Conversation, InvalidRow, NoDocument
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.report import NoColumns
-from shoal.training.lm.chat_template import TemplateRefusal, render_with_spans
+from shoal.training.lm.chat_template import PLAIN_TEMPLATE, TemplateRefusal, render_with_spans
 from shoal.training.lm.document_tokens import DocumentTokens
 from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.packing import packed
@@ -31,6 +33,14 @@ REASONING = (
     "{% for message in messages %}[{{ message['role'] }}]{% if loop.last %}{{ message['content'] }}"
     "{% else %}{{ message['content'].split('</think>')[-1] }}{% endif %}<|im_end|>{% endfor %}"
     "{% if add_generation_prompt %}[assistant]<think>{% endif %}"
+)
+# Depends on the position of a turn in the whole conversation.
+NUMBERED = "{% for message in messages %}{{ loop.index }}" + CHATML.partition("%}")[2]
+# Repeats the first message in the last question, as some models do with the system message.
+MOVING = (
+    "{% for message in messages[1:] %}{% if message['role'] == 'user' %}[Q]"
+    "{% if loop.last %}{{ messages[0]['content'] }}{% endif %}{{ message['content'] }}[/Q]"
+    "{% else %}{{ message['content'] }}<|im_end|>{% endif %}{% endfor %}"
 )
 ASKED = {"role": "user", "content": "Where?"}
 ANSWERED = {"role": "assistant", "content": "Here."}
@@ -335,3 +345,47 @@ def test_text_keeps_the_agreed_tokens_around_it(model: Path) -> None:
     (found,) = DocumentEncoder(tokenizer).encode(["ab"])
     assert found.tokens.tolist()[0] == 256 and found.tokens.tolist()[-1] == 257
     assert found.marks.tolist() == [TARGET | FIRST, TARGET, TARGET, TARGET]
+
+
+def counting_renderer(template):
+    """Return a `Render`, and the list of how many messages each of its calls has rendered."""
+    compiled, counts = jinja2.Template(template), []
+
+    def render(messages, tools, answer):
+        counts.append(len(messages))
+        return compiled.render(messages=messages, add_generation_prompt=answer)
+
+    return render, counts
+
+
+def long_conversation(turns, seed=0):
+    choose = random.Random(seed).choice
+    messages = [{"role": "system", "content": "Be brief."}]
+    for _ in range(turns):
+        messages.append({"role": choose(["user", "user", "tool"]), "content": choose(TEXTS[:3])})
+        content = choose(["", "", "<think>Hm.</think>"]) + choose(["", *TEXTS[:4]])
+        messages.append({"role": "assistant", "content": content})
+    learned = [each["role"] == "assistant" and choose([True, True, False]) for each in messages]
+    return Conversation(messages, tuple(learned), None)
+
+
+@pytest.mark.parametrize(
+    "template",
+    [CHATML, PLAIN_TEMPLATE, REASONING, NUMBERED, MOVING],
+    ids=["ChatML", "plain", "reasoning", "numbered", "moving"],
+)
+@pytest.mark.parametrize("seed", range(5))
+def test_excerpts_locate_the_same_answers_as_the_whole_conversation(template, seed, monkeypatch):
+    conversation, (render, _) = long_conversation(60, seed), counting_renderer(template)
+    found = render_with_spans(conversation, render)
+    monkeypatch.setattr("shoal.training.lm.chat_template.EXCERPTS_FROM", 1000)
+    assert found == render_with_spans(conversation, render)
+
+
+def test_rendering_grows_linearly_with_the_turns():
+    def rendered(turns):
+        render, counts = counting_renderer(CHATML)
+        render_with_spans(long_conversation(turns), render)
+        return sum(counts)
+
+    assert rendered(2000) < 15 * rendered(200)
