@@ -116,7 +116,7 @@ def _cause(task: BuiltinTask, data: Dataset, source: str, refused: Sequence[str]
     skipped = data.report.left_out
     file = next(iter(refused), None) or next(reversed(skipped), None)
     if file is None:
-        return "at least two are needed"
+        return "; ".join(["at least two are needed", *data.report.notes.values()][:FILES_SHOWN])
     where = "" if source.startswith(file) else f"{file}: "
     labels = f"; its labels are {format_names(task.labels)}" if data.unknown_labels else ""
     if data.unknown_labels and all(map(str.isdecimal, data.unknown_labels)):

@@ -472,3 +472,9 @@ def test_spreadsheet_variants(tmp_path, name, header, row, separator, encoding, 
         csv.writer(file, delimiter=separator).writerows(variant)
     clean, saved = (pairs(read(name, tmp_path / each).examples) for each in ("a.csv", "b.csv"))
     assert saved == clean and len(clean) == len(rows)
+
+
+def test_conll_without_empty_lines_is_refused_with_the_cause(tmp_path):
+    write(path := tmp_path / "train.conll", "Ann B-WHO\ncame O\n" * 600)
+    with pytest.raises(TrainingError, match="CoNLL needs an empty line after each sentence"):
+        read(TAGS, path)
