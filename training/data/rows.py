@@ -18,6 +18,7 @@ from xml.etree.ElementTree import ParseError, XMLPullParser
 
 from shoal.training.data import office
 from shoal.training.data.column_names import SPLIT, ignored_note, plain
+from shoal.training.data.json_tables import tables_in
 from shoal.training.data.layout import (
     DOCUMENT_START,
     SAMPLE_ROWS,
@@ -57,8 +58,6 @@ SNIFFED_LINES = 200
 # A directory with more text files than this is judged by its first ones.
 SNIFFED_FILES = 200
 FASTTEXT_LABEL = re.compile(r"(?<!\S)__label__(\S+)\s*")
-# The keys under which a JSON object wraps the rows of a table.
-ROW_KEYS = ("data", "rows", "examples", "records", "items")
 XML = ".xml"
 # A table is read once for each split that its column of splits names.
 SPLITS_MAX = 8
@@ -231,31 +230,15 @@ def _json_rows(file: DataFile) -> Rows:
 
 
 def _json_tables(file: DataFile) -> Iterator[tuple[str, Rows]]:
-    """Read a .json file whose only object may have a list of rows for each split, or in "data"."""
+    """Read a .json file, whose only object may hold whole tables."""
     rows = _json_rows(file)
     head = [*islice(rows, 2)]
-    only = head[0][1] if len(head) == 1 else {}
-    lists = {
-        key: value
-        for key, value in only.items()
-        if isinstance(value, list) and (named_split(key) or key in ROW_KEYS)
-    }
-    for key, values in lists.items():
+    tables = tables_in(head[0][1]) if len(head) == 1 else {}
+    for key, values in tables.items():
         rows = ((number, _json_row(each) or {}) for number, each in enumerate(values, start=1))
-        yield f"{file.path}, {key}", rows
-    if not lists:
-        yield str(file.path), _json_columns(only) or chain(head, rows)
-
-
-def _json_columns(table: Row) -> Rows | None:
-    """Return the rows of an object with one list for each column, or None for other objects."""
-    are_columns = all(
-        isinstance(each, list) and len(each) > 1 and not isinstance(each[0], dict)
-        for each in table.values()
-    )
-    if len(table) < 2 or not are_columns or len({*map(len, table.values())}) > 1:
-        return None
-    return _arrow_rows([table], {})
+        yield f"{file.path}, {key}" if key else str(file.path), rows
+    if not tables:
+        yield str(file.path), chain(head, rows)
 
 
 def _json_row(value: Any) -> Row | None:
@@ -392,8 +375,11 @@ def _body(
         if file.legacy or not is_summary(cells):
             yield from totals
             totals.clear()
-    for number, _ in totals:
-        file.report.note(name, f"row {number} summarises the table and is skipped")
+    if len(totals) == 1:
+        file.report.note(name, f"row {totals[0][0]} summarises the table and is skipped")
+    elif totals:
+        span = f"{totals[0][0]} to {totals[-1][0]}"
+        file.report.note(name, f"rows {span} summarise the table and are skipped")
 
 
 def _conll_rows(file: DataFile) -> Rows:

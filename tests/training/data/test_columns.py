@@ -257,3 +257,30 @@ def test_a_column_with_a_very_long_name_can_be_selected(tmp_path):
     as_csv(path := tmp_path / "survey.csv", (name, "mood"), ROWS)
     reader = ExampleReader(f"{path}?text={name}&label=mood", Columns(("text",), ("label",)))
     assert [each[:2] for each in reader] == ROWS
+
+
+@pytest.mark.parametrize("orient", [None, "index", "split", "table", "records", "values"])
+@pytest.mark.parametrize("index", [None, [f"id-{9 - n}" for n in range(8)]])
+def test_json_from_pandas_is_read_in_every_orientation(tmp_path, orient, index):
+    pandas = pytest.importorskip("pandas")
+    table = pandas.DataFrame(ROWS, index, columns=["question", "answer"])
+    table.to_json(path := tmp_path / "table.json", orient=orient)
+    assert learned(FileDocuments.of(str(path))) == ROWS
+    if orient != "values":
+        swapped = FileDocuments.of(f"{path}?prompt=answer&completion=question")
+        assert learned(swapped) == [row[::-1] for row in ROWS]
+
+
+def test_one_row_of_nested_columns_is_not_a_table(tmp_path):
+    question, answer = ROWS[0]
+    row = {"asked": {"id": 1, "text": question}, "said": {"id": 2, "text": answer}}
+    (path := tmp_path / "row.json").write_text(json.dumps(row))
+    assert learned(FileDocuments.of(f"{path}?prompt=asked.text&completion=said.text")) == ROWS[:1]
+
+
+def test_many_rows_of_totals_get_one_note(tmp_path):
+    rows = [(text, 1) for text, _ in ROWS] + [("Total", 8)] * 50
+    as_csv(path := tmp_path / "table.csv", ("text", "count"), rows)
+    documents = FileDocuments.of(str(path))
+    assert len([*documents]) == len(ROWS)
+    assert "rows 10 to 59 summarise the table" in documents.report.notes[str(path)]
