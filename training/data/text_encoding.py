@@ -154,7 +154,9 @@ def _is_utf8(content: IO[bytes]) -> bool:
 
 
 def _describe_decode_error(path: Path) -> str:
-    """Describe the first line that cannot be decoded."""
+    """Describe the first line that cannot be decoded, unless the file is not text at all."""
+    if not is_text(path):
+        return f"{path}: unsupported binary format; save a table as .csv or .parquet"
     with path.open("rb") as file:
         for number, line in enumerate(decompressed(file), start=1):
             try:

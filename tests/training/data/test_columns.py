@@ -284,3 +284,12 @@ def test_many_rows_of_totals_get_one_note(tmp_path):
     documents = FileDocuments.of(str(path))
     assert len([*documents]) == len(ROWS)
     assert "rows 10 to 59 summarise the table" in documents.report.notes[str(path)]
+
+
+@pytest.mark.parametrize("kind", ["feather", "pickle", "stata"])
+def test_a_binary_table_is_not_mistaken_for_text_in_another_encoding(tmp_path, kind):
+    table = pytest.importorskip("pandas").DataFrame(ROWS, columns=["question", "answer"])
+    getattr(table, f"to_{kind}")(path := tmp_path / f"table.{kind}")
+    for reader in (FileDocuments.of(str(path)), ExampleReader(str(path), Columns((), ()))):
+        with pytest.raises(TrainingError, match="unsupported binary format; save a table as"):
+            list(reader)
