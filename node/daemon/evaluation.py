@@ -141,11 +141,12 @@ class Evaluation:
         self._spent_s += found.seconds if height else 0.0
         # In a status, 0 means "not evaluated", but an easy task can reach a loss of 0.
         self._facts.evaluations[height] = score["loss"] or math.ulp(0)
-        values = {f"held_out_{name}": round(value, 4) for name, value in score.items()}
-        log.info("checkpoint.evaluated", height=height, **values)
         held_out = loss_or_none(score["loss"])
         metrics = other_metrics(score)
         prefixed = {f"held_out_{name}": value for name, value in metrics.items()}
+        logged = {"held_out_loss": score["loss"], **prefixed}
+        rounded = {name: round(value, 4) for name, value in logged.items()}
+        log.info("checkpoint.evaluated", height=height, **rounded)
         self._facts.metrics = other_metrics(self._facts.metrics | prefixed)
         self._tell(
             Evaluated(time_s=time.time(), height=height, held_out_loss=held_out, metrics=metrics)

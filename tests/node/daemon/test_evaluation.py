@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -17,7 +17,7 @@ from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS, write_model
 from shoal.training.models.checkpoint_values import read_checkpoint
-from shoal.training.scores import Score
+from shoal.training.scores import LabelCounts, Score
 
 SIZE = 5
 SCHEMA = ModelSchema((TensorSchema("weight", (SIZE,), 10),))
@@ -179,3 +179,16 @@ def test_a_checkpoint_waits_until_the_model_before_the_training_is_measured(tmp_
         assert trainer.measured == ["1", "0", "2"]
 
     asyncio.run(story())
+
+
+def test_the_log_does_not_list_the_scores_of_all_labels(monkeypatch):
+    labels = {f"code{number}": LabelCounts(1, 2, 2) for number in range(3000)}
+    score = Score({"loss": 2.5, "accuracy": 0.5}, 6000, labels)
+    monkeypatch.setattr("shoal.node.daemon.evaluation.log", log := Mock())
+    trainer = Mock(evaluate=AsyncMock(return_value=Evaluated(score, 0.0)))
+    evaluation = Evaluation(
+        RoundFacts(), Mock(), found=AsyncMock(), progress=lambda: None, questions=AsyncMock()
+    )
+    asyncio.run(evaluation._evaluate(trainer, 1, None))
+    logged = log.info.call_args.kwargs
+    assert logged["held_out_loss"] == 2.5 and logged["held_out_f1"] == 0.5 and len(logged) < 20
