@@ -21,7 +21,7 @@ TARGET = "target"
 SPLIT = "split"
 # The columns that hold the targets of regression.
 SCORE_NAMES = ("score", "rating", "star", "similarity", "relatedness", "price")
-# The search for a header treats every cell of the first rows as a name, even a whole document.
+# Longer names are not normalised, because the search for a header also tries whole documents.
 _NAME_CHARACTERS = 1000
 
 

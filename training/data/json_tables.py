@@ -48,7 +48,7 @@ def _of_lists(whole: Mapping[str, Any]) -> Iterable[Any] | None:
 
 
 def _of_objects(whole: Mapping[str, Any]) -> Iterable[Any] | None:
-    """Return the rows of columns that are keyed by ID, as pandas saves them, or of rows by ID."""
+    """Return the rows of {column: {ID: value}}, the default of pandas, or of {ID: row}."""
     if not whole or not all(isinstance(each, dict) for each in whole.values()):
         return None
     first, *others = whole.values()

@@ -70,7 +70,7 @@ _VALUE_START = re.compile(r"[^\s,]")
 # The decoder reports an incomplete word, like "fals", at its first character.
 _WORD_CHARACTERS = 12
 # A longer sentence of CoNLL suggests that the file has lost its empty lines.
-_SENTENCE_WORDS = 1000
+_CONLL_SENTENCE_WORDS = 1000
 
 
 @dataclass(slots=True)
@@ -399,11 +399,11 @@ def _conll_rows(file: DataFile) -> Rows:
                 len(each) > 2 and each[0] == str(place) for place, each in enumerate(fields, 1)
             )
             tokens, tags = ([each[column] for each in fields] for column in (is_counted, -1))
-            if len(tokens) > _SENTENCE_WORDS:
+            if len(tokens) > _CONLL_SENTENCE_WORDS:
                 file.report.note(
                     file.path,
-                    f"a sentence has over {_SENTENCE_WORDS:,} words; CoNLL needs an empty line "
-                    "after each sentence",
+                    f"a sentence has over {_CONLL_SENTENCE_WORDS:,} words; CoNLL needs an empty "
+                    "line after each sentence",
                 )
             if tokens:
                 yield numbers[0], {"tokens": tokens, "tags": tags}

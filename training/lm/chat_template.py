@@ -124,9 +124,14 @@ def _locate(
 
 
 def _locate_in_excerpt(
-    conversation: Conversation, render: Render, text: str, number: int, previous: int, at: int
+    conversation: Conversation,
+    render: Render,
+    text: str,
+    number: int,
+    previous: int,
+    previous_start: int,
 ) -> Span | None:
-    """Locate an answer relative to the answer `previous`, which starts `at` this character.
+    """Locate answer `number` relative to answer `previous`, whose start in `text` is known.
 
     The excerpt omits the messages from the first answer to the previous one. Returns None if the
     template renders it differently from the whole conversation, for example by numbering the turns.
@@ -140,9 +145,9 @@ def _locate_in_excerpt(
         start, until = _locate(excerpt, tools, render, short, first + number - previous)
     except TemplateRefusal:
         return None
-    if origin >= start or not text.startswith(short[origin : until + 1], at):
+    if origin >= start or not text.startswith(short[origin : until + 1], previous_start):
         return None
-    return at + start - origin, at + until - origin
+    return previous_start + start - origin, previous_start + until - origin
 
 
 def _common_prefix(one: str, other: str) -> int:

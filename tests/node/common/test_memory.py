@@ -1,4 +1,4 @@
-"""A model that does not fit into this machine is refused before anything is fetched."""
+"""The memory that a machine or container has, and the refusal of a model that does not fit."""
 
 from types import SimpleNamespace
 
