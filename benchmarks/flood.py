@@ -120,7 +120,8 @@ async def _calls(evil: Hostile, targets: list[Target]) -> None:
         while True:
             async with open_channel(address, peer, leaf if as_member else None) as channel:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(channel.channel_ready(), 1)
+                    async with asyncio.timeout(1):
+                        await channel.channel_ready()
 
     calls = (fetch, join, greet)
     async with asyncio.TaskGroup() as group:

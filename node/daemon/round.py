@@ -127,7 +127,8 @@ class RoundLoop:
         self.facts.began_tokens = self._model.tokens
         self._order_rounds()
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._publisher.certain.wait(), CERTAIN_S)
+            async with asyncio.timeout(CERTAIN_S):
+                await self._publisher.certain.wait()
         while self._rounds_published < (self._max_rounds or math.inf):
             while not self._in_flight:
                 await (self._idle() if self._run_is_complete else self._wait_for_turn())

@@ -144,7 +144,8 @@ async def connected(
         await _probe(address, proxy)
     async with open_channel(address, contact, None, proxy=proxy) as channel:
         try:
-            await asyncio.wait_for(channel.channel_ready(), CONNECT_TIMEOUT_S)
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                await channel.channel_ready()
         except TimeoutError:
             raise await _diagnose(address, contact, proxy) from None
         yield contact, strict_stub(channel)

@@ -20,6 +20,7 @@ import grpc
 import structlog
 
 from shoal.consensus.recall import SeenVotes
+from shoal.node.common.cancellation import raise_if_cancelled
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import PeerError
 from shoal.node.common.proxy import Proxy
@@ -246,7 +247,8 @@ class Links:
             if was_linked:
                 backoff_s, linked_at = BACKOFF_S, loop.time()
             try:
-                await asyncio.wait_for(self._hurry.wait(), backoff_s * random.uniform(0.8, 1.2))
+                async with asyncio.timeout(backoff_s * random.uniform(0.8, 1.2)):
+                    await self._hurry.wait()
                 backoff_s = self._first_backoff_s()
                 await asyncio.sleep(backoff_s)
             except TimeoutError:
@@ -333,11 +335,9 @@ class Links:
         except asyncio.InvalidStateError as error:
             self._note_failure(peer, address, f"the stream ended: {error}")
         except asyncio.CancelledError:
-            # Closing a channel cancels its calls, which must not end this task.
-            task = asyncio.current_task()
-            if task is None or task.cancelling():
-                raise
+            raise_if_cancelled()
             self._note_failure(peer, address, "this node closed the connection")
+        raise_if_cancelled()
         return reached
 
     def _note_failure(self, peer: bytes, address: str, why: str) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from shoal.node.common.cancellation import raise_if_cancelled
 from shoal.node.common.errors import PeerError
 from shoal.node.network.link_messages import Reference
 from shoal.node.network.message_screen import sound
@@ -104,10 +105,7 @@ async def _next(
         kind = _KINDS.get(error.code(), FetchFailed)
         raise kind(f"{error.code().name}: {error.details()}") from None
     except asyncio.CancelledError:
-        # Closing a channel cancels its calls, which must not cancel the reader.
-        task = asyncio.current_task()
-        if task is None or task.cancelling():
-            raise
+        raise_if_cancelled()
         raise FetchFailed("this node closed the connection") from None
 
 

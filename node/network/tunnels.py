@@ -18,6 +18,7 @@ import grpc
 import structlog
 
 from shoal.node.common.addresses import is_wildcard, split_address
+from shoal.node.common.cancellation import raise_if_cancelled
 from shoal.node.common.errors import PeerError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.identity.identity import short
@@ -255,6 +256,7 @@ class Tunnels:
             finally:
                 if connected:
                     self._routes.remove(route)
+        raise_if_cancelled()
         return connected
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

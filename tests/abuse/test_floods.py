@@ -81,8 +81,10 @@ async def _closed(address: str) -> bool:
     reader, writer = await asyncio.open_connection(host, int(port))
     try:
         # The server's own settings come first.
-        while await asyncio.wait_for(reader.read(4096), 15):
-            pass
+        while True:
+            async with asyncio.timeout(15):
+                if not await reader.read(4096):
+                    break
     except TimeoutError:
         return False
     except ConnectionError:

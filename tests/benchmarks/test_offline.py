@@ -19,7 +19,8 @@ async def _asked(address: str, *, seconds: float) -> bytes:
     reader, writer = await asyncio.open_connection(*address.split(":"))
     try:
         writer.write(b"fish")
-        return await asyncio.wait_for(reader.read(100), seconds)
+        async with asyncio.timeout(seconds):
+            return await reader.read(100)
     finally:
         writer.close()
         await writer.wait_closed()

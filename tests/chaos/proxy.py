@@ -93,9 +93,8 @@ class ProxyNetwork:
             source = await asyncio.to_thread(dialler, theirs, self._pids())
             if source is not None:
                 await self._until_open((source, target), (target, source))
-            back, onward = await asyncio.wait_for(
-                asyncio.open_connection("127.0.0.1", port), CONNECT_SECONDS
-            )
+            async with asyncio.timeout(CONNECT_SECONDS):
+                back, onward = await asyncio.open_connection("127.0.0.1", port)
             ends.append(onward)
             there = self._pump(reader, onward, None if source is None else (source, target))
             here = self._pump(back, writer, None if source is None else (target, source))

@@ -45,7 +45,8 @@ def run(story: Callable[[ProxyNetwork, int], Awaitable[None]]) -> None:
 
 async def _quiet(reader: asyncio.StreamReader) -> bool:
     try:
-        await asyncio.wait_for(reader.read(1), 0.4)
+        async with asyncio.timeout(0.4):
+            await reader.read(1)
     except TimeoutError:
         return True
     return False

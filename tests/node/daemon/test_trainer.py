@@ -18,6 +18,14 @@ from shoal.node.daemon.trainer import RoundResult, TrainerProcess, TrainingFaile
 from shoal.node.daemon.trainer_process import ProgramThread
 
 
+def run_briefly(coroutine):
+    async def limited():
+        async with asyncio.timeout(20):
+            return await coroutine
+
+    return asyncio.run(limited())
+
+
 class Child:
     """A training process that says two things, and one more when it ends."""
 
@@ -61,7 +69,7 @@ def test_slow_tasks_are_logged_until_they_end(monkeypatch) -> None:
         return [each["what"] for each in logs]
 
     with capture_logs() as logs:
-        *asking, last = asyncio.run(asyncio.wait_for(busy_with(logs), 20))
+        *asking, last = run_briefly(busy_with(logs))
     assert (set(asking), last) == ({"generating sample answers"}, "step 3 of 5")
 
 
@@ -81,7 +89,7 @@ def test_nobody_waits_for_an_answer_of_a_process_that_has_ended() -> None:
             await trainer.sparsify(RoundResult(1, 1.0, 5, 50, 1.0), MeshParameters(), None)
         await trainer.stop()
 
-    asyncio.run(asyncio.wait_for(story(), 20))
+    run_briefly(story())
 
 
 def test_stopping_a_trainer_closes_no_file_of_another_thread() -> None:

@@ -36,7 +36,8 @@ def run_evicted(*, faults_tolerated, connected):
             certain=asyncio.Event(),
             changes=Watch(),
         )
-        await asyncio.wait_for(membership.run(), 0.1)
+        async with asyncio.timeout(0.1):
+            await membership.run()
 
     asyncio.run(run())
 

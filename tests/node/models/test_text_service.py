@@ -35,7 +35,8 @@ async def text_stub(directory: Path, **how: Any) -> AsyncIterator[tuple[Any, Loo
         loopback(directory, grpc=address, **how) as here,
         grpc.aio.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel,
     ):
-        await asyncio.wait_for(channel.channel_ready(), 30)
+        async with asyncio.timeout(30):
+            await channel.channel_ready()
         yield TextStub(channel), here
 
 
