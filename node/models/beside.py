@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.memory import gib, memory_facts
+from shoal.node.common.memory import available_bytes, gib
 from shoal.node.models.checkpoint_watcher import CheckpointWatcher, uncertified
 from shoal.node.models.model_files import read_configuration
 from shoal.node.models.open_text import TextOpener
@@ -74,7 +74,7 @@ def _require_memory(directory: Path) -> None:
     if config.get("model_type") == low_rank.TYPE:
         # Low-rank factors are smaller, so the original size is an upper bound.
         config = low_rank.original(config)
-    needed, free = BYTES_EACH * count_parameters(config), memory_facts().available
+    needed, free = BYTES_EACH * count_parameters(config), available_bytes()
     if needed > free:
         raise UserError(
             f"loading {directory} needs {gib(needed)} of memory, but only {gib(free)} are free; "

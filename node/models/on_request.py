@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from shoal.node.common.errors import UserError
-from shoal.node.common.memory import gib, memory_facts
+from shoal.node.common.memory import available_bytes, gib
 from shoal.node.models.checkpoint_watcher import UNTUNED, CheckpointWatcher
 from shoal.serving.errors import RequestError
 from shoal.serving.scheduler import Served
@@ -60,7 +60,7 @@ class OnRequest:
 def _require_memory(directories: set[Path]) -> None:
     files = (file for each in directories for file in each.glob("*.safetensors"))
     needed = MEMORY_FACTOR * sum(file.stat().st_size for file in files)
-    if needed > (free := memory_facts().available):
+    if needed > (free := available_bytes()):
         raise UserError(
             f"loading the model may need {gib(needed)} of memory, but only {gib(free)} are free"
         )

@@ -14,7 +14,6 @@ from shoal.node.commands.main import main
 from shoal.node.common.errors import OK, UserError
 from shoal.node.common.memory import MemoryFacts
 from shoal.node.common.terminal import printable
-from shoal.node.models import beside
 from shoal.node.models.average import average
 from shoal.node.models.beside import open_beside, places
 from shoal.node.models.generate import continue_text
@@ -107,6 +106,7 @@ def test_what_cannot_be_served_is_named(
     ):
         with pytest.raises(UserError, match=said):
             places(wrong)
-    monkeypatch.setattr(beside, "memory_facts", lambda: MemoryFacts(total=1 << 30, available=9999))
+    container = MemoryFacts(total=1 << 40, available=1 << 40, limit=9999)
+    monkeypatch.setattr("shoal.node.common.memory.memory_facts", lambda: container)
     with pytest.raises(UserError, match="are free; serve fewer models"):
         open_beside(models["org/base"], opener(), time.time)

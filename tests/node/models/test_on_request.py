@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from shoal.node.common.memory import MemoryFacts
 from shoal.node.models.checkpoint_watcher import CheckpointWatcher, Opened
 from shoal.node.models.on_request import OnRequest
 from shoal.serving.errors import RequestError
@@ -30,3 +31,16 @@ async def test_the_least_recently_used_model_is_unloaded(tmp_path):
     (tmp_path / "checkpoints/14/certificate.bin").write_bytes(b"forged")
     with pytest.raises(RequestError, match="checkpoint-14 cannot be loaded: "):
         await more.open("checkpoint-14")
+
+
+@played_plainly
+async def test_a_model_that_exceeds_the_memory_of_the_container_is_refused(tmp_path, monkeypatch):
+    for height in (11, 12):
+        certify(tmp_path, height)
+    opener = Mock(base=tmp_path / "base", side_effect=lambda _: Opened(None, Mock(), None))
+    watcher = CheckpointWatcher(tmp_path, trust=None, open_text=opener, clock=time.time)
+    current = watcher.first()
+    container = MemoryFacts(total=1 << 40, available=1 << 40, limit=9999)
+    monkeypatch.setattr("shoal.node.common.memory.memory_facts", lambda: container)
+    with pytest.raises(RequestError, match=r"checkpoint-11 cannot be loaded: .* 0\.0 GiB are free"):
+        await OnRequest(watcher, lambda: current).open("checkpoint-11")
