@@ -4,7 +4,6 @@ others and `shoal doctor` make of it. Long stories, because starting is what tak
 import json
 import subprocess
 import sys
-import time
 from contextlib import closing
 from pathlib import Path
 from statistics import median
@@ -130,9 +129,8 @@ def test_a_second_process_with_the_same_directory_is_refused(tmp_path: Path) -> 
         process.stop()
 
 
-def doctor(directory: Path) -> tuple[int, dict[str, Any], float]:
-    """The exit code, the findings by check, and how long it took, with the start of Python."""
-    began = time.monotonic()
+def doctor(directory: Path) -> tuple[int, dict[str, Any]]:
+    """The exit code, and the findings by check."""
     done = subprocess.run(
         command("doctor", directory, "--json"),
         capture_output=True,
@@ -144,7 +142,7 @@ def doctor(directory: Path) -> tuple[int, dict[str, Any], float]:
     report = json.loads(done.stdout)
     assert report["exit_code"] == done.returncode
     by_check = {each["check"]: each for each in report["findings"]}
-    return done.returncode, by_check, time.monotonic() - began
+    return done.returncode, by_check
 
 
 def connected(address: str) -> bool:
@@ -156,7 +154,7 @@ def test_silence_and_kills_are_noticed_by_members_and_by_the_doctor(tmp_path: Pa
     """How soon is measured by benchmarks.detector; a busy machine may take longer."""
     with closing(WatchedMesh(tmp_path / "mesh", extra=("train.enabled=false",))) as mesh:
         mesh.settle()
-        code, found, _ = doctor(mesh.directories[0])
+        code, found = doctor(mesh.directories[0])
         assert code == OK
         ports = ("listen", "join", "inspect", "metrics")
         for check in ("node", *ports, "peers", "clock", "advertised"):
@@ -173,8 +171,7 @@ def test_silence_and_kills_are_noticed_by_members_and_by_the_doctor(tmp_path: Pa
         for each in mesh.others[1:]:
             each.kill()
         wait_until(lambda: not connected(mesh.addresses[0]), mesh.others[:1])
-        code, found, seconds = doctor(mesh.directories[0])
+        code, found = doctor(mesh.directories[0])
         assert code == PROBLEMS
         assert found["quorum"]["verdict"] == found["peers"]["verdict"] == "problem"
         assert "the connection is refused" in found["peers"]["what"]
-        assert seconds < 15
