@@ -8,6 +8,7 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
@@ -20,15 +21,15 @@ from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.commands.simulate.strategies.attacks import Sight, sign_flip
 from shoal.node.common.errors import DamagedError
-from shoal.node.daemon.spot_checks import CutDelta, read, with_all_of, without
-from shoal.node.daemon.trainer import BatchLosses, Evaluated
+from shoal.node.daemon.spot_checks import CutDelta, SpotChecks, read, with_all_of, without
+from shoal.node.daemon.trainer import BatchLosses, Evaluated, RoundResult
 from shoal.node.settings.node_settings import load_settings
 from shoal.training.scores import Score
 from testing import mesh
 from testing.mesh import MadeUpTraining, RunningNode, found_mesh, until, until_rebuilt
 from tests.gossip.builders import MESH, SCHEMA, epoch, hashed_anchor, hashed_delta, member
 
-BATCHES = 8
+BATCHES, RATE = 8, 0.1
 # Five nodes on one event loop need minutes where other tests keep the machine busy.
 SECONDS = 240.0
 pytestmark = pytest.mark.timeout(400)
@@ -46,19 +47,22 @@ class Parabola(MadeUpTraining):
         ]
         self._target = best + 0.002 * torch.randn(parameters, generator=own)
         self.lies = False
-        self.rate = 0.1
         # What a measurement is said to take.
         self.seconds = 0.0
         # A check takes two to four measurements, which have the same tag.
         self.checks: set[str] = set()
 
-    def order_round(self, number: int, *, steps: int, **further: Any) -> None:
-        super().order_round(number, steps=steps, **further)
-        slot = self.delta_tensor(number)
-        torch.sub(self._slots[0], self._target, out=slot).mul_(self.rate)
+    def gradient(self) -> torch.Tensor:
+        return self.start - self._target
+
+    def _finish(self, result: RoundResult, due: float) -> None:
+        # Rounds are ordered two ahead, but a real trainer steps from its current weights.
+        slot = self.delta_tensor(result.round)
+        slot.copy_(RATE * self.gradient())
         if self.lies:
             sight = Sight(slot, slot[None], 1, torch.Generator())
             slot.copy_(sign_flip(sight))
+        super()._finish(result, due)
 
     async def evaluate(self, tag: str, weights: Path) -> Evaluated:
         await super().evaluate(tag, weights)
@@ -72,6 +76,16 @@ class Parabola(MadeUpTraining):
     def _losses(self) -> list[float]:
         # Of so many values that what one member changes is more than the floor.
         return [float((self._slots[3] - point).square().sum()) for point in self._held_out]
+
+
+class Overshooting(Parabola):
+    """Always steps in the same direction.
+
+    The model moves along one line and passes its lowest loss once, however late deltas arrive.
+    """
+
+    def gradient(self) -> torch.Tensor:
+        return -self._target
 
 
 def said_by(sender: bytes, number: int, label: str) -> Delta:
@@ -111,6 +125,26 @@ def test_what_one_member_said_is_taken_out_exactly_and_put_in_as_if_it_were_beli
     assert torch.equal(start.values, hashed_anchor("start").values), "and the rest is as it was"
 
 
+@pytest.mark.parametrize(
+    ("others", "together", "alone", "is_harmful"),
+    [
+        pytest.param(0.5, 0.7, 1.2, True, id="worse with the others and alone"),
+        pytest.param(0.5, 0.4, 1.2, False, id="a noisy step that helps with the others"),
+        pytest.param(0.5, 0.7, 0.8, False, id="a good step that overshoots with the others"),
+        pytest.param(1.1, 1.3, 1.2, False, id="the others make the model worse too"),
+    ],
+)
+def test_a_verdict_needs_harm_in_both_tests_and_progress_by_the_others(
+    others, together, alone, is_harmful
+):
+    before = 1.0
+    measured = [BatchLosses([loss] * BATCHES, 0.0) for loss in (others, together, before, alone)]
+    trainer = Mock(batch_losses=AsyncMock(side_effect=measured))
+    model = Mock(compute=AsyncMock(), deltas=Mock(load=AsyncMock(return_value=[Mock()])))
+    spot_checks = SpotChecks(Mock(), model, Mock(), Mock(), Mock())
+    assert asyncio.run(spot_checks._compare(trainer, Mock(), [Mock()])).is_harmful == is_harmful
+
+
 def out(node: RunningNode) -> dict[bytes, Eviction]:
     return node.node.member.replica.ledger.evictions()
 
@@ -125,15 +159,15 @@ def lines(logged: list[Any], event: str) -> list[Any]:
 
 
 async def started(
-    directories: list[Path], *, liar: int | None = None, rate: float = 0.1
+    directories: list[Path], *, liar: int | None = None, training: type[Parabola] = Parabola
 ) -> list[RunningNode]:
     nodes = []
     for index, directory in enumerate(directories):
         node = RunningNode(directory, load_settings(directory, {**mesh.QUICK}))
-        node.make_training = Parabola  # type: ignore[method-assign]
+        node.make_training = training  # type: ignore[method-assign]
         await node.start()
         assert isinstance(node.training, Parabola)
-        node.training.lies, node.training.rate = index == liar, rate
+        node.training.lies = index == liar
         nodes.append(node)
     return nodes
 
@@ -169,7 +203,8 @@ def test_nobody_is_to_blame_where_an_honest_mesh_goes_too_far_together(tmp_path:
     losses: dict[int, float] = {}
 
     async def story() -> None:
-        nodes = await started(found_mesh(tmp_path, nodes=5, evict_harmful=True), rate=0.3)
+        directories = found_mesh(tmp_path, nodes=5, evict_harmful=True, budget=1.0)
+        nodes = await started(directories, training=Overshooting)
         try:
             await until_rebuilt(nodes, 10, seconds=SECONDS)
             losses.update(nodes[0].node.state.facts.evaluations)
@@ -182,7 +217,7 @@ def test_nobody_is_to_blame_where_an_honest_mesh_goes_too_far_together(tmp_path:
     with capture_logs() as logged:
         asyncio.run(story())
     assert any(losses[h] > 1.05 * losses[h - 1] for h in losses if h - 1 in losses), losses
-    # On a busy machine a cut may hold most of one member's rounds, and one check errs; not two.
+    # One check may err at the lowest loss, but an objection takes two.
     assert not lines(logged, "member.objected")
 
 
