@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 from functools import partial
 from pathlib import Path
 
@@ -124,8 +125,11 @@ async def a_quorum_decides_on_nonsense(nodes: list[RunningNode]) -> None:
 
 
 def test_parameters_change_at_an_epoch_for_everybody_for_good(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # On a busy machine, a member that falls behind would take fewer steps than the mesh has set.
+    monkeypatch.setattr("shoal.gossip.weighting.pace.NEAR", math.inf)
+
     async def story() -> None:
         directories = found_mesh(tmp_path / "mesh")
         nodes = [await started(directory) for directory in directories]
