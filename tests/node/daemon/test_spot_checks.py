@@ -52,13 +52,13 @@ class Parabola(MadeUpTraining):
         # A check takes two to four measurements, which have the same tag.
         self.checks: set[str] = set()
 
-    def gradient(self) -> torch.Tensor:
+    def direction(self) -> torch.Tensor:
         return self.start - self._target
 
     def _finish(self, result: RoundResult, due: float) -> None:
         # Rounds are ordered two ahead, but a real trainer steps from its current weights.
         slot = self.delta_tensor(result.round)
-        slot.copy_(RATE * self.gradient())
+        slot.copy_(RATE * self.direction())
         if self.lies:
             sight = Sight(slot, slot[None], 1, torch.Generator())
             slot.copy_(sign_flip(sight))
@@ -84,7 +84,7 @@ class Overshooting(Parabola):
     The model moves along one line and passes its lowest loss once, however late deltas arrive.
     """
 
-    def gradient(self) -> torch.Tensor:
+    def direction(self) -> torch.Tensor:
         return -self._target
 
 

@@ -12,8 +12,9 @@ from shoal.node.network.channels import Channels
 from shoal.node.network.nat_relay import NatRelay
 from shoal.node.network.nat_relay_messages import CONNECT
 from shoal.node.network.tunnels import Tunnels
-from testing.mesh import any_address
+from testing.mesh import any_address, until
 from testing.tls import CLIENT, HOLDER, make_links
+from tests.node.event_loop import played_plainly
 
 MEMBERS = (CLIENT.node_id, HOLDER.node_id)
 # The numbers of event loop iterations before a cancellation. Which one meets the failure of a call
@@ -67,64 +68,56 @@ def _dial_at_once(monkeypatch):
     monkeypatch.setattr("shoal.node.network.links.POLITE_DELAY_S", 0)
 
 
-def test_links_close_while_a_handshake_fails():
-    async def story():
-        async with failing_peer() as peer:
-            for delay in DELAYS:
-                links = make_links(CLIENT, MEMBERS)
-                links.dial({peer.address: HOLDER.node_id})
-                await peer.wait_after_failure(delay)
-                assert await closes(links)
-
-    asyncio.run(story())
+@played_plainly
+async def test_links_close_while_a_handshake_fails():
+    async with failing_peer() as peer:
+        for delay in DELAYS:
+            links = make_links(CLIENT, MEMBERS)
+            links.dial({peer.address: HOLDER.node_id})
+            await peer.wait_after_failure(delay)
+            assert await closes(links)
 
 
 @pytest.mark.parametrize("delay", range(4))
-def test_links_close_just_after_they_were_told_to_retry(delay):
-    async def story():
-        links = make_links(CLIENT, MEMBERS)
-        links.dial({any_address(): HOLDER.node_id})
-        while not links.record(HOLDER.node_id).last_error:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-        await asyncio.sleep(0.01)
-        links.hurry()
-        for _ in range(delay):
-            await asyncio.sleep(0)
-        assert await closes(links)
-
-    asyncio.run(story())
+@played_plainly
+async def test_links_close_just_after_they_were_told_to_retry(delay):
+    links = make_links(CLIENT, MEMBERS)
+    links.dial({any_address(): HOLDER.node_id})
+    await until(lambda: links.record(HOLDER.node_id).last_error, [])
+    links.hurry()
+    for _ in range(delay):
+        await asyncio.sleep(0)
+    assert await closes(links)
 
 
-def test_a_cancelled_tunnel_does_not_try_the_next_relay():
-    async def story():
-        async with failing_peer() as peer:
-            channels = Channels(make_links(CLIENT, MEMBERS).admitted)
-            relays = []
+@played_plainly
+async def test_a_cancelled_tunnel_does_not_try_the_next_relay():
+    async with failing_peer() as peer:
+        channels = Channels(make_links(CLIENT, MEMBERS).admitted)
+        relays = []
 
-            def stub(relay):
-                relays.append(relay)
-                return channels.nat_relay_stub(HOLDER.node_id, peer.address)
+        def stub(relay):
+            relays.append(relay)
+            return channels.nat_relay_stub(HOLDER.node_id, peer.address)
 
-            for delay in DELAYS:
-                tunnels = Tunnels(
-                    me=CLIENT.node_id,
-                    listen="127.0.0.1:1",
-                    nat_relay=NatRelay(Meters()),
-                    dialled=lambda: [b"one", b"another"],
-                    preferred=list,
-                    stub=stub,
-                )
-                path = (await tunnels.open(b"member")).removeprefix("unix:")
-                _, writer = await asyncio.open_unix_connection(path)
-                await peer.wait_after_failure(delay)
-                before, tasks = len(relays), [*tunnels._tasks]
-                for task in tasks:
-                    task.cancel()
-                await asyncio.gather(*tasks, return_exceptions=True)
-                assert len(relays) == before
-                await tunnels.close()
-                writer.close()
-            await channels.close()
-            assert set(peer.methods) == {CONNECT}
-
-    asyncio.run(story())
+        for delay in DELAYS:
+            tunnels = Tunnels(
+                me=CLIENT.node_id,
+                listen="127.0.0.1:1",
+                nat_relay=NatRelay(Meters()),
+                dialled=lambda: [b"one", b"another"],
+                preferred=list,
+                stub=stub,
+            )
+            path = (await tunnels.open(b"member")).removeprefix("unix:")
+            _, writer = await asyncio.open_unix_connection(path)
+            await peer.wait_after_failure(delay)
+            before, tasks = len(relays), [*tunnels._tasks]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            assert len(relays) == before
+            await tunnels.close()
+            writer.close()
+        await channels.close()
+        assert set(peer.methods) == {CONNECT}
