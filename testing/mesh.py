@@ -45,6 +45,8 @@ TINY_MODEL: dict[str, Any] = {
     "tie_word_embeddings": True,
 }
 ROUND_SECONDS = 0.5
+# Differs from the seed of any node, which is one byte of its ID.
+COURSE_SEED = 256
 # Short timeouts, so that tests do not wait as long as a deployment would.
 QUICK: dict[str, object] = {
     "gossip.summary_interval_s": 0.5,
@@ -127,7 +129,7 @@ class MadeUpTraining:
         # rounds must take longer, as real ones would, or it never catches up.
         self._late_s = 0.0
         self.schedule: Mapping[str, float] | None = None
-        # The size of a component that all nodes' updates of one round share; negative opposes it.
+        # The size of a component that all nodes' updates share; negative opposes it.
         self.course = 0.0
         # A slow machine takes longer for each step; None: a round always takes as long.
         self.step_seconds: float | None = None
@@ -163,14 +165,14 @@ class MadeUpTraining:
         slot = self.delta_tensor(number)
         slot.copy_(torch.randn(slot.shape, generator=self._random) * 1e-3)
         if self.course:
-            common = torch.Generator().manual_seed(number)
+            # The same in every round, because the nodes' round numbers drift apart.
+            common = torch.Generator().manual_seed(COURSE_SEED)
             slot.add_(torch.randn(slot.shape, generator=common), alpha=self.course)
         loop = asyncio.get_running_loop()
         steps *= self.times
         self.steps.append(steps)
         seconds = ROUND_SECONDS if self.step_seconds is None else steps * self.step_seconds
-        if not self.course:  # Else all nodes must make the same rounds at the same time.
-            seconds += min(20 * self._late_s, 5.0)
+        seconds += min(20 * self._late_s, 5.0)
         self._free_at = max(self._free_at, loop.time()) + seconds
         result = RoundResult(number, 1.0, steps, 50 * steps, seconds)
         loop.call_at(self._free_at, self._finish, result, self._free_at)
