@@ -38,6 +38,17 @@ def _normalised(name: str) -> str:
     return " ".join(re.findall(r"[^\W_]+", bare))
 
 
+@lru_cache(maxsize=1024)
+def has_name(name: str, role: str) -> bool:
+    """Return whether a column has one of the common names of a role."""
+    return not {plain(name), plain(name).removesuffix("s")}.isdisjoint(NAMES[role])
+
+
+def is_known(name: str) -> bool:
+    """Return whether a column has a common name of any role."""
+    return any(has_name(name, role) for role in NAMES)
+
+
 def is_identifier(name: str) -> bool:
     """Return whether a column only identifies its rows or their split, judging by its name."""
     return (

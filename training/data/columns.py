@@ -23,8 +23,10 @@ from shoal.training.data.column_names import (
     TARGET,
     TEXT,
     TOOLS,
+    has_name,
     ignored_note,
     is_identifier,
+    is_known,
     plain,
 )
 from shoal.training.data.conversations import (
@@ -82,7 +84,7 @@ class DocumentColumns:
         found = [*_assign_roles(tuple(self.selected.items()), tuple(names), frozenset()).values()]
         if not self.selected:
             # Which of them are used also depends on their content.
-            found += [name for name in names if any(_has_name(name, each) for each in NAMES)]
+            found += [name for name in names if is_known(name)]
         if self.record:
             found.append(find_column(self.record, tuple(names)))
         return list(dict.fromkeys(_outermost(name, names) for name in found))
@@ -365,22 +367,17 @@ def _match_names(roles: Sequence[str], names: Sequence[str]) -> dict[str, str]:
     return found
 
 
-@lru_cache(maxsize=1024)
-def _has_name(name: str, role: str) -> bool:
-    return not {plain(name), plain(name).removesuffix("s")}.isdisjoint(NAMES[role])
-
-
 def _contexts(columns: Mapping[str, str], names: Sequence[str]) -> list[str]:
     """Return the columns that may hold context for the question."""
     used = columns.values()
-    return [name for name in names if _has_name(name, CONTEXT) and name not in used]
+    return [name for name in names if has_name(name, CONTEXT) and name not in used]
 
 
 def _notes(found: Mapping[str, str], names: Sequence[str]) -> list[str]:
     """Describe the choices that the user may want to override. `names` are non-empty columns."""
     notes = []
     roles = [each for each in PURPOSES if each in found]
-    if not all(_has_name(found[each], each) for each in roles):
+    if not all(has_name(found[each], each) for each in roles):
         read = " and ".join(f'"{found[each]}" as {each}' for each in roles)
         notes.append(f"guessed from the content to use {read}; {SELECT_ADVICE}")
     other = _match_names((REJECTED, LABEL, TEXT), names)

@@ -3,10 +3,13 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from shoal.training.data.column_names import is_known
 from shoal.training.data.published_splits import named_split
 
 # The usual keys of a list of rows.
 ROW_KEYS = ("data", "rows", "examples", "records", "items")
+# A nested column, such as a message with its role, rarely has more fields than this.
+FIELDS_USUAL = 5
 
 
 def tables_in(whole: Mapping[str, Any]) -> dict[str, Iterable[Any]]:
@@ -52,10 +55,18 @@ def _of_objects(whole: Mapping[str, Any]) -> Iterable[Any] | None:
     if not whole or not all(isinstance(each, dict) for each in whole.values()):
         return None
     first, *others = whole.values()
-    if _are_ids(first) and all(each.keys() == first.keys() for each in others):
+    if _are_ids(first, whole) and all(each.keys() == first.keys() for each in others):
         return ({name: column[row] for name, column in whole.items()} for row in first)
-    return whole.values() if _are_ids(whole) else None
+    return whole.values() if _are_ids(whole, first) else None
 
 
-def _are_ids(keys: Collection[str]) -> bool:
-    return len(keys) > 1 and all(any(map(str.isdigit, key)) for key in keys)
+def _are_ids(keys: Collection[str], columns: Collection[str]) -> bool:
+    """Return whether keys identify rows, and are not the nested fields of a single row."""
+    are_numbered = all(any(map(str.isdigit, key)) for key in keys)
+    # A single row has few fields, whereas one of many IDs may happen to be a word like "topic".
+    are_named = len(keys) > FIELDS_USUAL and _known_share(keys) < _known_share(columns) / 2
+    return len(keys) > 1 and (are_numbered or are_named)
+
+
+def _known_share(names: Collection[str]) -> float:
+    return sum(map(is_known, names)) / max(1, len(names))

@@ -76,8 +76,11 @@ class HeaderFinder:
             is_rare = separator in ("\t", DOUBLE_COLON)
             return count, is_rare, not _is_prose(parsed[separator]), width
 
-        separator = max(known, key=score) if known else max(parsed, key=regularity)
-        return separator, self.header(parsed[separator])
+        if known:
+            separator = max(known, key=score)
+            return separator, known[separator]
+        separator = max(parsed, key=regularity)
+        return separator, self._inferred_header(parsed[separator])
 
     def header(self, rows: Sequence[list[str]]) -> Header:
         """Return the header among the first rows of a table."""

@@ -93,6 +93,7 @@ class DataFile:
     # Receives notes on guesses.
     report: Report = field(default_factory=Report)
     _stream: BinaryIO | None = None
+    _layout: tuple[str, Header] | None = field(default=None, init=False)
 
     @property
     def suffix(self) -> str:
@@ -126,6 +127,13 @@ class DataFile:
             return []
         with self.text() as text:
             return [*islice(iter(partial(text.readline, BLOCK_CHARACTERS), ""), SNIFFED_LINES)]
+
+    def layout(self) -> tuple[str, Header]:
+        """Return the separator and header of CSV. They are detected once, which can be slow."""
+        if self._layout is None:
+            with self.text() as text:
+                self._layout = HeaderFinder(self.select, self.legacy).of_lines(sample_lines(text))
+        return self._layout
 
     def tables(self) -> Iterator[tuple[str, Rows]]:
         """Yield the name and rows of each table. If the extension is unknown, try CSV."""
@@ -315,9 +323,7 @@ def _csv_rows(file: DataFile) -> Rows:
     """Read CSV or TSV. The separator and the header are detected."""
     # The library's own limit is 128 KiB; it is the same for all readers of a process.
     csv.field_size_limit(ROW_CHARACTERS_MAX)
-    with file.text() as text:
-        head = sample_lines(text)
-    separator, header = HeaderFinder(file.select, file.legacy).of_lines(head)
+    separator, header = file.layout()
     name = separator.replace("\t", "a tab")
     yield from _body(file, str(file.path), _csv_cells(file, separator, header), header, name)
 

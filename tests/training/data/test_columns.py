@@ -260,7 +260,15 @@ def test_a_column_with_a_very_long_name_can_be_selected(tmp_path):
 
 
 @pytest.mark.parametrize("orient", [None, "index", "split", "table", "records", "values"])
-@pytest.mark.parametrize("index", [None, [f"id-{9 - n}" for n in range(8)]])
+@pytest.mark.parametrize(
+    "index",
+    [
+        None,
+        [f"id-{9 - n}" for n in range(8)],
+        [*"abcdefgh"],
+        ["pets", "parking", "hours", "topic", "wifi", "returns", "gifts", "lift"],
+    ],
+)
 def test_json_from_pandas_is_read_in_every_orientation(tmp_path, orient, index):
     pandas = pytest.importorskip("pandas")
     table = pandas.DataFrame(ROWS, index, columns=["question", "answer"])
@@ -276,6 +284,13 @@ def test_one_row_of_nested_columns_is_not_a_table(tmp_path):
     row = {"asked": {"id": 1, "text": question}, "said": {"id": 2, "text": answer}}
     (path := tmp_path / "row.json").write_text(json.dumps(row))
     assert learned(FileDocuments.of(f"{path}?prompt=asked.text&completion=said.text")) == ROWS[:1]
+
+
+def test_one_row_of_two_messages_is_not_a_table(tmp_path):
+    question, answer = ({"role": "any", "name": "", "content": text} for text in ROWS[0])
+    (path := tmp_path / "row.json").write_text(json.dumps({"prompt": question, "answer": answer}))
+    source = f"{path}?prompt=prompt.content&completion=answer.content"
+    assert learned(FileDocuments.of(source)) == ROWS[:1]
 
 
 def test_many_rows_of_totals_get_one_note(tmp_path):
