@@ -5,8 +5,10 @@ The division and every subsample use a fixed seed, so all methods and seeds see 
 
 import csv
 import random
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from statistics import fmean, pstdev
 from typing import Any, NamedTuple, TypeVar
 from xml.etree import ElementTree
 
@@ -15,6 +17,8 @@ T = TypeVar("T")
 HELD_OUT_SHARE = 0.1
 MEDQUAD_INSTRUCTION, MEDQUAD_WORDS = "Answer briefly.", 24
 MTS_INSTRUCTION, MTS_WORDS = "Name the section of the clinical note.", 20
+# The mean of fewer ratings is mostly noise.
+RATINGS_MIN = 3
 
 
 class Example(NamedTuple):
@@ -86,6 +90,12 @@ def medquad(folder: Path, size: int, spare: int, test: int) -> Data:
     return divided(*parts)
 
 
+def medquad_passages(folder: Path, size: int, spare: int, test: int) -> Data:
+    """Like `medquad`, with the plain question as the input."""
+    data = medquad(folder, size, spare, test)
+    return _changed(data, lambda each: each._replace(input=each.input[-1]["content"]))
+
+
 def mts_dialog(folder: Path, size: int, spare: int) -> Data:
     """The start of a dialogue between doctor and patient, and the note section it belongs to."""
     train, validation, test = (
@@ -95,11 +105,50 @@ def mts_dialog(folder: Path, size: int, spare: int) -> Data:
                 row["section_header"],
                 row["section_header"],
             )
-            for row in _rows(next(folder.glob(f"MTS-Dialog-{name}*.csv")))
+            for row in rows
         ]
-        for name in ("TrainingSet", "ValidationSet", "TestSet-1")
+        for rows in _dialogues(folder)
     )
     return divided(shuffled(train)[:size], shuffled(validation)[:spare], test)
+
+
+def mts_summaries(folder: Path, words: int) -> Data:
+    """All dialogues of at most so many words with their notes, grouped by the note's section."""
+    parts = (
+        [
+            Example(row["dialogue"], row["section_text"], row["section_header"])
+            for row in rows
+            if len(row["dialogue"].split()) <= words
+        ]
+        for rows in _dialogues(folder)
+    )
+    return divided(*parts)
+
+
+def movie_genres(folder: Path, size: int) -> Data:
+    """Titles with their genres, grouped by the first genre."""
+    movies = (row for row in dat_rows(folder / "movies.dat") if row[2])
+    genres = ((title, names.split("|")) for _, title, names in movies)
+    return _sampled([Example(title, names, names[0]) for title, names in genres], size)
+
+
+def movie_ratings(folder: Path, size: int) -> Data:
+    """Titles and genres with the movie's mean rating, grouped by the first genre.
+
+    Ratings are standardised, so that a new output layer starts near their mean.
+    """
+    ratings = defaultdict(list)
+    for _, movie, rating, _ in dat_rows(folder / "ratings.dat"):
+        ratings[movie].append(int(rating))
+    rated = [
+        Example(f"{title}: {names.replace('|', ', ')}", fmean(ratings[movie]), names.split("|")[0])
+        for movie, title, names in dat_rows(folder / "movies.dat")
+        if len(ratings[movie]) >= RATINGS_MIN
+    ]
+    data = _sampled(rated, size)
+    known = [each.target for each in data.train]
+    mean, deviation = fmean(known), pstdev(known)
+    return _changed(data, lambda each: each._replace(target=(each.target - mean) / deviation))
 
 
 def clothing(folder: Path) -> Data:
@@ -112,6 +161,27 @@ def clothing(folder: Path) -> Data:
         for name in ("validation", "test")
     )
     return divided(train, [], test)
+
+
+def dat_rows(path: Path) -> list[list[str]]:
+    """The cells of a file of MovieTweetings."""
+    return [line.split("::") for line in path.read_text(encoding="utf-8").splitlines()]
+
+
+def _sampled(examples: Sequence[Example], size: int) -> Data:
+    """Give the members `size` examples. Of as many others, a third validates and the rest tests."""
+    order = shuffled(examples)
+    rest = order[size : 2 * size]
+    return divided(order[:size], rest[: len(rest) // 3], rest[len(rest) // 3 :])
+
+
+def _changed(data: Data, change: Callable[[Example], Example]) -> Data:
+    return Data(*([*map(change, part)] for part in data))
+
+
+def _dialogues(folder: Path) -> Iterator[list[dict[str, str]]]:
+    for name in ("TrainingSet", "ValidationSet", "TestSet-1"):
+        yield _rows(next(folder.glob(f"MTS-Dialog-{name}*.csv")))
 
 
 def _rows(path: Path) -> list[dict[str, str]]:

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 from torch.nn.functional import binary_cross_entropy_with_logits
 
-from benchmarks.federated.datasets import Data, Example, divided, shuffled
+from benchmarks.federated.datasets import Data, Example, dat_rows, divided, shuffled
 from benchmarks.federated.learner import Learner, Tensors
 from examples.heart import task as heart
 from examples.movies import task as movies
@@ -31,10 +31,7 @@ def heart_disease(folder: Path) -> Data:
 
 def movietweetings(folder: Path) -> Data:
     """Ratings, grouped by user. A fifth is test data; a history has training ratings only."""
-    catalogue, table = (
-        [line.split("::") for line in (folder / name).read_text(encoding="utf-8").splitlines()]
-        for name in ("movies.dat", "ratings.dat")
-    )
+    catalogue, table = (dat_rows(folder / name) for name in ("movies.dat", "ratings.dat"))
     numbers = {movie: number for number, (movie, *_) in enumerate(catalogue)}
     ratings = [
         Example(numbers[movie], int(rating), user) for user, movie, rating, _ in shuffled(table)

@@ -37,6 +37,9 @@ class Pretrained(Learner):
         """The model as Shoal's command line names it."""
         return self.model if Path(self.model).is_dir() else f"hub:{self.model}"
 
+    def init_options(self) -> list[str]:
+        return ["--model", self.location]
+
     def load(self, source: str | Path, **options: Any) -> Any:
         """Return a model, by default in float32."""
         logging: Any = transformers.logging
@@ -53,9 +56,7 @@ class Encoder(Pretrained):
 
     def build(self) -> Any:
         model = self.load(self.model, num_labels=len(self.labels), ignore_mismatched_sizes=True)
-        model.base_model.requires_grad_(False)
-        layers = layers_of(model)
-        layers[-max(1, round(self.trained_share * len(layers))) :].requires_grad_()
+        train_top_layers(model, self.trained_share)
         if (pooler := getattr(model.base_model, "pooler", None)) is not None:
             pooler.requires_grad_()
         return model
@@ -72,9 +73,6 @@ class Encoder(Pretrained):
         losses = cross_entropy(logits, labels, reduction="none")
         return torch.stack([logits.argmax(-1) == labels, torch.ones(len(labels)), losses], dim=1)
 
-    def init_options(self) -> list[str]:
-        return ["--model", self.location]
-
     def score_checkpoint(self, checkpoint: Path, examples: Sequence[Example]) -> np.ndarray:
         model = self.load(checkpoint)
         labels = [label for _, label in sorted(model.config.id2label.items())]
@@ -90,12 +88,16 @@ class TextClassifier(Encoder):
     def encode(self, examples: Sequence[Example]) -> list[Tensors]:
         ids = self.processor([example.input for example in examples], truncation=True).input_ids
         return [
-            _text(each, self.labels.index(example.target))
+            text_tensors(each, self.label_of(example.target))
             for each, example in zip(ids, examples, strict=True)
         ]
 
+    def label_of(self, target: Any) -> Any:
+        """Return a target as the model's loss takes it."""
+        return self.labels.index(target)
+
     def write(self, examples: Sequence[Example], path: Path) -> None:
-        _write_lines(path, ({"text": each.input, "label": each.target} for each in examples))
+        write_lines(path, ({"text": each.input, "label": each.target} for each in examples))
 
 
 class TokenClassifier(Encoder):
@@ -116,7 +118,7 @@ class TokenClassifier(Encoder):
                 IGNORED if word in (None, previous) else self.labels.index(tags[word])
                 for previous, word in zip([None, *owners], owners, strict=False)
             ]
-            encoded.append(_text(tokens.input_ids, labels))
+            encoded.append(text_tensors(tokens.input_ids, labels))
         return encoded
 
     def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
@@ -131,7 +133,7 @@ class TokenClassifier(Encoder):
         return torch.tensor(rows)
 
     def write(self, examples: Sequence[Example], path: Path) -> None:
-        _write_lines(path, ({"tokens": each.input, "tags": each.target} for each in examples))
+        write_lines(path, ({"tokens": each.input, "tags": each.target} for each in examples))
 
 
 class ImageClassifier(Encoder):
@@ -188,7 +190,7 @@ class Chat(Pretrained):
             )
             prompt, answer = self.processor([text, target], add_special_tokens=False).input_ids
             answer.append(self.processor.eos_token_id)
-            encoded.append(_text(prompt + answer, [IGNORED] * len(prompt) + answer))
+            encoded.append(text_tensors(prompt + answer, [IGNORED] * len(prompt) + answer))
         return encoded
 
     def loss(self, model: Any, batch: Tensors) -> torch.Tensor:
@@ -214,11 +216,11 @@ class Chat(Pretrained):
 
     def write(self, examples: Sequence[Example], path: Path) -> None:
         chats = ([*each.input, {"role": "assistant", "content": each.target}] for each in examples)
-        _write_lines(path, ({"messages": messages} for messages in chats))
+        write_lines(path, ({"messages": messages} for messages in chats))
 
     def init_options(self) -> list[str]:
         # By default, so small a subsample would be repeated for about ten epochs.
-        return ["--model", self.location, "--lora", "--epochs", str(self.epochs)]
+        return [*super().init_options(), "--lora", "--epochs", str(self.epochs)]
 
     def score_checkpoint(self, checkpoint: Path, examples: Sequence[Example]) -> np.ndarray:
         import peft
@@ -249,6 +251,13 @@ def layers_of(model: Any) -> Any:
     return next(each for each in model.modules() if isinstance(each, torch.nn.ModuleList))
 
 
+def train_top_layers(model: Any, share: float) -> None:
+    """Freeze an encoder except for this share of its layers. A head stays trainable."""
+    model.base_model.requires_grad_(False)
+    layers = layers_of(model)
+    layers[-max(1, round(share * len(layers))) :].requires_grad_()
+
+
 def entities(tags: Sequence[str]) -> set[tuple[str, int, int]]:
     """The type, start and end of each entity. As in CoNLL's scorer, a stray I- tag starts one."""
     found, current, start = set(), "", 0
@@ -260,7 +269,8 @@ def entities(tags: Sequence[str]) -> set[tuple[str, int, int]]:
     return found
 
 
-def _text(ids: list[int], labels: int | list[int]) -> Tensors:
+def text_tensors(ids: list[int], labels: Any) -> Tensors:
+    """The tensors of one tokenized example."""
     return {
         "input_ids": torch.tensor(ids),
         "attention_mask": torch.ones(len(ids), dtype=torch.long),
@@ -268,5 +278,6 @@ def _text(ids: list[int], labels: int | list[int]) -> Tensors:
     }
 
 
-def _write_lines(path: Path, rows: Iterable[object]) -> None:
+def write_lines(path: Path, rows: Iterable[object]) -> None:
+    """Write JSON Lines."""
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))

@@ -15,6 +15,7 @@ from benchmarks.federated.pretrained import (
     TextClassifier,
     TokenClassifier,
 )
+from benchmarks.federated.text_tasks import MultiLabel, Regression, Retrieval, Summarisation
 
 MEMBERS = 4
 IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
@@ -96,6 +97,38 @@ MTS_DIALOG = Workload(
     rates=(1e-3, 3e-3),
     hardest_split=IID,
 )
+SUMMARIES = Workload(
+    "summaries",
+    "MTS-Dialog summaries (489 short dialogues, `--epochs 3`), FLAN-T5 small",
+    "mts-dialog",
+    partial(datasets.mts_summaries, words=50),
+    Summarisation("google/flan-t5-small", epochs=3, batch=8),
+    first_rate=3e-4,
+)
+RETRIEVAL = Workload(
+    "retrieval",
+    "MedQuAD retrieval, MiniLM",
+    "medquad",
+    partial(datasets.medquad_passages, size=400, spare=100, test=200),
+    Retrieval(MINILM, epochs=3, batch=16),
+    first_rate=3e-4,
+)
+GENRES = Workload(
+    "genres",
+    "Genres of 3,000 movie titles (multi-label), MiniLM",
+    "movietweetings",
+    partial(datasets.movie_genres, size=3000),
+    MultiLabel(MINILM, epochs=3, batch=16),
+    first_rate=1e-3,
+)
+RATINGS = Workload(
+    "ratings",
+    "Mean ratings of 2,000 movie titles (regression), MiniLM",
+    "movietweetings",
+    partial(datasets.movie_ratings, size=2000),
+    Regression(MINILM, epochs=3, batch=16),
+    first_rate=3e-4,
+)
 CLOTHING = Workload(
     "clothing",
     "Clothing (341 photos), ViT",
@@ -137,6 +170,10 @@ ROWS = {
         Row("ncbi", "IID", NCBI, IID),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
+        Row("summaries", "by note section", SUMMARIES, BY_GROUP),
+        Row("retrieval", "by source site", RETRIEVAL, BY_GROUP),
+        Row("genres", "by first genre", GENRES, BY_GROUP),
+        Row("ratings", "by first genre", RATINGS, BY_GROUP),
         Row("heart", "by hospital", HEART, BY_GROUP),
         Row("movies", "by user", MOVIES, BY_GROUP),
         Row("clothing", "disjoint labels", CLOTHING, BY_GROUP),

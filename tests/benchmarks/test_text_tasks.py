@@ -1,0 +1,61 @@
+"""The public benchmark's metrics and data for the further text tasks."""
+
+from statistics import fmean, pstdev
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from benchmarks.federated import datasets
+from benchmarks.federated.datasets import Example
+from benchmarks.federated.learner import collate
+from benchmarks.federated.text_tasks import MultiLabel, Regression, Retrieval, Summarisation
+from tests.training.tasks.tiny import pretrained
+
+
+def predicting(logits):
+    return lambda **_: SimpleNamespace(logits=torch.tensor(logits))
+
+
+def metric(learner, model, targets):
+    batch = collate(learner.encode([Example("red tent", each, "") for each in targets]))
+    return learner.value(learner.judge(model, batch).numpy())
+
+
+def test_multi_label_f1_is_micro_averaged(tmp_path):
+    learner = MultiLabel(str(pretrained(tmp_path, "bert")), 1, 1, ["a", "b", "c"])
+    model = predicting([[1.0, -1.0, -1.0], [1.0, -1.0, 1.0]])
+    assert metric(learner, model, [["a", "b"], ["c"]]) == pytest.approx(2 * 2 / (3 + 3))
+
+
+def test_regression_is_scored_by_its_rmse(tmp_path):
+    learner = Regression(str(pretrained(tmp_path, "bert")), 1, 1, ["score"])
+    assert metric(learner, predicting([[1.0], [7.0]]), [0, 0]) == pytest.approx(5)
+
+
+def test_retrieval_searches_all_passages_and_accepts_copies(tmp_path):
+    learner = Retrieval(str(pretrained(tmp_path, "bert")), 1, 1)
+    # A text is nearest to itself, so only the last question finds a wrong passage.
+    pairs = [("red tent", "red tent")] * 40 + [("a loom", "a loom"), ("a loom", "my rake")]
+    scored = learner.score(learner.build(), learner.encode([Example(*p, "") for p in pairs]))
+    assert scored[:, 0].tolist() == [1] * 41 + [0]
+
+
+def test_the_loss_of_summaries_is_per_token_and_ignores_padding(tmp_path):
+    learner = Summarisation(str(pretrained(tmp_path, "t5")), 1, 1)
+    model = learner.build()
+    encoded = learner.encode([Example("my red " * n, "tent " * n, "") for n in (1, 4)])
+    value = learner.value(learner.score(model, encoded))
+    assert value == pytest.approx(learner.loss(model, collate(encoded)).item(), rel=1e-5)
+
+
+def test_ratings_are_standardised_by_the_training_movies(tmp_path):
+    (tmp_path / "movies.dat").write_text("".join(f"{n}::Film {n}::Drama|War\n" for n in range(60)))
+    counts = {n: 3 if n < 40 else 2 for n in range(60)}
+    ratings = (f"{user}::{n}::{n % 11}::0\n" for n in counts for user in range(counts[n]))
+    (tmp_path / "ratings.dat").write_text("".join(ratings))
+    data = datasets.movie_ratings(tmp_path, size=25)
+    assert [*map(len, data)] == [23, 2, 5, 10]
+    assert len({each.input for part in data for each in part}) == 40
+    scores = [each.target for each in data.train]
+    assert (fmean(scores), pstdev(scores)) == pytest.approx((0, 1), abs=1e-9)
