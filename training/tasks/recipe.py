@@ -31,6 +31,9 @@ CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 ALIGNED_FACTOR = 5 / 3
 # If the output layer is trained too, the rate falls in proportion above this hidden size instead.
 LEARNED_OUTPUT_WIDTH = 768
+# T5's weights are several times larger than those of other models, so full fine-tuning needs a
+# higher rate. The factor falls in proportion above this hidden size, down to 1.
+T5_FACTOR, T5_WIDTH = 5.0, 512
 # In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on
 # non-IID data, so these pay for dense 2-bit deltas among 8 members, or 32 with adapters.
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
@@ -66,6 +69,8 @@ def task_recipe(
         is_aligned = task.aligns_output and trains != "output"
         factor = ALIGNED_FACTOR if is_aligned else CLASSIFIER_FACTOR
         rate *= factor * min(1.0, CLASSIFIER_WIDTH / width)
+    elif width and trains == "all" and _is_t5(task):
+        rate *= max(1.0, T5_FACTOR * min(1.0, T5_WIDTH / width))
     mesh = {
         "muon_scale": 0.0,
         "learning_rate": float(f"{rate:.2g}"),
@@ -78,3 +83,8 @@ def task_recipe(
     }
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None)
+
+
+def _is_t5(task: BuiltinTask) -> bool:
+    """Whether the model is of the T5 family, which includes FLAN-T5, mT5 and ByT5."""
+    return str(task.config.get("model_type")).endswith("t5")
