@@ -22,6 +22,7 @@ from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
 from shoal.training.tasks.plan import BATCH
 from shoal.training.tasks.recipe import task_recipe
+from shoal.training.tasks.seq2seq import TextToText
 from shoal.training.tasks.shuffled_examples import shuffled_batches
 from shoal.training.workloads import workload_of
 from tests.training.tasks import tiny
@@ -188,6 +189,22 @@ def test_the_batch_size_follows_the_amount_and_length_of_the_data(examples, char
     pair = Example(*["x" * characters] * len(Example._fields))
     kind = TextClassifier({}, None)
     assert task_recipe(kind, [[pair] * examples] * 4, width=384, trains="top").batch == batch
+
+
+@pytest.mark.parametrize(
+    ("model_type", "width", "trains", "rate"),
+    [
+        ("t5", 512, "all", 5e-4),
+        ("mt5", 1024, "all", 2.5e-4),
+        ("t5", 4096, "all", 1e-4),
+        ("t5", 512, "adapters", 2e-3),
+        ("bart", 512, "all", 1e-4),
+    ],
+)
+def test_t5_is_fully_fine_tuned_at_a_higher_rate(model_type, width, trains, rate):
+    kind = TextToText({"model_type": model_type}, None)
+    members = [[Example(*["x"] * len(Example._fields))]]
+    assert task_recipe(kind, members, width=width, trains=trains).mesh["learning_rate"] == rate
 
 
 @pytest.mark.parametrize("claimed", [10**9, 0, "many", None])
