@@ -113,8 +113,10 @@ def why_late(reply: StatusReply) -> str:
         return f"the validators are changing their leader (view {consensus.view})"
     if pending:
         if waits := _waiting_for(reply):
-            # The first checkpoint has no typical interval to compare with.
-            return waits if committed else ""
+            # The first checkpoint has no typical interval to compare with, and the second has only
+            # the time until the first.
+            usual_s = consensus.commit_interval_seconds or reply.uptime_seconds - silent_s
+            return waits if committed and is_late(silent_s, usual_s) else ""
         return (
             f"{pending} deltas are pending, but the {consensus.validators} validators cannot agree"
         )

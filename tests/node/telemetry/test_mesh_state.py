@@ -69,6 +69,18 @@ def seen(
             "no checkpoint for 3 min 20 s: waiting for 3 of 4 validators to complete 8 rounds "
             "(1 so far)",
         ),
+        # Slow rounds: the first checkpoint took five minutes, and the second is not late yet.
+        (
+            {"silent_s": 200.0, "usual_s": 0.0, "up_s": 500.0, "pending": 9, "rounds": 8},
+            True,
+            "training: checkpoint 41 was committed 3 min 20 s ago",
+        ),
+        (
+            {"silent_s": 200.0, "usual_s": 0.0, "up_s": 220.0, "pending": 9, "rounds": 8},
+            False,
+            "no checkpoint for 3 min 20 s: waiting for 3 of 4 validators to complete 8 rounds "
+            "(1 so far)",
+        ),
         (
             {"silent_s": -1.0, "up_s": 200.0, "pending": 9, "rounds": 1000},
             False,
