@@ -12,6 +12,7 @@ from shoal.gossip.relay.topology import is_large
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.liveness import Liveness
 from shoal.node.member.procedures import Procedure, Procedures
+from shoal.node.member.stragglers import Stragglers
 from shoal.node.member.views import Model, Training
 from shoal.node.settings import run_length
 
@@ -58,6 +59,7 @@ def watch_for_cuts(
     pending, since = 0, run.now
     height, committed_at = model.height, run.now
     members, until_height = set(model.terms.members), 0
+    stragglers = Stragglers()
     while True:
         yield from _pause(run, me, model, replica)
         now = run.now
@@ -79,13 +81,15 @@ def watch_for_cuts(
         quiet_s = max(QUIET_S, 4 * training.round_s)
         quiet = quiet_s if now - since > quiet_s else None
         why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
-        if not why and model.tally.cuts_freely:
+        if not why and model.tally.cuts_freely and (length := run_tokens(model, replica)):
+            tokens = model.tokens
+            stragglers.observe(now, model.index.pending(), has_ended=tokens >= length)
             why = run_length.why_due(
-                run_tokens(model, replica),
+                length,
                 committed=model.terms.tokens,
-                tokens=model.tokens,
+                tokens=tokens,
                 waited_s=cut_history.waited_s(now) or 0.0,
-                quiet_s=now - since,
+                quiet_s=0.0 if stragglers.are_expected(now, liveness.dead) else now - since,
             )
         is_outdated = members != set(model.terms.members) and model.height <= until_height
         pause_s = min(PAUSE_MAX_S, PAUSE_PER_MEMBER_S * (len(members) - 1))

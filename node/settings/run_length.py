@@ -26,7 +26,7 @@ LATE_WARMUP_STEPS = 8
 # is kept, and they show the user that training makes progress.
 CHECKPOINTS = 8
 CHECKPOINT_S = 150.0
-# The last checkpoint waits this long for members that are still in their last round.
+# The last checkpoint waits this long after a delta, in case more are on their way.
 LAST_QUIET_S = 3.0
 
 
@@ -61,16 +61,16 @@ def run_tokens(mesh: MeshParameters, shards: Sequence[int], initial_tokens: int 
 
 
 def why_due(length: int, *, committed: int, tokens: int, waited_s: float, quiet_s: float) -> str:
-    """Return the reason why a checkpoint is due now, or "" if none is.
+    """Return the reason why a run of this length needs a checkpoint now, or "" if it does not.
 
     committed, tokens: the tokens trained on by the last checkpoint and by the live model. waited_s,
     quiet_s: the seconds since the first delta after that checkpoint, and since the last one.
     """
-    if not length or tokens == committed:
+    if tokens == committed:
         return ""
-    if tokens >= length:
-        return "the run had ended" if quiet_s >= LAST_QUIET_S else ""
-    if CHECKPOINTS * (tokens - committed) >= length:
+    if tokens >= length and quiet_s >= LAST_QUIET_S:
+        return "the run had ended"
+    if tokens < length <= CHECKPOINTS * (tokens - committed):
         return f"another 1/{CHECKPOINTS} of the run was complete"
     return f"a delta had waited for {waited_s:.0f} s" if waited_s >= CHECKPOINT_S else ""
 

@@ -1,5 +1,6 @@
 """When a finite run with slow rounds gets a checkpoint."""
 
+from collections import Counter
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -8,34 +9,75 @@ import pytest
 from shoal.node.member import cut_trigger
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.procedures import Procedures
-from shoal.node.settings.run_length import CHECKPOINT_S
+from shoal.node.settings.run_length import CHECKPOINT_S, LAST_QUIET_S
 
-ME = b"me"
+ME, SLOW = b"me", b"slow"
+
+
+@pytest.fixture
+def first_due(monkeypatch):
+    """Return the second at which a checkpoint is first due, given each member's arrival times."""
+
+    def run_with(arrivals, *, length, committed=0, dead=()):
+        monkeypatch.setattr(cut_trigger, "run_tokens", lambda *_: length)
+        members, pending, sent = [*arrivals], [], Counter()
+        model = Mock(height=0, tokens=committed, terms=Mock(tokens=committed, members=members))
+        model.index.pending_count, model.index.pending.return_value = 0, pending
+        model.index.pending_of.return_value, model.tally.deltas_per_cut.return_value = 0, 8
+        model.tally.why_due.return_value = ""
+        ledger, validators = Mock(members=members, height=0), Mock(keys=members, quorum=1)
+        run, due = Procedures(), []
+        run.start(
+            cut_trigger.watch_for_cuts(
+                run,
+                me=ME,
+                model=model,
+                training=Mock(round_s=60.0),
+                replica=Mock(ledger=ledger, validators=validators),
+                liveness=Mock(dead=dead),
+                cut_history=CutHistory(dict),
+                vote=lambda _: due.append(run.now),
+            )
+        )
+        for run.now in range(1200):
+            for member in (each for each in members if run.now in arrivals[each]):
+                sent[member] += 1
+                pending.append(SimpleNamespace(sender=member, sequence=sent[member]))
+            # Each delta has one token.
+            model.index.pending_count, model.tokens = len(pending), committed + len(pending)
+            run.resume()
+        assert not run.drain()
+        return due[0]
+
+    return run_with
 
 
 @pytest.mark.parametrize("idle_s", [5, 1000])
-def test_the_time_before_a_delta_does_not_count_as_waiting(monkeypatch, idle_s):
-    monkeypatch.setattr(cut_trigger, "run_tokens", lambda *_: 1000)
-    model = Mock(height=0, tokens=0, terms=SimpleNamespace(tokens=0, members=[ME]))
-    model.index.pending_count, model.tally.why_due.return_value = 0, ""
-    model.index.pending_of.return_value, model.tally.deltas_per_cut.return_value = 0, 8
-    replica = Mock(ledger=Mock(members=[ME], height=0), validators=Mock(keys=[ME], quorum=1))
-    run, due = Procedures(), []
-    run.start(
-        cut_trigger.watch_for_cuts(
-            run,
-            me=ME,
-            model=model,
-            training=Mock(round_s=60.0),
-            replica=replica,
-            liveness=Mock(),
-            cut_history=CutHistory(dict),
-            vote=lambda _: due.append(run.now),
-        )
-    )
-    for run.now in range(idle_s + 200):
-        if run.now == idle_s:
-            model.index.pending_count = model.tokens = 1
-        run.resume()
-    assert not run.drain()
-    assert due[0] == pytest.approx(idle_s + CHECKPOINT_S, abs=2)
+def test_the_time_before_a_delta_does_not_count_as_waiting(first_due, idle_s):
+    assert first_due({ME: [idle_s]}, length=1000) == pytest.approx(idle_s + CHECKPOINT_S, abs=2)
+
+
+@pytest.mark.parametrize(
+    ("slow", "dead", "due"),
+    [
+        pytest.param([10, 40, 70], (), 70 + LAST_QUIET_S, id="its last delta arrives"),
+        pytest.param([10, 40], (), 40 + 2 * 30, id="it is overdue"),
+        pytest.param([10, 40], (SLOW,), 50 + LAST_QUIET_S, id="it is dead"),
+        pytest.param([10, 48], (), 50 + LAST_QUIET_S, id="it has just finished"),
+        pytest.param([38, 40], (), 50 + LAST_QUIET_S, id="it stopped earlier"),
+    ],
+)
+def test_the_last_checkpoint_waits_for_a_member_in_its_last_round(first_due, slow, dead, due):
+    # The delta at 50 s ends the run.
+    found = first_due({ME: [20, 50], SLOW: slow}, length=1000, committed=996, dead=dead)
+    assert found == pytest.approx(due, abs=2)
+
+
+def test_a_very_slow_member_does_not_hold_up_the_last_checkpoint(first_due):
+    found = first_due({ME: [130], SLOW: [10, 120]}, length=1000, committed=997)
+    assert found == pytest.approx(10 + CHECKPOINT_S, abs=2)
+
+
+def test_a_single_member_does_not_wait_at_the_end(first_due):
+    found = first_due({ME: [20, 50]}, length=1000, committed=998)
+    assert found == pytest.approx(50 + LAST_QUIET_S, abs=2)
