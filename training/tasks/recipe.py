@@ -31,9 +31,9 @@ CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 ALIGNED_FACTOR = 5 / 3
 # If the output layer is trained too, the rate falls in proportion above this hidden size instead.
 LEARNED_OUTPUT_WIDTH = 768
-# T5's weights are several times larger than those of other models, so full fine-tuning needs a
-# higher rate. The factor falls in proportion above this hidden size, down to 1.
-T5_FACTOR, T5_WIDTH = 5.0, 512
+# T5's weights are several times larger than those of other models, so training all its layers
+# needs a higher rate. The factor falls in proportion above this hidden size, down to 1.
+T5_FACTOR, T5_WIDTH = 7.0, 512
 # In bytes per trainable parameter and round. Top-k sparsification costs accuracy in short runs on
 # non-IID data, so these pay for dense 2-bit deltas among 8 members, or 32 with adapters.
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0

@@ -104,7 +104,8 @@ class BuiltinWorkload(Workload):
         else:
             # DP-SGD has too few steps to train features for a fixed output layer.
             output = None if is_private else output
-            lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, output)
+            trained = top or (total if _freezes_embeddings(request, task) else None)
+            lora, config[KEPT_TENSORS] = plan.select_trained(request, module, trained, output)
             trains = "adapters" if lora else "top" if top else "all"
         recipe = task_recipe(task, members, width=width, trains=trains)
         # DP-SGD samples its own batches, but the mark also leaves frozen tensors out of the deltas.
@@ -121,6 +122,7 @@ class BuiltinWorkload(Workload):
             return Proposal(self, files, recipe.mesh, layers=layers)
         remark += self._choose_output(module, output, examples)
         which = f"the top {top} of {total} layers" if top else f"all {total} layers"
+        which += " without the embeddings" * _freezes_embeddings(request, task)
         layers = f"{'LoRA on ' if lora else ''}{which}, for {task.name}{remark}"
         hint = "change the number with --layers (0 for all)"
         return Proposal(self, files, recipe.mesh, layers=f"{layers}; {hint}")
@@ -282,6 +284,14 @@ def _is_probe(request: ModelRequest, task: BuiltinTask) -> bool:
     """Whether to train only a new output layer. A pretrained one is worth keeping."""
     is_default = request.privacy is not None and request.lora is None and request.layers is None
     return is_default and task.suits_linear_probe and not pretrained_head.has_declared_outputs(task)
+
+
+def _freezes_embeddings(request: ModelRequest, task: BuiltinTask) -> bool:
+    """Whether a task trains all layers by default, but not the embeddings and the output layer.
+
+    These often hold half of the parameters, and so half of the cost of each delta.
+    """
+    return task.trained_share == 1 and request.layers is None and request.lora is None
 
 
 def _learns_output(request: ModelRequest, task: BuiltinTask) -> bool:

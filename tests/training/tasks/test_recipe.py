@@ -194,8 +194,8 @@ def test_the_batch_size_follows_the_amount_and_length_of_the_data(examples, char
 @pytest.mark.parametrize(
     ("model_type", "width", "trains", "rate"),
     [
-        ("t5", 512, "all", 5e-4),
-        ("mt5", 1024, "all", 2.5e-4),
+        ("t5", 512, "all", 7e-4),
+        ("mt5", 1024, "all", 3.5e-4),
         ("t5", 4096, "all", 1e-4),
         ("t5", 512, "adapters", 2e-3),
         ("bart", 512, "all", 1e-4),
