@@ -104,6 +104,7 @@ SUMMARIES = Workload(
     partial(datasets.mts_summaries, words=50),
     Summarisation("google/flan-t5-small", epochs=3, batch=8),
     first_rate=3e-4,
+    rates=(3e-4, 1e-3, 3e-3, 1e-2),
 )
 RETRIEVAL = Workload(
     "retrieval",
