@@ -17,6 +17,7 @@ from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.data.examples import Example
 from shoal.training.models.config import BUILTIN_TASK, BY_EPOCHS, OWN_GAIN
+from shoal.training.models.inspection import layers_of
 from shoal.training.settings import WorkloadSettings
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
@@ -26,7 +27,7 @@ from shoal.training.tasks.seq2seq import TextToText
 from shoal.training.tasks.shuffled_examples import shuffled_batches
 from shoal.training.workloads import workload_of
 from tests.training.tasks import tiny
-from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, Member
+from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, WRITE, Member
 
 
 @pytest.mark.parametrize(
@@ -51,6 +52,15 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total
     assert json.loads(member.genesis.document)["format"] == 7
     assert not member.genesis.parameters.trust, "it would mute members with other labels"
+
+
+@pytest.mark.parametrize("name", ["t5", "bart"])
+@pytest.mark.parametrize("options", [(), ("--layers", "0")])
+def test_a_translator_trains_its_embeddings_only_on_request(tmp_path, name, options):
+    module = Member(tmp_path, name, WRITE, *options).model.module
+    for each in (module.get_input_embeddings(), module.get_output_embeddings()):
+        assert each.weight.requires_grad == bool(options)
+    assert all(each.requires_grad for layer in layers_of(module) for each in layer.parameters())
 
 
 def test_an_image_classifier_trains_its_output_layer_from_zero(tmp_path):
@@ -201,7 +211,7 @@ def test_the_batch_size_follows_the_amount_and_length_of_the_data(examples, char
         ("bart", 512, "all", 1e-4),
     ],
 )
-def test_t5_is_fully_fine_tuned_at_a_higher_rate(model_type, width, trains, rate):
+def test_all_layers_of_t5_are_trained_at_a_higher_rate(model_type, width, trains, rate):
     kind = TextToText({"model_type": model_type}, None)
     members = [[Example(*["x"] * len(Example._fields))]]
     assert task_recipe(kind, members, width=width, trains=trains).mesh["learning_rate"] == rate
