@@ -1,6 +1,5 @@
 """Multi-label classification, regression, retrieval and summarisation with plain transformers."""
 
-import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -27,12 +26,6 @@ class MultiLabel(TextClassifier):
     """Any number of labels for a text. The metric is the micro-averaged F1."""
 
     metric = "F1"
-
-    def build(self) -> Any:
-        # Like Shoal, start with low probabilities. Otherwise a short run learns only the prior.
-        model = super().build()
-        torch.nn.init.constant_(model.classifier.bias, -math.log(len(self.labels)))
-        return model
 
     def labels_in(self, examples: Sequence[Example]) -> list[str]:
         return sorted({label for example in examples for label in example.target})
