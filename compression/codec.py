@@ -101,8 +101,10 @@ class SparseDelta:
 def encode(selection: SparseDelta) -> bytes:
     """Encode a delta as a frame (README.md); the inverse of `decode`."""
     magnitude_plane, sign_plane = codes_to_planes(selection.codes)
-    is_dense = selection.kept_per_chunk == CHUNK
-    gaps = compress(bytes(selection.codes.size) if is_dense else gaps_to_bytes(selection.indices))
+    if selection.kept_per_chunk == CHUNK:
+        gaps = _no_gaps(selection.codes.size)
+    else:
+        gaps = compress(gaps_to_bytes(selection.indices))
     magnitudes = compress(magnitude_plane)
     frame = Frame(
         kept_per_chunk=selection.kept_per_chunk,
@@ -131,18 +133,15 @@ def expand(frame: Frame, layout: Layout) -> SparseDelta:
     plane_bytes = (kept + 7) // 8
     magnitudes_start, signs_start = frame.gap_bytes, frame.gap_bytes + frame.magnitude_bytes
     # The small plane goes first, so that errors in it are found before the gaps are expanded.
+    body = memoryview(frame.body)
     magnitude_plane = decompress(
-        frame.body[magnitudes_start:signs_start], at_least=plane_bytes, at_most=plane_bytes
+        body[magnitudes_start:signs_start], at_least=plane_bytes, at_most=plane_bytes
     )
-    codes = planes_to_codes(magnitude_plane, frame.body[signs_start:], kept)
-    gaps = decompress(
-        frame.body[:magnitudes_start], at_least=kept, at_most=max_gap_bytes(layout, kept)
-    )
-    is_dense = kept == layout.total and gaps == bytes(kept)
+    codes = planes_to_codes(magnitude_plane, body[signs_start:], kept)
     delta = SparseDelta(
         layout=layout,
         kept_per_chunk=frame.kept_per_chunk,
-        indices=layout.positions if is_dense else bytes_to_gaps(gaps, kept, layout.total),
+        indices=_positions(body[:magnitudes_start], layout, kept),
         codes=codes,
         centroids=frame.centroids,
         counts=frame.counts,
@@ -155,6 +154,23 @@ def expand(frame: Frame, layout: Layout) -> SparseDelta:
             "delta's values do not match those counts",
         )
     return delta
+
+
+def _positions(compressed: memoryview, layout: Layout, kept: int) -> Positions:
+    is_dense = kept == layout.total
+    if is_dense and compressed == _no_gaps(kept):
+        return layout.positions
+    # Another version of zstd may compress the gaps of a dense delta differently.
+    gaps = decompress(compressed, at_least=kept, at_most=max_gap_bytes(layout, kept))
+    if is_dense and gaps == bytes(kept):
+        return layout.positions
+    return bytes_to_gaps(gaps, kept, layout.total)
+
+
+@lru_cache(maxsize=8)
+def _no_gaps(total: int) -> bytes:
+    """Return the compressed gaps of a dense delta, which are the same for every delta."""
+    return compress(bytes(total))
 
 
 def count_codes(codes: NDArray[np.uint8], per_tensor: NDArray[np.int64]) -> NDArray[np.int64]:

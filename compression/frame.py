@@ -45,7 +45,7 @@ class Frame:
     counts: NDArray[np.int64]
     gap_bytes: int
     magnitude_bytes: int
-    body: bytes
+    body: bytes | memoryview
 
 
 def pack_frame(frame: Frame, layout: Layout) -> bytes:
@@ -135,7 +135,7 @@ def parse_frame(data: bytes, layout: Layout, *, kept_per_chunk: int | None = Non
         counts=_parse_counts(data[magnitudes_end:counts_end], kept),
         gap_bytes=gap_bytes,
         magnitude_bytes=magnitude_bytes,
-        body=data[counts_end:body_end],
+        body=memoryview(data)[counts_end:body_end],
     )
 
 

@@ -105,7 +105,9 @@ def codes_to_planes(codes: NDArray[np.uint8]) -> tuple[bytes, bytes]:
     return b"".join(large), b"".join(signs)
 
 
-def planes_to_codes(magnitude_plane: bytes, sign_plane: bytes, kept: int) -> NDArray[np.uint8]:
+def planes_to_codes(
+    magnitude_plane: bytes, sign_plane: bytes | memoryview, kept: int
+) -> NDArray[np.uint8]:
     """Inverse of `codes_to_planes`: uint8 [kept]; raises FrameError("bad-padding")."""
     if kept % 8 and (magnitude_plane[-1] | sign_plane[-1]) >> kept % 8:
         raise FrameError(
@@ -123,7 +125,7 @@ def compress(stream: bytes) -> bytes:
     return zstandard.ZstdCompressor(compression_params=COMPRESSION).compress(stream)
 
 
-def decompress(data: bytes, *, at_least: int, at_most: int) -> bytes:
+def decompress(data: bytes | memoryview, *, at_least: int, at_most: int) -> bytes:
     """Expand one zstd frame to between `at_least` and `at_most` bytes, or raise FrameError.
 
     python-zstandard's `max_output_size` is ignored whenever the frame declares its content size,
@@ -164,6 +166,6 @@ def decompress(data: bytes, *, at_least: int, at_most: int) -> bytes:
     return stream
 
 
-def _unpack(plane: bytes, piece: slice) -> NDArray[np.uint8]:
+def _unpack(plane: bytes | memoryview, piece: slice) -> NDArray[np.uint8]:
     packed = np.frombuffer(plane, dtype=np.uint8, offset=piece.start // 8)
     return np.unpackbits(packed, count=piece.stop - piece.start, bitorder="little")

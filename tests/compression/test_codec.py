@@ -9,6 +9,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -65,7 +66,7 @@ def with_streams(
         frame,
         gap_bytes=len(gaps),
         magnitude_bytes=len(magnitudes),
-        body=gaps + magnitudes + frame.body[middle:],
+        body=b"".join((gaps, magnitudes, frame.body[middle:])),
     )
     return pack_frame(changed, delta.layout)
 
@@ -265,3 +266,13 @@ def test_a_delta_that_contradicts_itself_is_our_own_mistake() -> None:
         encode(replace(delta, counts=delta.counts + 1))
     with pytest.raises(AssertionError):
         encode(replace(delta, centroids=delta.centroids + 1))
+
+
+def test_a_dense_delta_may_compress_its_gaps_in_any_way() -> None:
+    delta = make_delta(kept_per_chunk=CHUNK)
+    gaps = zstandard.ZstdCompressor(write_checksum=True).compress(bytes(LAYOUT.total))
+    frame = with_streams(delta, gaps=gaps)
+    assert frame != encode(delta)
+    assert_equal(decode(frame, LAYOUT), delta)
+    with pytest.raises(FrameError, match="the model has only"):
+        decode(with_streams(delta, gaps=compress(b"\x01" + bytes(LAYOUT.total - 1))), LAYOUT)

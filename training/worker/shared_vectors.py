@@ -25,6 +25,8 @@ WEIGHTS_IN, DELTA_OUT, EVALUATE_IN = 0, (1, 2), 3
 # The start of each vector keeps its memory, because getting it back costs several times as much as
 # writing it. The trained tensors come first, and often fit.
 KEPT_BYTES = 32 << 20
+# A vector of up to this size keeps all of it.
+SMALL_BYTES = 256 << 20
 
 
 @cache
@@ -97,7 +99,7 @@ class SharedVectors:
         # Release only whole pages, since the neighbouring vectors share the first and the last one.
         start = -(-(number * size + KEPT_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE
         end = (number + 1) * size // mmap.PAGESIZE * mmap.PAGESIZE
-        if end > start and hasattr(mmap, "MADV_REMOVE"):
+        if size > SMALL_BYTES and hasattr(mmap, "MADV_REMOVE"):
             # Unlike `mmap.madvise`, this releases the GIL, which a program's thread shares with the
             # event loop.
             address = ctypes.c_void_p(self._values.ctypes.data + start)

@@ -12,9 +12,10 @@ PAGE_VALUES = mmap.PAGESIZE // 4
 
 
 @pytest.mark.skipif(not hasattr(mmap, "MADV_REMOVE"), reason="this system keeps the memory")
-@pytest.mark.parametrize(("pages", "released"), [(2, 0), (10, 6)])
-def test_a_vector_releases_only_whole_pages_after_its_start(monkeypatch, pages, released):
+@pytest.mark.parametrize(("pages", "released"), [(2, 0), (7, 0), (10, 6)])
+def test_a_large_vector_releases_only_whole_pages_after_its_start(monkeypatch, pages, released):
     monkeypatch.setattr(shared_vectors, "KEPT_BYTES", 3 * mmap.PAGESIZE)
+    monkeypatch.setattr(shared_vectors, "SMALL_BYTES", 8 * mmap.PAGESIZE)
     parameters = pages * PAGE_VALUES + 7
     with tempfile.TemporaryFile(dir="/dev/shm") as file:
         file.truncate(file_bytes(parameters))
