@@ -12,6 +12,7 @@ With --adapters, a pretrained model (a directory or hub:NAME) is fine-tuned as a
 layers, and eight conversations per batch padded to the longest, in float32 and also in bfloat16 if
 the CPU has instructions for it. All train on the same questions and answers. Times are then means
 per target token, once the activation cache is warm; "products" are a step's matrix products alone.
+Where `train.int8` applies, all layers are also timed with it.
 
 Exits with 1 if a step of the demo's model takes more than 1.5 times as long as with AdamW, or if
 LoRA on the top layers is less than 3.5 times as fast as the PEFT loop in float32.
@@ -43,8 +44,10 @@ from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import Corpus, load
 from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.model import LanguageModel
+from shoal.training.lm.step_memory import is_float32_cpu
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import last_layers
+from shoal.training.models import int8_products
 from shoal.training.models.config import IGNORE_INDEX, default_config
 from shoal.training.optim.local_steps import LocalTrainer
 from shoal.training.optim.schedule import Schedule
@@ -140,11 +143,13 @@ class Products(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return result
 
 
-def time_shoal(model: Path, place: Path, *, last: int | None, steps: int) -> tuple[Corpus, Times]:
+def time_shoal(
+    model: Path, place: Path, *, last: int | None, steps: int, int8: bool = False
+) -> tuple[Corpus, Times]:
     """Time the default steps of adapters on the `last` layers, or on all. Also returns the data."""
     text = facts()[0][:CONVERSATIONS]
     session = tuning(
-        model, text, place, last=last, by_epochs=True, learning_rate=1e-3, fit_batch=True
+        model, text, place, last=last, by_epochs=True, learning_rate=1e-3, fit_batch=True, int8=int8
     )
     trainer, corpus = session.trainer, session.data
     assert isinstance(corpus, Corpus)
@@ -183,7 +188,12 @@ def compare_adapters(model: Path, *, steps: int) -> dict[str, Any]:
         peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         release_memory()
         _, top = time_shoal(model, Path(directory), last=last, steps=steps)
-    figures = {
+        figures = {}
+        if is_float32_cpu("cpu") and int8_products.is_supported():
+            release_memory()
+            _, in_int8 = time_shoal(model, Path(directory), last=None, steps=steps, int8=True)
+            figures["all_layers_int8_ms"] = in_int8.step_ms
+    figures |= {
         "all_layers_ms": whole.step_ms,
         "all_layers_products_ms": whole.products_ms,
         "all_layers_peak_gib": peak_bytes / 2**30,

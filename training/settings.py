@@ -41,6 +41,8 @@ class TrainingOptions(BaseModel):
     """directory of the base model if the mesh trains LoRA adapters, relative to this file"""
     base_bits: Annotated[Literal[16, 8, 4], BeforeValidator(_number)] = 16
     """bits per weight of the base model's linear layers in memory; 8 and 4 need bitsandbytes"""
+    int8: bool = False
+    """train LoRA faster on an x86 CPU by 8-bit integer products; 2 more bytes per base parameter"""
     token_cache: str = ""
     """directory for large tokenized data, relative to this file; if empty, ~/.cache/shoal/tokens"""
     task: Annotated[str, Field(pattern=r"^([A-Za-z0-9_.]+:[A-Za-z0-9_.]+)?$")] = ""

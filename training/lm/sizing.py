@@ -8,8 +8,9 @@ from shoal.training.device import free_memory, pick_device
 from shoal.training.errors import TrainingError
 from shoal.training.lm.build import count_parameters
 from shoal.training.lm.shuffled_epochs import default_step_tokens
-from shoal.training.lm.step_memory import step_bytes
+from shoal.training.lm.step_memory import is_float32_cpu, prefers_float32_base, step_bytes
 from shoal.training.lm.summary import Summary
+from shoal.training.models import int8_products
 from shoal.training.models.config import is_by_epochs
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
 
@@ -30,6 +31,9 @@ SAVINGS: tuple[dict[str, object], ...] = (
 )
 # The fraction left free for what torch caches between steps.
 SPARE = 0.1
+# 8-bit products are only faster, so by default they are used if the model is large enough to gain,
+# and a step then still needs at most this share of the memory.
+INT8_PARAMETERS, INT8_MEMORY_SHARE = 50_000_000, 0.6
 # The largest default batch on a GPU.
 BATCH_MAX = 128
 
@@ -127,6 +131,31 @@ def grow_batch(
             break
         fit = Defaults(larger, fit.savings, needed)
     return fit
+
+
+def with_int8(settings: WorkloadSettings, machine: Machine, fit: Defaults) -> Defaults:
+    """Turn on 8-bit products if they apply, and their copies of the base model fit in memory."""
+    if not fit.step_bytes or int8_obstacle(settings):
+        return fit
+    parameters = count_parameters(settings.model)
+    needed = fit.step_bytes + int8_products.BYTES_PER_WEIGHT * parameters
+    if "int8" in settings.model_fields_set:
+        return fit._replace(step_bytes=needed) if settings.int8 else fit
+    has_room = needed <= INT8_MEMORY_SHARE * _available(machine.memory_bytes, machine)
+    if parameters < INT8_PARAMETERS or not has_room or not prefers_float32_base(settings):
+        return fit
+    return fit if fit.savings else Defaults({**fit.settings, "int8": True}, {}, needed)
+
+
+def int8_obstacle(settings: WorkloadSettings) -> str:
+    """Return the end of a sentence on why a node cannot use 8-bit products, or "" if it can."""
+    if settings.lora is None or settings.base_bits != 16:
+        return "without LoRA on a 16-bit base model"
+    if settings.privacy is not None or settings.compile or settings.shard_base:
+        return "with differential privacy, compile or shard_base"
+    if not is_float32_cpu(settings.device):
+        return "on a GPU, or on a CPU with bfloat16 instructions"
+    return "" if int8_products.is_supported() else "without an x86 CPU with AVX2"
 
 
 def _has_default_batch(settings: WorkloadSettings, corpus_tokens: int) -> bool:

@@ -72,7 +72,7 @@ def step_bytes(settings: WorkloadSettings) -> int:
             freeze(module, bits=settings.base_bits, device=META)
             with META:
                 add_adapters(module, lora)
-        if prefers_float32_base(settings) and _is_float32_cpu(settings.device):
+        if prefers_float32_base(settings) and is_float32_cpu(settings.device):
             convert_to_float32([module])
         model = LanguageModel(module, META)
         if settings.activation_checkpointing:
@@ -95,7 +95,8 @@ def prefers_float32_base(settings: WorkloadSettings) -> bool:
     return settings.lora is not None and settings.base_bits == 16 and not saves_memory
 
 
-def _is_float32_cpu(name: str) -> bool:
+def is_float32_cpu(name: str) -> bool:
+    """Whether the named device is a CPU without bfloat16 instructions."""
     try:
         device = pick_device(name)
     except TrainingError:

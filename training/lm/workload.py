@@ -129,6 +129,7 @@ class LanguageWorkload(Workload):
             tokens = summary.tokens if ends else 0
             fit = sizing.fit_memory(settings, machine, sequence=sequence, corpus_tokens=tokens)
             fit = sizing.grow_batch(settings, machine, fit, corpus_tokens=tokens)
+            fit = sizing.with_int8(settings, machine, fit)
         threads = machine.threads if count(module) >= LARGE_PARAMETERS else 1
         return fit._replace(settings={**fit.settings, "threads": threads})
 
@@ -169,8 +170,10 @@ class LanguageWorkload(Workload):
         model.in_one_row = settings.attention.startswith("flash")
         # FSDP gathers the output layer's shards only when the whole model is called.
         model.chunks_loss = not settings.shard_base
+        if obstacle := settings.int8 and sizing.int8_obstacle(settings):
+            fall_back(f"train.int8 has no effect {obstacle}")
         if model.device.type == "cpu" and not model.in_bfloat16:
-            self._speed_up_float32(model)
+            self._speed_up_float32(model, int8=settings.int8 and not obstacle)
         # These probes call the model: run them before it is compiled, and in all ranks at once.
         separates = data.marks is None or model.separates
         _ = settings.compile and model.ends_with_output
@@ -207,12 +210,12 @@ class LanguageWorkload(Workload):
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
         return Feed(own, sampler, status | {"rehearses": replay is not None})
 
-    def _speed_up_float32(self, model: LanguageModel) -> None:
+    def _speed_up_float32(self, model: LanguageModel, *, int8: bool) -> None:
         if prefers_float32_base(self.settings):
             convert_to_float32([model.module])
         # The fused operation has no per-record gradients.
         if self.settings.privacy is None:
-            fuse_adapters(model.module)
+            fuse_adapters(model.module, int8=int8)
 
     def _replay(self, model: LanguageModel, data: Corpus) -> Replay | None:
         settings = self.settings

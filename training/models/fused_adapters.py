@@ -2,41 +2,68 @@
 
 peft computes the adapter's output separately, scales it and adds it. In a small model, these passes
 over memory take about a tenth of a step. Here the adapter's product is accumulated directly into
-the base's, in the forward and the backward pass.
+the base's, in the forward and the backward pass. In training steps, the base's products may be
+computed in 8-bit integers (int8_products.py).
 """
 
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn import functional
 
 from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear
+from shoal.training.models.int8_products import Int8Matrix, Quantiser, is_worthwhile
 
 
-def fuse_adapters(module: torch.nn.Module) -> None:
-    """Speed up the layers that `add_adapters` made, while they compute in their stored type."""
+class _Products(NamedTuple):
+    """x W^T and g W, for a frozen weight W."""
+
+    forward: Callable[[torch.Tensor], torch.Tensor]
+    backward: Callable[[torch.Tensor], torch.Tensor]
+
+
+def fuse_adapters(module: torch.nn.Module, *, int8: bool = False) -> None:
+    """Speed up the layers that `add_adapters` made.
+
+    This applies while they compute in their stored type, and with `int8` in all training steps.
+    """
     layer: Any
+    quantise = Quantiser()
     for layer in module.modules():
         if hasattr(layer, "cast_input_dtype_enabled"):
             # peft would convert each input to float32, only for autocast to convert it back.
             layer.cast_input_dtype_enabled = False
         if type(getattr(layer, "base_layer", None)) is FrozenLinear:
-            (name,) = layer.lora_A
+            (name,), weight, in_int8 = layer.lora_A, layer.base_layer.weight, None
+            if int8 and is_worthwhile(weight):
+                matrix = partial(Int8Matrix, weight, quantise)
+                in_int8 = _Products(matrix(), matrix(transposed=True))
             parts = layer.base_layer, layer.lora_A[name], layer.lora_B[name]
-            layer.forward = partial(_forward, layer, parts, layer.scaling[name])
+            layer.forward = partial(_forward, layer, parts, layer.scaling[name], in_int8)
 
 
 def _forward(
-    layer: Any, parts: tuple[torch.nn.Linear, ...], scale: float, inputs: torch.Tensor
+    layer: Any,
+    parts: tuple[torch.nn.Linear, ...],
+    scale: float,
+    in_int8: _Products | None,
+    inputs: torch.Tensor,
 ) -> Any:
     base, down, up = parts
     dtype = STORAGE_DTYPE if torch.is_autocast_enabled("cpu") else inputs.dtype
-    if layer.merged or base.weight.dtype != dtype:
+    # Validation and generation must show the model as its users will run it.
+    is_step = layer.training and torch.is_grad_enabled() and inputs.numel()
+    products = in_int8 if is_step and dtype == torch.float32 else None
+    if products is None and base.weight.dtype == dtype:
+        weight = base.weight
+        products = _Products(lambda rows: functional.linear(rows, weight), lambda g: g @ weight)
+    if layer.merged or products is None:
         return type(layer).forward(layer, inputs)
     rows = inputs.reshape(-1, base.in_features).to(dtype)
     outputs = _Adapted.apply(  # type: ignore[no-untyped-call]
-        rows, base.weight, base.bias, down.weight, up.weight, scale
+        rows, products, base.bias, down.weight, up.weight, scale
     )
     return outputs.view(*inputs.shape[:-1], base.out_features)
 
@@ -48,20 +75,27 @@ class _Adapted(torch.autograd.Function):
     def forward(
         ctx: Any,
         rows: torch.Tensor,
-        weight: torch.Tensor,
+        base: _Products,
         bias: torch.Tensor | None,
         down: torch.Tensor,
         up: torch.Tensor,
         scale: float,
     ) -> torch.Tensor:
-        down, up, ctx.scale = down.to(rows.dtype), up.to(rows.dtype), scale
-        hidden = functional.linear(rows, down).mul_(scale)
-        ctx.save_for_backward(rows, hidden, weight, down, up)
-        return functional.linear(rows, weight, bias).addmm_(hidden, up.T)
+        down, up, ctx.base, ctx.scale = down.to(rows.dtype), up.to(rows.dtype), base, scale
+        hidden = _narrow_product(rows, down.T).mul_(scale)
+        ctx.save_for_backward(rows, hidden, down, up)
+        outputs = base.forward(rows).addmm_(hidden, up.T)
+        return outputs if bias is None else outputs.add_(bias)
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        (gradient,), (rows, hidden, weight, down, up) = gradients, ctx.saved_tensors
-        of_hidden = (gradient @ up).mul_(ctx.scale)
-        of_rows = (gradient @ weight).addmm_(of_hidden, down) if ctx.needs_input_grad[0] else None
+        (gradient,), (rows, hidden, down, up) = gradients, ctx.saved_tensors
+        of_hidden, of_rows = _narrow_product(gradient, up).mul_(ctx.scale), None
+        if ctx.needs_input_grad[0]:
+            of_rows = ctx.base.backward(gradient).addmm_(of_hidden, down)
         return of_rows, None, None, of_hidden.T @ rows, (hidden.T @ gradient).T, None
+
+
+def _narrow_product(rows: torch.Tensor, narrow: torch.Tensor) -> torch.Tensor:
+    # MKL computes a float32 result with few rows much faster than one with few columns.
+    return (narrow.T @ rows.T).T if rows.dtype == torch.float32 else rows @ narrow

@@ -1,0 +1,64 @@
+"""`train.int8` changes the products of training steps and nothing else, and is set if it fits."""
+
+import pytest
+import torch
+
+from shoal.training.errors import FallbackWarning
+from shoal.training.lm import sizing, step_memory
+from shoal.training.models import int8_products
+from shoal.training.models.config import BY_EPOCHS
+from tests.training.base_models import write_base
+from tests.training.lm.test_shuffled_epochs import session_in, train
+from tests.training.lm.test_training_memory import fit
+from tests.training.worker_process import TINY_MODEL
+
+pytestmark = pytest.mark.skipif(not int8_products.is_supported(), reason="needs an x86 CPU")
+MODEL = {**TINY_MODEL, "vocab_size": 280, "num_hidden_layers": 2, BY_EPOCHS: True}
+
+
+@pytest.fixture(autouse=True)
+def small_models_on_a_float32_cpu(monkeypatch):
+    monkeypatch.setattr(int8_products, "WEIGHTS_MIN", 1)
+    monkeypatch.setattr(sizing, "INT8_PARAMETERS", 1)
+    monkeypatch.setattr(step_memory, "multiplies_bfloat16", lambda _: False)
+
+
+@pytest.mark.parametrize(
+    ("lora", "settings"),
+    [({}, {}), ({"layers": [1]}, {}), ({}, {"activation_checkpointing": True, "micro_batch": 3})],
+)
+def test_steps_resemble_float32_and_validation_is_exact(tmp_path, lora, settings):
+    plain, fast = (session_in(tmp_path, MODEL, lora, int8=on, **settings) for on in (False, True))
+    (exact, exact_delta), (rounded, rounded_delta) = train(plain), train(fast)
+    assert rounded.loss == pytest.approx(exact.loss, abs=0.01) and rounded.loss != exact.loss
+    assert torch.cosine_similarity(exact_delta, rounded_delta, dim=0) > 0.95
+    weights = fast.model.flat.clone()
+    assert fast.evaluate(weights) == plain.evaluate(weights)
+
+
+def test_a_machine_that_cannot_use_it_says_so_and_trains_in_float32(tmp_path, monkeypatch):
+    monkeypatch.setattr(int8_products, "is_supported", lambda: False)
+    with pytest.warns(FallbackWarning, match="train.int8 has no effect without an x86 CPU"):
+        session = session_in(tmp_path, MODEL, int8=True)
+    assert torch.equal(train(session)[1], train(session_in(tmp_path, MODEL))[1])
+
+
+def test_it_is_the_default_only_with_memory_to_spare(tmp_path, monkeypatch):
+    write_base(tmp_path)
+    without, chosen = (fit(monkeypatch, tmp_path, 1 << 30, int8=on) for on in (False, True))
+    default = fit(monkeypatch, tmp_path, 1 << 30)
+    assert default.settings["int8"] and "int8" not in without.settings
+    assert default.step_bytes == chosen.step_bytes > without.step_bytes
+    assert fit(monkeypatch, tmp_path, 1.1 * default.step_bytes) == without
+
+
+@pytest.mark.parametrize("settings", [{"compile": True}, {"activation_checkpointing": True}])
+def test_other_settings_rule_out_the_default(tmp_path, monkeypatch, settings):
+    write_base(tmp_path)
+    assert "int8" not in fit(monkeypatch, tmp_path, 1 << 30, **settings).settings
+
+
+def test_a_cpu_with_bfloat16_instructions_uses_those(tmp_path, monkeypatch):
+    monkeypatch.setattr(step_memory, "multiplies_bfloat16", lambda _: True)
+    write_base(tmp_path)
+    assert "int8" not in fit(monkeypatch, tmp_path, 1 << 30).settings

@@ -1,0 +1,105 @@
+"""Products with a frozen matrix in 8-bit integers, for training steps on an x86 CPU.
+
+oneDNN multiplies such integers faster than float32. Each row of both factors gets its own scale. A
+few large activations would leave little precision for the rest of their row, so both factors are
+first rotated by the same Hadamard matrices, which spreads those values and preserves the product.
+
+Sources: 8-bit products for activations and their gradients as in SwitchBack (Wortsman et al., 2023,
+arXiv:2304.13013); the rotation as in QuaRot (Ashkboos et al., 2024, arXiv:2404.00456).
+"""
+
+from functools import cache, cached_property, reduce
+from typing import NamedTuple
+
+import torch
+
+# The number of values that are rotated together. The cost of the rotation grows in proportion.
+BLOCK = 32
+# With fewer weights than this, quantising the other factor costs more than the product saves.
+WEIGHTS_MIN = 1 << 16
+# Without VNNI instructions, pairs of products are summed in 16 bits, so weights have only seven.
+WEIGHT_LEVELS, INPUT_LEVELS, INPUT_ZERO = 63, 127, 128
+# The two packed copies of a weight, for the forward and the backward pass.
+BYTES_PER_WEIGHT = 2
+# Adding this to a small float32 rounds it, and leaves the integer in its lowest bits.
+_ROUNDER = 1.5 * 2**23
+
+
+class Quantised(NamedTuple):
+    """Rotated rows: uint8 [M, K] around INPUT_ZERO, and their scales, float32 [M, 1]."""
+
+    values: torch.Tensor
+    scales: torch.Tensor
+
+
+class Quantiser:
+    """Quantises rows. It remembers the last ones, since neighbouring layers share their input."""
+
+    def __init__(self) -> None:
+        self._last: tuple[torch.Tensor, int, Quantised] | None = None
+
+    def __call__(self, rows: torch.Tensor) -> Quantised:
+        """Quantise float32 [M, K]."""
+        last = self._last
+        if last is None or not rows.is_set_to(last[0]) or rows._version != last[1]:
+            values, scales = _scaled(rows, INPUT_LEVELS)
+            rounded = values.add_(_ROUNDER + INPUT_ZERO).view(torch.int32).to(torch.uint8)
+            last = self._last = rows.detach(), rows._version, Quantised(rounded, scales)
+        return last[2]
+
+
+class Int8Matrix:
+    """W [N, K]: a frozen weight, or its transpose. It is packed at its first use."""
+
+    def __init__(self, weight: torch.Tensor, quantise: Quantiser, *, transposed: bool = False):
+        self._weight, self._quantise, self._transposed = weight, quantise, transposed
+
+    @cached_property
+    def _packed(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        weight = self._weight.T if self._transposed else self._weight
+        values, scales = _scaled(weight.float(), WEIGHT_LEVELS)
+        packed = torch.ops.onednn.qlinear_prepack(values.round_().to(torch.int8), None)
+        return packed, scales.flatten(), torch.zeros(len(scales), dtype=torch.long)
+
+    def __call__(self, rows: torch.Tensor) -> torch.Tensor:
+        """Return x W^T for float32 x [M, K], without a gradient."""
+        values, scales = self._quantise(rows)
+        product: torch.Tensor = torch.ops.onednn.qlinear_pointwise(
+            values, 1.0, INPUT_ZERO, *self._packed, None, 1.0, 0, torch.float32, "none", [], ""
+        )
+        return product.mul_(scales)
+
+
+def is_worthwhile(weight: torch.Tensor) -> bool:
+    """Whether a matrix and its transpose can be rotated, and are large enough to gain."""
+    return weight.numel() >= WEIGHTS_MIN and not any(size % BLOCK for size in weight.shape)
+
+
+@cache
+def is_supported() -> bool:
+    """Whether this CPU and this build of torch have the integer kernels."""
+    if torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"):
+        return False
+    # The operators are not part of torch's stable interface, so their result is checked.
+    matrix = torch.arange(BLOCK**2.0).view(BLOCK, BLOCK).sin()
+    try:
+        found, exact = Int8Matrix(matrix, Quantiser())(matrix), matrix @ matrix.T
+    except (AttributeError, RuntimeError):
+        return False
+    return bool((found - exact).norm() < 0.05 * exact.norm())
+
+
+def _scaled(rows: torch.Tensor, levels: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the rotated rows, each scaled to a largest magnitude of `levels`, and the scales."""
+    rotated = (rows.reshape(-1, BLOCK) @ _hadamard()).view(rows.shape)
+    largest = torch.maximum(rotated.amax(1, keepdim=True), -rotated.amin(1, keepdim=True))
+    # A row of zeros must not become NaN.
+    scales = (largest / levels).clamp_(min=torch.finfo(torch.float32).tiny)
+    return rotated.mul_(1 / scales), scales
+
+
+@cache
+def _hadamard() -> torch.Tensor:
+    """Return an orthogonal matrix of BLOCK rows whose entries all have the same magnitude."""
+    pair = torch.tensor([[1.0, 1.0], [1.0, -1.0]]) / 2**0.5
+    return reduce(torch.kron, [pair] * (BLOCK.bit_length() - 1))
