@@ -49,7 +49,7 @@ from shoal.training.models.config import (
     is_masked_lm,
 )
 from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
-from shoal.training.models.frozen import convert_to_float32
+from shoal.training.models.frozen import convert_to_float32, use_int8
 from shoal.training.models.fused_adapters import fuse_adapters
 from shoal.training.models.inspection import context_length, layers_of, output_layer
 from shoal.training.models.sharded_base import shard_base
@@ -170,10 +170,12 @@ class LanguageWorkload(Workload):
         model.in_one_row = settings.attention.startswith("flash")
         # FSDP gathers the output layer's shards only when the whole model is called.
         model.chunks_loss = not settings.shard_base
-        if obstacle := settings.int8 and sizing.int8_obstacle(settings):
-            fall_back(f"train.int8 has no effect {obstacle}")
         if model.device.type == "cpu" and not model.in_bfloat16:
-            self._speed_up_float32(model, int8=settings.int8 and not obstacle)
+            self._speed_up_float32(model)
+        if settings.int8 and (obstacle := sizing.int8_obstacle(settings)):
+            fall_back(f"train.int8 has no effect {obstacle}")
+        elif settings.int8:
+            use_int8(model.module)
         # These probes call the model: run them before it is compiled, and in all ranks at once.
         separates = data.marks is None or model.separates
         _ = settings.compile and model.ends_with_output
@@ -210,12 +212,12 @@ class LanguageWorkload(Workload):
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
         return Feed(own, sampler, status | {"rehearses": replay is not None})
 
-    def _speed_up_float32(self, model: LanguageModel, *, int8: bool) -> None:
+    def _speed_up_float32(self, model: LanguageModel) -> None:
         if prefers_float32_base(self.settings):
             convert_to_float32([model.module])
         # The fused operation has no per-record gradients.
         if self.settings.privacy is None:
-            fuse_adapters(model.module, int8=int8)
+            fuse_adapters(model.module)
 
     def _replay(self, model: LanguageModel, data: Corpus) -> Replay | None:
         settings = self.settings

@@ -2,63 +2,36 @@
 
 peft computes the adapter's output separately, scales it and adds it. In a small model, these passes
 over memory take about a tenth of a step. Here the adapter's product is accumulated directly into
-the base's, in the forward and the backward pass. In training steps, the base's products may be
-computed in 8-bit integers (int8_products.py).
+the base's, in the forward and the backward pass.
 """
 
-from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
-from torch.nn import functional
 
-from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear
-from shoal.training.models.int8_products import Int8Matrix, Quantiser, is_worthwhile
+from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear, Products
 
 
-class _Products(NamedTuple):
-    """x W^T and g W, for a frozen weight W."""
-
-    forward: Callable[[torch.Tensor], torch.Tensor]
-    backward: Callable[[torch.Tensor], torch.Tensor]
-
-
-def fuse_adapters(module: torch.nn.Module, *, int8: bool = False) -> None:
-    """Speed up the layers that `add_adapters` made.
-
-    This applies while they compute in their stored type, and with `int8` in all training steps.
-    """
+def fuse_adapters(module: torch.nn.Module) -> None:
+    """Speed up the layers that `add_adapters` made, unless their weights have to be converted."""
     layer: Any
-    quantise = Quantiser()
     for layer in module.modules():
         if hasattr(layer, "cast_input_dtype_enabled"):
             # peft would convert each input to float32, only for autocast to convert it back.
             layer.cast_input_dtype_enabled = False
         if type(getattr(layer, "base_layer", None)) is FrozenLinear:
-            (name,), weight, in_int8 = layer.lora_A, layer.base_layer.weight, None
-            if int8 and is_worthwhile(weight):
-                matrix = partial(Int8Matrix, weight, quantise)
-                in_int8 = _Products(matrix(), matrix(transposed=True))
+            (name,) = layer.lora_A
             parts = layer.base_layer, layer.lora_A[name], layer.lora_B[name]
-            layer.forward = partial(_forward, layer, parts, layer.scaling[name], in_int8)
+            layer.forward = partial(_forward, layer, parts, layer.scaling[name])
 
 
-def _forward(
-    layer: Any,
-    parts: tuple[torch.nn.Linear, ...],
-    scale: float,
-    in_int8: _Products | None,
-    inputs: torch.Tensor,
-) -> Any:
+def _forward(layer: Any, parts: tuple[Any, ...], scale: float, inputs: torch.Tensor) -> Any:
     base, down, up = parts
     dtype = STORAGE_DTYPE if torch.is_autocast_enabled("cpu") else inputs.dtype
-    # Validation and generation must show the model as its users will run it.
-    is_step = layer.training and torch.is_grad_enabled() and inputs.numel()
-    products = in_int8 if is_step and dtype == torch.float32 else None
+    products = base.step_products(inputs)
     if products is None and base.weight.dtype == dtype:
-        weight = base.weight
-        products = _Products(lambda rows: functional.linear(rows, weight), lambda g: g @ weight)
+        products = Products.exact(base.weight)
     if layer.merged or products is None:
         return type(layer).forward(layer, inputs)
     rows = inputs.reshape(-1, base.in_features).to(dtype)
@@ -75,7 +48,7 @@ class _Adapted(torch.autograd.Function):
     def forward(
         ctx: Any,
         rows: torch.Tensor,
-        base: _Products,
+        base: Products,
         bias: torch.Tensor | None,
         down: torch.Tensor,
         up: torch.Tensor,

@@ -13,7 +13,7 @@ from tests.training.lm.test_training_memory import fit
 from tests.training.worker_process import TINY_MODEL
 
 pytestmark = pytest.mark.skipif(not int8_products.is_supported(), reason="needs an x86 CPU")
-MODEL = {**TINY_MODEL, "vocab_size": 280, "num_hidden_layers": 2, BY_EPOCHS: True}
+MODEL = {**TINY_MODEL, "vocab_size": 288, "num_hidden_layers": 2, BY_EPOCHS: True}
 
 
 @pytest.fixture(autouse=True)
@@ -25,7 +25,12 @@ def small_models_on_a_float32_cpu(monkeypatch):
 
 @pytest.mark.parametrize(
     ("lora", "settings"),
-    [({}, {}), ({"layers": [1]}, {}), ({}, {"activation_checkpointing": True, "micro_batch": 3})],
+    [
+        ({}, {}),
+        ({"layers": [1]}, {}),
+        ({"target_modules": ["v_proj"]}, {}),
+        ({}, {"activation_checkpointing": True, "micro_batch": 3}),
+    ],
 )
 def test_steps_resemble_float32_and_validation_is_exact(tmp_path, lora, settings):
     plain, fast = (session_in(tmp_path, MODEL, lora, int8=on, **settings) for on in (False, True))
