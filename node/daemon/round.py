@@ -343,15 +343,18 @@ class RoundLoop:
         tokens_done = self._tokens_soon
         self._ordered += 1
         self._in_flight += 1
-        mesh = self._model.mesh_now
+        mesh, length = self._model.mesh_now, self._length()
         steps = self._pace.steps(mesh.local_steps)
+        if length and not (self._is_synchronous or self._trainer.ready.get("is_program")):
+            # Steps after the end of the run would have a learning rate of 0.
+            steps = min(steps, max(1, math.ceil((length - tokens_done) / self._step_tokens_of_all)))
         self._first_epoch.ordered(steps * self._step_tokens, self._loop.time())
         self._trainer.order_round(
             self._ordered,
             steps=steps,
             tokens_done=tokens_done,
             step_tokens=self._step_tokens_of_all,
-            schedule=schedule(mesh, self._length()),
+            schedule=schedule(mesh, length),
         )
 
     def _record_round(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:
