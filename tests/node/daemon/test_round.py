@@ -165,3 +165,20 @@ def test_a_finite_run_waits_for_a_member_in_its_first_epoch(tmp_path, monkeypatc
 
     asyncio.run(run())
     assert seen == ([2, 3, 4, 5, 6] if has_end else [])
+
+
+@pytest.mark.parametrize(
+    ("length", "is_program", "expected"),
+    [(0, False, [5, 5]), (15, False, [5, 3]), (1, False, [1]), (15, True, [5, 5])],
+)
+def test_the_last_round_ends_with_the_run(tmp_path, length, is_program, expected):
+    model, trainer, steps = make_model(), Trainer(in_last_step=False), []
+    model.terms.members, trainer.ready["is_program"] = (member(1), member(2)), is_program
+    trainer.order_round = lambda number, **order: steps.append(order["steps"])
+    trainer.ended.set()
+
+    async def run():
+        await make_loop(tmp_path, model, trainer, length=lambda: length).run()
+
+    asyncio.run(run())
+    assert steps == expected
