@@ -31,9 +31,11 @@ SAVINGS: tuple[dict[str, object], ...] = (
 )
 # The fraction left free for what torch caches between steps.
 SPARE = 0.1
-# 8-bit products are only faster, so by default they are used if the model is large enough to gain,
-# and a step then still needs at most this share of the memory.
-INT8_PARAMETERS, INT8_MEMORY_SHARE = 50_000_000, 0.6
+# The sizes of models that get 8-bit products by default. Smaller ones gain little, and a model of
+# 1.7 billion parameters fails the check in int8_steps.py.
+INT8_PARAMETERS = range(50_000_000, 500_000_000)
+# A step with their copies of the weights may need this share of the memory.
+INT8_MEMORY_SHARE = 0.6
 # The largest default batch on a GPU.
 BATCH_MAX = 128
 
@@ -142,7 +144,7 @@ def with_int8(settings: WorkloadSettings, machine: Machine, fit: Defaults) -> De
     if "int8" in settings.model_fields_set:
         return fit._replace(step_bytes=needed) if settings.int8 else fit
     has_room = needed <= INT8_MEMORY_SHARE * _available(machine.memory_bytes, machine)
-    if parameters < INT8_PARAMETERS or not has_room or not prefers_float32_base(settings):
+    if parameters not in INT8_PARAMETERS or not has_room or not prefers_float32_base(settings):
         return fit
     return fit if fit.savings else Defaults({**fit.settings, "int8": True}, {}, needed)
 

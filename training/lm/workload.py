@@ -26,6 +26,7 @@ from shoal.training.lm.checkpoint import load_checkpoint
 from shoal.training.lm.corpus import Corpus, documents_of, load
 from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.evaluation import document_batches, validation_batches
+from shoal.training.lm.int8_steps import PROBE_TOKENS, use_int8
 from shoal.training.lm.model import Batch, LanguageModel
 from shoal.training.lm.preview import preview
 from shoal.training.lm.records import TextGradients
@@ -49,7 +50,7 @@ from shoal.training.models.config import (
     is_masked_lm,
 )
 from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
-from shoal.training.models.frozen import convert_to_float32, use_int8
+from shoal.training.models.frozen import convert_to_float32
 from shoal.training.models.fused_adapters import fuse_adapters
 from shoal.training.models.inspection import context_length, layers_of, output_layer
 from shoal.training.models.sharded_base import shard_base
@@ -172,10 +173,8 @@ class LanguageWorkload(Workload):
         model.chunks_loss = not settings.shard_base
         if model.device.type == "cpu" and not model.in_bfloat16:
             self._speed_up_float32(model)
-        if settings.int8 and (obstacle := sizing.int8_obstacle(settings)):
-            fall_back(f"train.int8 has no effect {obstacle}")
-        elif settings.int8:
-            use_int8(model.module)
+        if settings.int8:
+            self._use_int8(model, data)
         # These probes call the model: run them before it is compiled, and in all ranks at once.
         separates = data.marks is None or model.separates
         _ = settings.compile and model.ends_with_output
@@ -218,6 +217,13 @@ class LanguageWorkload(Workload):
         # The fused operation has no per-record gradients.
         if self.settings.privacy is None:
             fuse_adapters(model.module)
+
+    def _use_int8(self, model: LanguageModel, data: Corpus) -> None:
+        tokens = data.train[: min(PROBE_TOKENS, self.settings.sequence)].astype(np.int64)
+        if obstacle := sizing.int8_obstacle(self.settings):
+            fall_back(f"train.int8 has no effect {obstacle}")
+        elif not use_int8(model, torch.from_numpy(tokens)[None]):
+            fall_back("train.int8 is not used, because it changes the model's predictions too much")
 
     def _replay(self, model: LanguageModel, data: Corpus) -> Replay | None:
         settings = self.settings

@@ -11,14 +11,14 @@ Source: 4-bit weights as in QLoRA (Dettmers et al., 2023), implemented by bitsan
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, cast
 
 import torch
 from torch.nn import functional
 
 from shoal.training.errors import TrainingError
 from shoal.training.models.inspection import bypassed_layers, output_layer
-from shoal.training.models.int8_products import Int8Matrix, Quantiser, is_worthwhile
+from shoal.training.models.int8_products import Products
 
 STORAGE_DTYPE = torch.bfloat16
 BITS = (16, 8, 4)
@@ -68,41 +68,18 @@ class _Product(torch.autograd.Function):
         return total, None, None
 
 
-class Products(NamedTuple):
-    """x W^T and g W, for a frozen weight W and matrices x and g."""
-
-    forward: Callable[[torch.Tensor], torch.Tensor]
-    backward: Callable[[torch.Tensor], torch.Tensor]
-
-    @classmethod
-    def exact(cls, weight: torch.Tensor) -> Self:
-        """Return the products in the weight's own type."""
-        return cls(lambda rows: functional.linear(rows, weight), lambda rows: rows @ weight)
-
-
-class _StepProduct(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, inputs: torch.Tensor, products: Products) -> torch.Tensor:
-        ctx.products = products
-        return products.forward(inputs)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None]:
-        return ctx.products.backward(*gradients), None
-
-
 class FrozenLinear(torch.nn.Linear):
     """A linear layer whose weights do not change."""
 
-    # Set by `use_int8`.
+    # Set by lm/int8_steps.py.
     in_int8: Products | None = None
 
     def step_products(self, inputs: torch.Tensor) -> Products | None:
-        """Return the 8-bit products, if this layer has them and is in a training step.
+        """Return the 8-bit products, if this layer has them and is in training mode.
 
         Validation and generation must show the model as its users will run it.
         """
-        if self.in_int8 is None or not (self.training and torch.is_grad_enabled()):
+        if self.in_int8 is None or not self.training:
             return None
         is_float32 = (_autocast_type(inputs) or inputs.dtype) == torch.float32
         return self.in_int8 if is_float32 and inputs.numel() else None
@@ -110,9 +87,7 @@ class FrozenLinear(torch.nn.Linear):
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the product, in the type of autocast or else in that of the inputs."""
         if products := self.step_products(inputs):
-            rows = inputs.reshape(-1, self.in_features)
-            product = _StepProduct.apply(rows, products)  # type: ignore[no-untyped-call]
-            outputs: torch.Tensor = product.view(*inputs.shape[:-1], -1)
+            outputs = products(inputs.reshape(-1, self.in_features)).view(*inputs.shape[:-1], -1)
             return outputs if self.bias is None else outputs + self.bias
         if (_autocast_type(inputs) or inputs.dtype) == self.weight.dtype:
             return super().forward(inputs)
@@ -230,21 +205,6 @@ def convert_to_float32(modules: Iterable[torch.nn.Module]) -> None:
     if sum(each.numel() for each in rounded) <= READY_VALUES:
         for each in rounded:
             each.data = each.data.float()
-
-
-def use_int8(module: torch.nn.Module) -> None:
-    """Make a CPU multiply the large frozen layers in 8-bit integers during training steps."""
-    quantise, output = Quantiser(), getattr(output_layer(module), "weight", None)
-    for layer in module.modules():
-        if type(layer) is not FrozenLinear or layer.weight.requires_grad:
-            continue
-        weight = layer.weight
-        forward, backward = (Int8Matrix(weight, quantise, transposed=it) for it in (False, True))
-        if weight is not output and is_worthwhile(weight):
-            layer.in_int8 = Products(forward, backward)
-        elif weight.dtype == torch.float32 and is_worthwhile(weight):
-            # The gradient of the logits has a few large values, and the others would round to 0.
-            layer.in_int8 = Products.exact(weight)._replace(forward=forward)
 
 
 def is_compact(module: torch.nn.Module) -> bool:

@@ -10,7 +10,8 @@ from typing import Any
 
 import torch
 
-from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear, Products
+from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear
+from shoal.training.models.int8_products import Products
 
 
 def fuse_adapters(module: torch.nn.Module) -> None:

@@ -8,10 +8,12 @@ Sources: 8-bit products for activations and their gradients as in SwitchBack (Wo
 arXiv:2304.13013); the rotation as in QuaRot (Ashkboos et al., 2024, arXiv:2404.00456).
 """
 
+from collections.abc import Callable
 from functools import cache, cached_property, reduce
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
 import torch
+from torch.nn import functional
 
 # The number of values that are rotated together. The cost of the rotation grows in proportion.
 BLOCK = 32
@@ -23,6 +25,34 @@ WEIGHT_LEVELS, INPUT_LEVELS, INPUT_ZERO = 63, 127, 128
 BYTES_PER_WEIGHT = 2
 # Adding this to a small float32 rounds it, and leaves the integer in its lowest bits.
 _ROUNDER = 1.5 * 2**23
+
+
+class Products(NamedTuple):
+    """x W^T and g W, for a frozen weight W and matrices x and g."""
+
+    forward: Callable[[torch.Tensor], torch.Tensor]
+    backward: Callable[[torch.Tensor], torch.Tensor]
+
+    @classmethod
+    def exact(cls, weight: torch.Tensor) -> Self:
+        """Return the products in the weight's own type."""
+        return cls(lambda rows: functional.linear(rows, weight), lambda rows: rows @ weight)
+
+    def __call__(self, rows: torch.Tensor) -> torch.Tensor:
+        """Return x W^T, with a gradient for x."""
+        product: torch.Tensor = _Differentiable.apply(rows, self)  # type: ignore[no-untyped-call]
+        return product
+
+
+class _Differentiable(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, rows: torch.Tensor, products: Products) -> torch.Tensor:
+        ctx.products = products
+        return products.forward(rows)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None]:
+        return ctx.products.backward(*gradients), None
 
 
 class Quantised(NamedTuple):

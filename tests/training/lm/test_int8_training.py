@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from shoal.training.errors import FallbackWarning
-from shoal.training.lm import sizing, step_memory
+from shoal.training.lm import int8_steps, sizing, step_memory
 from shoal.training.models import int8_products
 from shoal.training.models.config import BY_EPOCHS
 from tests.training.base_models import write_base
@@ -19,7 +19,7 @@ MODEL = {**TINY_MODEL, "vocab_size": 288, "num_hidden_layers": 2, BY_EPOCHS: Tru
 @pytest.fixture(autouse=True)
 def small_models_on_a_float32_cpu(monkeypatch):
     monkeypatch.setattr(int8_products, "WEIGHTS_MIN", 1)
-    monkeypatch.setattr(sizing, "INT8_PARAMETERS", 1)
+    monkeypatch.setattr(sizing, "INT8_PARAMETERS", range(10**6))
     monkeypatch.setattr(step_memory, "multiplies_bfloat16", lambda _: False)
 
 
@@ -41,9 +41,16 @@ def test_steps_resemble_float32_and_validation_is_exact(tmp_path, lora, settings
     assert fast.evaluate(weights) == plain.evaluate(weights)
 
 
-def test_a_machine_that_cannot_use_it_says_so_and_trains_in_float32(tmp_path, monkeypatch):
-    monkeypatch.setattr(int8_products, "is_supported", lambda: False)
-    with pytest.warns(FallbackWarning, match="train.int8 has no effect without an x86 CPU"):
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ((int8_products, "is_supported", lambda: False), "has no effect without an x86 CPU"),
+        ((int8_steps, "DIVERGENCE_LIMIT", 1e-9), "changes the model's predictions too much"),
+    ],
+)
+def test_a_node_that_cannot_use_it_says_so(tmp_path, monkeypatch, change, message):
+    monkeypatch.setattr(*change)
+    with pytest.warns(FallbackWarning, match=message):
         session = session_in(tmp_path, MODEL, int8=True)
     assert torch.equal(train(session)[1], train(session_in(tmp_path, MODEL))[1])
 

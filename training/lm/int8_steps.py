@@ -1,0 +1,47 @@
+"""Turn on 8-bit products for a language model's training steps, if the model tolerates them."""
+
+import torch
+from torch.nn import functional
+
+from shoal.training.lm.model import LanguageModel
+from shoal.training.models.frozen import FrozenLinear
+from shoal.training.models.inspection import evaluating, output_layer
+from shoal.training.models.int8_products import Int8Matrix, Products, Quantiser, is_worthwhile
+
+# The predictions for this many tokens may change by at most this KL divergence, in nats per token.
+PROBE_TOKENS, DIVERGENCE_LIMIT = 64, 0.1
+
+
+def use_int8(model: LanguageModel, tokens: torch.Tensor) -> bool:
+    """Try the products on some text, int64 [1, n]. Returns whether they stay on."""
+    quantise, output = Quantiser(), getattr(output_layer(model.module), "weight", None)
+    layers = [
+        each
+        for each in model.module.modules()
+        if type(each) is FrozenLinear and not each.weight.requires_grad
+    ]
+    for layer in layers:
+        layer.in_int8 = _products(layer.weight, quantise, is_output=layer.weight is output)
+    if divergence(model, layers, tokens) <= DIVERGENCE_LIMIT:
+        return True
+    for layer in layers:
+        layer.in_int8 = None
+    return False
+
+
+def divergence(model: LanguageModel, layers: list[FrozenLinear], tokens: torch.Tensor) -> float:
+    """Return how much the 8-bit products of these layers change the model's predictions."""
+    exact = model.logits(tokens)[0].log_softmax(-1)
+    with evaluating(model.module):
+        for layer in layers:
+            layer.train()
+        found = model.module(input_ids=tokens, **model.no_cache).logits[0].float().log_softmax(-1)
+    return float(functional.kl_div(found, exact, reduction="batchmean", log_target=True))
+
+
+def _products(weight: torch.Tensor, quantise: Quantiser, *, is_output: bool) -> Products | None:
+    if not is_worthwhile(weight) or (is_output and weight.dtype != torch.float32):
+        return None
+    forward, backward = (Int8Matrix(weight, quantise, transposed=each) for each in (False, True))
+    # The gradient of the logits has a few large values, and the others would round to 0.
+    return Products(forward, Products.exact(weight).backward if is_output else backward)
