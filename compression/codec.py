@@ -132,8 +132,8 @@ def expand(frame: Frame, layout: Layout) -> SparseDelta:
     kept = int(kept_per_tensor.sum())
     plane_bytes = (kept + 7) // 8
     magnitudes_start, signs_start = frame.gap_bytes, frame.gap_bytes + frame.magnitude_bytes
-    # The small plane goes first, so that errors in it are found before the gaps are expanded.
     body = memoryview(frame.body)
+    # The small plane goes first, so that errors in it are found before the gaps are expanded.
     magnitude_plane = decompress(
         body[magnitudes_start:signs_start], at_least=plane_bytes, at_most=plane_bytes
     )

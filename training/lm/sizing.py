@@ -34,7 +34,7 @@ SPARE = 0.1
 # The sizes of models that get 8-bit products by default. Smaller ones gain little, and a model of
 # 1.7 billion parameters fails the check in int8_steps.py.
 INT8_PARAMETERS = range(50_000_000, 500_000_000)
-# A step with their copies of the weights may need this share of the memory.
+# The default also requires that a step, with the 8-bit weights, fits in this share of the memory.
 INT8_MEMORY_SHARE = 0.6
 # The largest default batch on a GPU.
 BATCH_MAX = 128

@@ -19,7 +19,7 @@ from torch.nn import functional
 BLOCK = 32
 # With fewer weights than this, quantising the other factor costs more than the product saves.
 WEIGHTS_MIN = 1 << 16
-# Without VNNI instructions, pairs of products are summed in 16 bits, so weights have only seven.
+# Weights use 7 bits, because CPUs without VNNI instructions sum pairs of products in 16 bits.
 WEIGHT_LEVELS, INPUT_LEVELS, INPUT_ZERO = 63, 127, 128
 # The two packed copies of a weight, for the forward and the backward pass.
 BYTES_PER_WEIGHT = 2

@@ -25,7 +25,7 @@ WEIGHTS_IN, DELTA_OUT, EVALUATE_IN = 0, (1, 2), 3
 # The start of each vector keeps its memory, because getting it back costs several times as much as
 # writing it. The trained tensors come first, and often fit.
 KEPT_BYTES = 32 << 20
-# A vector of up to this size keeps all of it.
+# The memory of a vector of up to this size is never released.
 SMALL_BYTES = 256 << 20
 
 
