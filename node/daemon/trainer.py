@@ -172,7 +172,7 @@ class TrainerProcess:
         with _busy(self._loading):
             self.ready = await self._expect("ready")
         if not self.ready.get("separates", True):
-            mixed = "packed documents attend to each other, because this model cannot mask them"
+            mixed = "with shard_base, this model's packed documents attend to each other"
             log.warning("training.documents-mixed", what=mixed)
             self.fallbacks.append(mixed)
         if (what := self.ready.get("lower_layers")) and what not in self.fallbacks:

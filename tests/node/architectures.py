@@ -71,6 +71,17 @@ CAUSAL: dict[str, tuple[str, dict[str, Any]]] = {
     "gpt_oss": ("a mixture of experts, attention sinks", {**GROUPED, **EXPERTS}),
     "gptj": ("no SDPA, a head with a bias", {"rotary_dim": 8}),
     "granite": ("scaled embeddings, residuals and logits", GROUPED),
+    "granitemoehybrid": (
+        "a shared feed-forward layer, attention that ignores position ids",
+        {
+            "layer_types": ["attention", "attention"],
+            "position_embedding_type": "rope",
+            "num_local_experts": 0,
+            "shared_intermediate_size": 48,
+            "mamba_n_heads": 8,
+            "num_key_value_heads": 2,
+        },
+    ),
     "jamba": (
         "attention, state-space and expert layers",
         {"attn_layer_period": 2, "attn_layer_offset": 1, "mamba_dt_rank": 4, **GROUPED, **EXPERTS},

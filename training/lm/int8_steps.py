@@ -12,7 +12,7 @@ from shoal.training.models.int8_products import Int8Matrix, Products, Quantiser,
 PROBE_TOKENS, DIVERGENCE_LIMIT = 64, 0.1
 
 
-def use_int8(model: LanguageModel, tokens: torch.Tensor) -> bool:
+def use_int8(model: LanguageModel, tokens: torch.Tensor, *, is_chat: bool) -> bool:
     """Try the products on some text, int64 [1, n]. Returns whether they stay on."""
     quantise, output = Quantiser(), getattr(output_layer(model.module), "weight", None)
     layers = [
@@ -22,21 +22,25 @@ def use_int8(model: LanguageModel, tokens: torch.Tensor) -> bool:
     ]
     for layer in layers:
         layer.in_int8 = _products(layer.weight, quantise, is_output=layer.weight is output)
-    if divergence(model, layers, tokens) <= DIVERGENCE_LIMIT:
+    # Many models add huge activations to the first token and cancel them in a later layer, which
+    # rounding prevents. That spoils only the first prediction, and a chat is not trained on it.
+    if divergences(model, layers, tokens)[int(is_chat) :].mean() <= DIVERGENCE_LIMIT:
         return True
     for layer in layers:
         layer.in_int8 = None
     return False
 
 
-def divergence(model: LanguageModel, layers: list[FrozenLinear], tokens: torch.Tensor) -> float:
-    """Return how much the 8-bit products of these layers change the model's predictions."""
+def divergences(
+    model: LanguageModel, layers: list[FrozenLinear], tokens: torch.Tensor
+) -> torch.Tensor:
+    """Return how much the 8-bit products of these layers change each token's prediction."""
     exact = model.logits(tokens)[0].log_softmax(-1)
     with evaluating(model.module):
         for layer in layers:
             layer.train()
         found = model.module(input_ids=tokens, **model.no_cache).logits[0].float().log_softmax(-1)
-    return float(functional.kl_div(found, exact, reduction="batchmean", log_target=True))
+    return functional.kl_div(found, exact, reduction="none", log_target=True).sum(-1)
 
 
 def _products(weight: torch.Tensor, quantise: Quantiser, *, is_output: bool) -> Products | None:

@@ -21,6 +21,7 @@ from shoal.training.lm.output_loss import (
 )
 from shoal.training.lm.packing import Packed, SoftLabels
 from shoal.training.lm.shared_prefixes import attention_mask, has_shared, without_repeated_prefixes
+from shoal.training.lm.unpacking import unpacked
 from shoal.training.models.config import IGNORE_INDEX, MASKED_SUFFIX
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.frozen import is_compact
@@ -36,6 +37,8 @@ from shoal.training.scores import MASK_SEED, Score, finite
 
 # Windows of one stream of text, int64 [n, sequence + 1], or packed documents.
 Batch = torch.Tensor | Packed
+# The position ids of a probe.
+_TWO_DOCUMENTS = torch.tensor([[0, 1, 2, 3, 0, 1, 2, 3]])
 
 
 class LanguageModel(FlatModel):
@@ -56,6 +59,8 @@ class LanguageModel(FlatModel):
         self.chunks_loss = False
         # Whether to pack all documents into one row, which flash attention needs to separate them.
         self.in_one_row = False
+        # Whether a batch may take several forward passes, if the model cannot separate documents.
+        self.may_unpack = True
         self.activations: TokenActivations | None = None
         arguments = inspect.signature(module.forward).parameters.values()
         # Whether the model can compute logits for selected positions only.
@@ -73,7 +78,8 @@ class LanguageModel(FlatModel):
         self.chunks_loss = self.chunks_loss and self.ends_with_output
         if isinstance(batch, Packed):
             count = batch.targets
-            total = self._packed_loss(self._arranged(batch.map(lambda each: each[part::parts])))
+            arranged = self._arranged(batch.map(lambda each: each[part::parts]))
+            total = torch.stack([*map(self._packed_loss, arranged)]).sum()
         else:
             input_ids, labels = batch[:, :-1], batch[:, 1:]
             if self.mask_token is not None:
@@ -100,7 +106,7 @@ class LanguageModel(FlatModel):
         if self.separates:
             is_packed = bool((batch.positions[:, 1:] == 0).any())
             inputs["position_ids"] = batch.positions
-            if has_shared(batch.positions):
+            if has_shared(batch.positions) or (is_packed and not self.derives_mask):
                 inputs["attention_mask"] = attention_mask(batch.positions)
         frozen_layers: AbstractContextManager[Any] = nullcontext()
         if batch.windows is not None and self.activations is not None:
@@ -149,22 +155,27 @@ class LanguageModel(FlatModel):
             targets = packed.replay.soften(labels.flatten()[kept], packed.indices.flatten()[kept])
         return cast(torch.Tensor | SoftLabels, to_device(targets, self.device))
 
-    def _arranged(self, batch: Packed) -> Packed:
-        """Rearrange a batch into the shape that this model and device compute fastest."""
+    def _arranged(self, batch: Packed) -> list[Packed]:
+        """Return a batch's forward passes, in the shape that suits this model and device."""
         if self.in_one_row:
-            return batch.map(lambda each: each.reshape(1, -1))
+            return [batch.map(lambda each: each.reshape(1, -1))]
+        if not self.separates and self.may_unpack:
+            return unpacked(batch)
         # A GPU hardly gains from less, and compiled layers want one length.
         if self.device.type != "cpu":
-            return batch
-        # Attention windows count sequence indices, not position ids.
-        names = ("sliding_window", "attention_chunk_size")
-        window = min(getattr(text_config(self.module), name, None) or math.inf for name in names)
-        if self.separates and batch.labels.shape[1] <= window and self.shares_prefixes:
-            return without_repeated_prefixes(batch)
+            return [batch]
+        if self.separates and batch.labels.shape[1] <= self._window and self.shares_prefixes:
+            return [without_repeated_prefixes(batch)]
         # Tokens after the last target do not affect the loss.
         columns = (batch.labels != IGNORE_INDEX).any(0).nonzero()
         length = int(columns[-1]) + 1 if len(columns) else batch.labels.shape[1]
-        return batch.map(lambda each: each[:, :length])
+        return [batch.map(lambda each: each[:, :length])]
+
+    @property
+    def _window(self) -> float:
+        """The length of the attention window, which an explicit attention mask would override."""
+        names = ("sliding_window", "attention_chunk_size")
+        return min(getattr(text_config(self.module), name, None) or math.inf for name in names)
 
     @property
     def suits_bfloat16(self) -> bool:
@@ -201,18 +212,30 @@ class LanguageModel(FlatModel):
 
     @cached_property
     def separates(self) -> bool:
-        """Whether position ids keep packed documents from attending to each other."""
-        if self.in_one_row:
-            # Flash attention always separates them, and bfloat16 is too imprecise for the test.
+        """Whether packed documents can be kept from attending to each other."""
+        if self.derives_mask:
             return True
-        one, other = torch.zeros((2, 1, 8), dtype=torch.long)
-        other[:, :4] = 1
-        positions = (torch.arange(8) % 4)[None]
+        takes_mask = self._window == math.inf and self.shares_prefixes
+        return takes_mask and self._isolates(attention_mask=attention_mask(_TWO_DOCUMENTS))
+
+    @cached_property
+    def derives_mask(self) -> bool:
+        """Whether the model finds the documents' boundaries in the position ids."""
+        # Flash attention always does, and bfloat16 is too imprecise for the test.
+        return self.in_one_row or self._isolates()
+
+    def _isolates(self, **inputs: torch.Tensor) -> bool:
+        """Whether the logits of a packed document are independent of the one before it."""
+        # Token 0 is often padding, whose embedding of zeros would hide any dependence.
+        tokens = torch.tensor([[[1, 2, 3, 4, 5, 6, 7, 8]], [[9, 10, 11, 12, 5, 6, 7, 8]]])
+        one, other = tokens % max(1, self.vocabulary_size)
+        inputs["position_ids"] = _TWO_DOCUMENTS
         try:
-            alone, beside = (self.logits(it, position_ids=positions)[0, 4:] for it in (one, other))
+            alone, beside = (self.logits(each, **inputs)[0, 4:] for each in (one, other))
         except TypeError:
             return False
-        return bool(torch.allclose(alone, beside, rtol=1e-3, atol=1e-4))
+        # The first tolerance is the stricter one on a GPU, and the second on a CPU.
+        return torch.allclose(alone, beside, rtol=1e-3, atol=1e-4) and is_close(alone, beside)
 
     @cached_property
     def shares_prefixes(self) -> bool:

@@ -6,59 +6,33 @@ Each token keeps its position id, which defines the attention mask: a run of pos
 at s follows the first s tokens of its sequence.
 """
 
-from typing import NamedTuple
-
 import numpy as np
 import torch
 
 from shoal.training.lm.packing import Indices, Packed
-from shoal.training.models.config import IGNORE_INDEX
+from shoal.training.lm.unpacking import Document, documents_in, rearranged
 
 # In a sequence of this many tokens, attention takes about half as long as all other operations.
 LENGTH = 512
 
 
-class _Document(NamedTuple):
-    """The indices of a document's first token, its first target, and the end of its last target."""
-
-    start: int
-    targets: int
-    end: int
-
-    def __len__(self) -> int:
-        return self.end - self.start
-
-
 def without_repeated_prefixes(batch: Packed) -> Packed:
     """Return an equivalent batch without repeated prefixes or tokens after the last target."""
     input_ids = batch.input_ids.flatten()
-    documents = sorted(_documents(batch), key=len, reverse=True)
-    fewest = 1 + sum(map(len, documents)) // (2 * LENGTH)
+    documents = documents_in(batch)
+    fewest = 1 + sum(each.length for each in documents) // (2 * LENGTH)
     layouts = (
         _rows(input_ids.numpy(), documents, count) for count in range(fewest, 2 * fewest + 2)
     )
-    kept = [torch.from_numpy(row) for row in min(layouts, key=_cost)]
-    length = max(map(len, kept), default=1)
-    indices = torch.zeros((len(kept) or 1, length), dtype=torch.long)
-    padding = torch.ones_like(indices)
-    for number, row in enumerate(kept):
-        indices[number, : len(row)] = row
-        indices[number, len(row) :] = row[-1]
-        padding[number, : len(row)] = 0
-    return batch._replace(
-        input_ids=input_ids[indices],
-        labels=batch.labels.flatten()[indices].masked_fill(padding.bool(), IGNORE_INDEX),
-        # The padding continues the last document of its sequence.
-        positions=batch.positions.flatten()[indices] + padding.cumsum(1),
-        indices=batch.indices.flatten()[indices],
-    )
+    cheapest = min(layouts, key=_cost)
+    return rearranged(batch, cheapest)
 
 
-def _rows(input_ids: Indices, documents: list[_Document], count: int) -> list[Indices]:
+def _rows(input_ids: Indices, documents: list[Document], count: int) -> list[Indices]:
     """Divide documents, longest first, among at most `count` sequences of similar length."""
-    rows: list[list[_Document]] = [[] for _ in range(count)]
+    rows: list[list[Document]] = [[] for _ in range(count)]
     for each in documents:
-        min(rows, key=lambda row: sum(map(len, row))).append(each)
+        min(rows, key=lambda row: sum(other.length for other in row)).append(each)
     return [_kept(input_ids, row) for row in rows if row]
 
 
@@ -68,32 +42,20 @@ def _cost(rows: list[Indices]) -> int:
     return len(rows) * length * (2 * LENGTH + length)
 
 
-def _documents(batch: Packed) -> list[_Document]:
-    """Return the documents that have a target."""
-    starts = np.flatnonzero(batch.positions.flatten().numpy() == 0)
-    targets = np.flatnonzero(batch.labels.flatten().numpy() != IGNORE_INDEX)
-    of_documents = np.split(targets, np.searchsorted(targets, starts[1:]))
-    return [
-        _Document(int(start), int(selected[0]), int(selected[-1]) + 1)
-        for start, selected in zip(starts, of_documents, strict=True)
-        if len(selected)
-    ]
-
-
-def _kept(input_ids: Indices, documents: list[_Document]) -> Indices:
+def _kept(input_ids: Indices, documents: list[Document]) -> Indices:
     """Return the indices of the tokens that make up one sequence of these documents."""
     first, before = documents[0], 0
     kept = []
     for each in documents:
         # No target may be removed.
-        most = 0 if each is first else min(len(first), each.targets - each.start)
+        most = 0 if each is first else min(first.length, each.targets - each.start)
         one, other = (input_ids[start : start + most] for start in (first.start, each.start))
         differs = np.flatnonzero(one != other)
         shared = int(differs[0]) if len(differs) else most
         # Otherwise its positions would look like a continuation of the previous document.
         shared -= 0 < shared == before
         kept.append(np.arange(each.start + shared, each.end))
-        before = len(each)
+        before = each.length
     return np.concatenate(kept)
 
 

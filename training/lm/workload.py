@@ -171,12 +171,14 @@ class LanguageWorkload(Workload):
         model.in_one_row = settings.attention.startswith("flash")
         # FSDP gathers the output layer's shards only when the whole model is called.
         model.chunks_loss = not settings.shard_base
+        # FSDP also needs the same number of forward passes in all ranks.
+        model.may_unpack = not settings.shard_base
         if model.device.type == "cpu" and not model.in_bfloat16:
             self._speed_up_float32(model)
         if settings.int8:
             self._use_int8(model, data)
         # These probes call the model: run them before it is compiled, and in all ranks at once.
-        separates = data.marks is None or model.separates
+        separates = data.marks is None or model.separates or model.may_unpack
         _ = settings.compile and model.ends_with_output
         step_tokens = settings.batch * sequence
         if settings.fit_batch and settings.processes == 1:
@@ -220,9 +222,10 @@ class LanguageWorkload(Workload):
 
     def _use_int8(self, model: LanguageModel, data: Corpus) -> None:
         tokens = data.train[: min(PROBE_TOKENS, self.settings.sequence)].astype(np.int64)
+        is_chat = data.summary.conversations > 0
         if obstacle := sizing.int8_obstacle(self.settings):
             fall_back(f"train.int8 has no effect {obstacle}")
-        elif not use_int8(model, torch.from_numpy(tokens)[None]):
+        elif not use_int8(model, torch.from_numpy(tokens)[None], is_chat=is_chat):
             fall_back("train.int8 is not used, because it changes the model's predictions too much")
 
     def _replay(self, model: LanguageModel, data: Corpus) -> Replay | None:

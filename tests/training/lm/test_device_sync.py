@@ -37,7 +37,7 @@ def test_a_step_waits_for_nothing(packed, chunks_loss, monkeypatch):
     monkeypatch.setattr("shoal.training.lm.output_loss.AT_ONCE", 1)
     model = LanguageModel(outline(TINY_MODEL), META)
     # Found out once, from values.
-    model.separates = model.ends_with_output = True
+    model.separates = model.derives_mask = model.ends_with_output = True
     model.chunks_loss = chunks_loss
     windows = Packed(TOKENS[:, :-1], TOKENS[:, 1:], POSITIONS, POSITIONS) if packed else TOKENS
     with NoWaiting() as mode:

@@ -55,6 +55,13 @@ def test_a_node_that_cannot_use_it_says_so(tmp_path, monkeypatch, change, messag
     assert torch.equal(train(session)[1], train(session_in(tmp_path, MODEL))[1])
 
 
+@pytest.mark.parametrize("is_chat", [True, False])
+def test_only_a_chat_tolerates_a_wrong_first_prediction(tmp_path, monkeypatch, is_chat):
+    model = session_in(tmp_path, MODEL).model
+    monkeypatch.setattr(int8_steps, "divergences", lambda *_: torch.tensor([9.0, 0.02, 0.02]))
+    assert int8_steps.use_int8(model, torch.ones((1, 3)), is_chat=is_chat) == is_chat
+
+
 def test_it_is_the_default_only_with_memory_to_spare(tmp_path, monkeypatch):
     write_base(tmp_path)
     without, chosen = (fit(monkeypatch, tmp_path, 1 << 30, int8=on) for on in (False, True))
