@@ -1,9 +1,9 @@
 """Measure how well a chat model answers new wordings after three examples. Prints JSON lines.
 
-    python -m benchmarks.few_shot [--seeds 0 1] [--data FOLDER] [OPTIONS OF shoal init]
+    python -m benchmarks.few_shot [--seeds 0 1] [--model M] [--data FOLDER] [OPTIONS OF shoal init]
 
 Each seed draws 15 intents of Banking77 and gives each an arbitrary answer, as in a small FAQ. One
-node runs the README's quick start on three queries per intent. Its best checkpoint then answers
+node runs the quick start's commands on three queries per intent. Its best checkpoint then answers
 ten test queries per intent greedily. --data is as in public.py.
 """
 
@@ -59,24 +59,24 @@ def sample(folder: Path, seed: int) -> tuple[Rows, Rows]:
     return train, test
 
 
-def train(rows: Rows, folder: Path, options: Sequence[str]) -> Path:
+def train(rows: Rows, model: str, folder: Path, options: Sequence[str]) -> Path:
     """Run the quick start on these rows, and return the best checkpoint."""
     with (folder / "faq.csv").open("w", encoding="utf-8", newline="") as file:
         csv.writer(file).writerows([("question", "answer"), *rows])
     command(
-        folder / "init.log", "init", folder / "mesh", "--nodes", 1, "--lora", "--model", MODEL,
+        folder / "init.log", "init", folder / "mesh", "--nodes", 1, "--lora", "--model", model,
         "--data", folder / "faq.csv", "--port", free_ports(1)[0], *options,
     )  # fmt: skip
     command(folder / "run.log", "run", folder / "mesh/node0", "--until-done")
     return chosen_checkpoint(folder / "mesh/node0")
 
 
-def accuracy(checkpoint: Path, rows: Rows) -> float:
+def accuracy(checkpoint: Path, model: str, rows: Rows) -> float:
     """Return the share of answers that are exactly right, computed without Shoal."""
-    base = str(local_model(Path(MODEL)))
+    base = str(local_model(Path(model)))
     tokenizer: Any = AutoTokenizer.from_pretrained(base, padding_side="left")
     module = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
-    model, right = PeftModel.from_pretrained(module, checkpoint).merge_and_unload(), 0
+    tuned, right = PeftModel.from_pretrained(module, checkpoint).merge_and_unload(), 0
     for first in range(0, len(rows), BATCH):
         questions, wanted = zip(*rows[first : first + BATCH], strict=True)
         inputs = tokenizer.apply_chat_template(
@@ -86,7 +86,7 @@ def accuracy(checkpoint: Path, rows: Rows) -> float:
             return_dict=True,
             return_tensors="pt",
         )
-        output = model.generate(**inputs, max_new_tokens=ANSWER_TOKENS, do_sample=False)
+        output = tuned.generate(**inputs, max_new_tokens=ANSWER_TOKENS, do_sample=False)
         answers = tokenizer.batch_decode(output[:, inputs["input_ids"].shape[1] :])
         right += sum(map(str.startswith, answers, wanted))
     return right / len(rows)
@@ -96,15 +96,17 @@ def main() -> None:
     """See the top of this file."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
+    parser.add_argument("--model", default=MODEL)
     parser.add_argument("--data", type=Path, metavar="FOLDER")
     arguments, options = parser.parse_known_args()
     for seed in arguments.seeds:
         with tempfile.TemporaryDirectory() as temporary:
             folder = Path(temporary)
             examples, test = sample(fetch("banking77", arguments.data, folder / "data"), seed)
-            checkpoint = train(examples, folder, options)
+            checkpoint = train(examples, arguments.model, folder, options)
             result = {"seed": seed, "options": options, "best": int(checkpoint.name)}
-            result |= {"questions": len(test), "accuracy": round(accuracy(checkpoint, test), 3)}
+            right = accuracy(checkpoint, arguments.model, test)
+            result |= {"questions": len(test), "accuracy": round(right, 3)}
         print(json.dumps(result), flush=True)
 
 

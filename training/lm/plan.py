@@ -40,6 +40,9 @@ TUNED_PARAMETERS = 135_000_000
 # Large models forget more at that rate, so their adapters get a smaller factor. This gives 2e-4 for
 # 7B and 1e-4 for 33B, as in Dettmers et al. (2023).
 LARGE_ADAPTERS_TIMES = 1.5
+# AdamW's steps have the same length whatever the size of the weights, which differs tenfold between
+# model families. A causal model's rate for adapters is at most this share of that size.
+WEIGHT_SHARE = 0.02
 
 
 def with_tokenizer(

@@ -31,8 +31,8 @@ SAVINGS: tuple[dict[str, object], ...] = (
 )
 # The fraction left free for what torch caches between steps.
 SPARE = 0.1
-# The sizes of models that get 8-bit products by default. Smaller ones gain little, and a model of
-# 1.7 billion parameters fails the check in int8_steps.py.
+# The sizes of models that get 8-bit products by default. Smaller ones gain little, and the
+# gradients of a model of 1.7 billion parameters are noticeably less accurate.
 INT8_PARAMETERS = range(50_000_000, 500_000_000)
 # The default also requires that a step, with the 8-bit weights, fits in this share of the memory.
 INT8_MEMORY_SHARE = 0.6

@@ -40,6 +40,7 @@ from shoal.training.lm.token_files import MEMORY_BYTES
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lm.trial import require_learning
 from shoal.training.models.activation_cache import ActivationCache
+from shoal.training.models.adapters import adapted_scale
 from shoal.training.models.build import count
 from shoal.training.models.config import (
     BY_EPOCHS,
@@ -113,12 +114,15 @@ class LanguageWorkload(Workload):
         for corpus in data:
             corpus.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
 
-    def fit_mesh(self, mesh: Mapping[str, Any], tokens: int) -> Mapping[str, Any]:
+    def fit_mesh(
+        self, mesh: Mapping[str, Any], model: LanguageModel, tokens: int
+    ) -> Mapping[str, Any]:
         settings = self.settings
         if settings.lora is None or settings.privacy is not None or self._masked:
             return mesh
         share = plan.rate_share(count(outline(settings.model)), tokens)
-        return {**mesh, "learning_rate": float(f"{share * mesh['learning_rate']:.3g}")}
+        rate = min(share * mesh["learning_rate"], plan.WEIGHT_SHARE * adapted_scale(model.module))
+        return {**mesh, "learning_rate": float(f"{rate:.3g}")}
 
     def defaults(self, data: Sequence[Corpus], machine: Machine, *, ends: bool) -> Defaults:
         settings, module = self.settings, outline(self.settings.model)

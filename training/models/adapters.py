@@ -5,6 +5,7 @@ mesh identifies them by the SHA-256 of each file (lora.py). peft implements the 
 defaults for everything that the mesh does not set.
 """
 
+import statistics
 import warnings
 from collections import defaultdict
 from collections.abc import Iterator
@@ -14,7 +15,9 @@ import torch
 
 from shoal.training.errors import TrainingError, one_line
 from shoal.training.lora import Lora
-from shoal.training.models.frozen import STORAGE_DTYPE
+from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear
+
+SAMPLED_ROWS = 64
 
 
 def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
@@ -38,6 +41,18 @@ def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tens
             for layer in unmerged[id(parameter)]:
                 values += layer.get_delta_weight(*layer.active_adapters).detach()
             yield name.replace(".base_layer.", "."), values
+
+
+def adapted_scale(module: torch.nn.Module) -> float:
+    """Return the median root mean square of the weights that have adapters, from a sample."""
+    scales = []
+    layer: Any
+    for layer in module.modules():
+        if (base := getattr(layer, "base_layer", None)) is not None:
+            is_frozen = isinstance(base, FrozenLinear)
+            weight = next(base.weights(torch.float32)) if is_frozen else base.weight
+            scales.append(float(weight[:SAMPLED_ROWS].float().square().mean().sqrt()))
+    return statistics.median(scales)
 
 
 def add_adapters(module: torch.nn.Module, lora: Lora) -> None:

@@ -49,6 +49,25 @@ def test_adapters_of_a_small_model_take_smaller_steps_on_more_data():
 
 
 @pytest.mark.parametrize(
+    ("size", "flags", "rate"),
+    [
+        (0.2, {}, 3e-3),
+        (0.02, {}, 4e-4),
+        (0.002, {}, 4e-5),
+        (0.02, {"mesh.learning_rate": 5e-3}, 5e-3),
+    ],
+)
+def test_adapters_of_small_weights_take_smaller_steps(tmp_path, size, flags, rate):
+    base, data = tmp_path / "base", tmp_path / "data.jsonl"
+    write_base(base, {**TINY_MODEL, "initializer_range": size})
+    data.write_text("".join(json.dumps({"text": f"Note number {n}."}) + "\n" for n in range(200)))
+    flags = {"train.sequence": 16, **flags}
+    make(tmp_path / "mesh", nodes=1, model=base, lora=True, data=str(data), flags=flags)
+    genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
+    assert genesis.parameters.learning_rate == pytest.approx(rate, rel=0.05)
+
+
+@pytest.mark.parametrize(
     ("model", "published"),
     [
         # As hubs have them: the mask token is the tokenizer's, and other code is offered.
@@ -66,8 +85,9 @@ def test_the_hidden_layers_of_a_published_model_get_adapters(tmp_path, model, pu
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.lora is not None and len(genesis.lora.target_modules) >= 4
     assert genesis.lora.layers is None
-    # The sample text is large.
-    assert genesis.parameters.learning_rate == pytest.approx(1e-3)
+    # A new model has weights of size 0.02, which limit the rate of a causal one.
+    rate = 1e-3 if model is TINY_BERT else 4e-4
+    assert genesis.parameters.learning_rate == pytest.approx(rate, rel=0.05)
     assert genesis.parameters.trust == (model is TINY_BERT)
 
 
