@@ -15,10 +15,12 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from examples.chat.facts import GENERAL, SMOLLM2, Asked, right, served, shoal
+from examples.chat.facts import GENERAL, Asked, right, served, shoal
 from shoal.node.common.free_ports import free_ports
 
 HERE = Path(__file__).parent
+MODEL = "hub:HuggingFaceTB/SmolLM2-360M-Instruct"
+TABLES = ("shop", "campsite", "museum", "gym", "library", "ferry")
 
 
 def run(name: str, model: str, directory: Path, options: Sequence[str]) -> dict[str, object]:
@@ -45,8 +47,8 @@ def run(name: str, model: str, directory: Path, options: Sequence[str]) -> dict[
 def main() -> None:
     """Run the example."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("table", choices=("shop", "campsite", "museum", "gym", "library"))
-    parser.add_argument("--model", default=SMOLLM2)
+    parser.add_argument("table", choices=TABLES)
+    parser.add_argument("--model", default=MODEL)
     parser.add_argument("--directory", type=Path, help="keep the node and the answers here")
     arguments, options = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as temporary:

@@ -33,6 +33,7 @@ SMALLER = {
     "/media/stick/": "stick/",
     "--peers 64": "--peers 4 --rounds 2",
     "hub:HuggingFaceTB/SmolLM2-135M-Instruct": "base/",
+    "hub:HuggingFaceTB/SmolLM2-360M-Instruct": "base/",
 }
 SMALL_MESH = "[mesh]\nlocal_steps = 40\nrounds_per_checkpoint = 2\n"
 SHOAL = """#!/bin/sh
