@@ -9,6 +9,7 @@ import statistics
 import warnings
 from collections import defaultdict
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any
 
 import torch
@@ -17,7 +18,7 @@ from shoal.training.errors import TrainingError, one_line
 from shoal.training.lora import Lora
 from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear
 
-SAMPLED_ROWS = 64
+SAMPLED_VALUES = 1 << 16
 
 
 def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
@@ -45,14 +46,17 @@ def merged_parameters(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tens
 
 def adapted_scale(module: torch.nn.Module) -> float:
     """Return the median root mean square of the weights that have adapters, from a sample."""
-    scales = []
-    layer: Any
-    for layer in module.modules():
-        if (base := getattr(layer, "base_layer", None)) is not None:
-            is_frozen = isinstance(base, FrozenLinear)
-            weight = next(base.weights(torch.float32)) if is_frozen else base.weight
-            scales.append(float(weight[:SAMPLED_ROWS].float().square().mean().sqrt()))
-    return statistics.median(scales)
+    bases = (each for name, each in module.named_modules() if name.endswith(".base_layer"))
+    weights = chain.from_iterable(map(_matrices, bases))
+    samples = (each.flatten()[:SAMPLED_VALUES].float() for each in weights)
+    return statistics.median(float(each.square().mean().sqrt()) for each in samples)
+
+
+def _matrices(layer: torch.nn.Module) -> list[torch.Tensor]:
+    """Return a layer's own weights. A layer of experts has several, and others are quantised."""
+    if isinstance(layer, FrozenLinear):
+        return [next(layer.weights(torch.float32))]
+    return [each for each in layer.parameters(recurse=False) if each.dim() > 1]
 
 
 def add_adapters(module: torch.nn.Module, lora: Lora) -> None:
