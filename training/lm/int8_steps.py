@@ -22,8 +22,8 @@ def use_int8(model: LanguageModel, tokens: torch.Tensor, *, is_chat: bool) -> bo
     ]
     for layer in layers:
         layer.in_int8 = _products(layer.weight, quantise, is_output=layer.weight is output)
-    # Many models add huge activations to the first token and cancel them in a later layer, which
-    # rounding prevents. That spoils only the first prediction, and a chat is not trained on it.
+    # In some models, rounding spoils the prediction after the first token and hardly any other.
+    # A chat is not trained on that prediction.
     if divergences(model, layers, tokens)[int(is_chat) :].mean() <= DIVERGENCE_LIMIT:
         return True
     for layer in layers:
