@@ -72,7 +72,11 @@ def test_adapters_of_small_weights_take_smaller_steps(tmp_path, size, flags, rat
     [
         # As hubs have them: the mask token is the tokenizer's, and other code is offered.
         (TINY_BERT, {"mask_token_id": None}),
-        (TINY_MODEL, {"auto_map": {"AutoModelForCausalLM": "modeling.Model"}}),
+        # These weights are too large to limit the learning rate.
+        (
+            {**TINY_MODEL, "initializer_range": 0.2},
+            {"auto_map": {"AutoModelForCausalLM": "modeling.Model"}},
+        ),
     ],
 )
 def test_the_hidden_layers_of_a_published_model_get_adapters(tmp_path, model, published):
@@ -85,9 +89,8 @@ def test_the_hidden_layers_of_a_published_model_get_adapters(tmp_path, model, pu
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.lora is not None and len(genesis.lora.target_modules) >= 4
     assert genesis.lora.layers is None
-    # A new model has weights of size 0.02, which limit the rate of a causal one.
-    rate = 1e-3 if model is TINY_BERT else 4e-4
-    assert genesis.parameters.learning_rate == pytest.approx(rate, rel=0.05)
+    # The sample text is large.
+    assert genesis.parameters.learning_rate == pytest.approx(1e-3)
     assert genesis.parameters.trust == (model is TINY_BERT)
 
 
