@@ -47,7 +47,8 @@ class ActivationCache:
         self._capacity = min(BYTES_MAX, DISK_SHARE * shutil.disk_usage(self._directory).free)
         self._file = tempfile.TemporaryFile(dir=self._directory, buffering=0)  # noqa: SIM115
         weakref.finalize(self, self._file.close)
-        self._returns_tuples = False
+        # The further items if the layers return tuples, such as the size of a feature map.
+        self._others: tuple[Any, ...] | None = None
         self.clear()
 
     def clear(self) -> None:
@@ -99,8 +100,10 @@ class ActivationCache:
         outputs: list[torch.Tensor] = []
 
         def keep(layer: torch.nn.Module, inputs: Any, output: Any) -> None:
-            self._returns_tuples = isinstance(output, tuple)
-            outputs.append(output[0] if self._returns_tuples else output)
+            if isinstance(output, tuple):
+                output, *others = output
+                self._others = tuple(None if torch.is_tensor(each) else each for each in others)
+            outputs.append(output)
             raise _Reached
 
         with self.layers[-1].register_forward_hook(keep), torch.no_grad(), suppress(_Reached):
@@ -110,7 +113,7 @@ class ActivationCache:
 
     def replaying(self, states: torch.Tensor) -> ExitStack:
         """Return a context in which the frozen layers return `states` instead of computing."""
-        output, stack = (states,) if self._returns_tuples else states, ExitStack()
+        output, stack = states if self._others is None else (states, *self._others), ExitStack()
         for layer in self.layers:
             stack.enter_context(replacing_forward(layer, lambda *_, **__: output))
         return stack

@@ -1,7 +1,7 @@
 """Interface for built-in Transformers tasks: data columns, loss and metrics."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar
@@ -24,7 +24,7 @@ class BuiltinTask(ABC):
     # The task's name, which is that on the Hugging Face Hub if it has one.
     name: ClassVar[str]
     # The Transformers auto classes for the model and its processor.
-    auto_model: ClassVar[str]
+    auto_model: str
     auto_processor: ClassVar[str] = "AutoTokenizer"
     columns: Columns
     # The default fraction of layers to fine-tune, counted from the top.
@@ -100,6 +100,10 @@ class BuiltinTask(ABC):
     @abstractmethod
     def encode(self, inputs: Sequence[Any], targets: Sequence[Any]) -> Tensors:
         """Return the model inputs for a batch of examples, padded on the right."""
+
+    def row_keys(self, examples: Sequence[Example]) -> Sequence[Hashable]:
+        """Identify each row of the batch that `encode` returns, for the activation cache."""
+        return [each.inputs for each in examples]
 
     def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
         """Return the mean loss, given the model's output for the batch."""

@@ -142,6 +142,11 @@ class ImageClassifier(Classifier):
     # One layer is too little to move the features to a fixed output layer's random directions.
     learns_output = True
 
+    def __init__(self, config: Mapping[str, Any], files: Path) -> None:
+        # Distilled models such as DeiT have a second head, with which they compute no loss.
+        classes = [each.removesuffix("WithTeacher") for each in config.get("architectures") or ()]
+        super().__init__({**config, "architectures": classes}, files)
+
     def validated(self, inputs: Any, target: Any) -> tuple[Any, str]:
         decode_image(inputs or b"")
         return inputs, text_of(target)

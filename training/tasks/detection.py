@@ -17,7 +17,7 @@ from shoal.training.data.source import FORMAT, DataSource, options_of
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import is_masked_lm
 from shoal.training.tasks.classification import ImageClassifier, TextClassifier
-from shoal.training.tasks.embedding import Embedder
+from shoal.training.tasks.embedding import ENCODER_TYPES, Embedder
 from shoal.training.tasks.seq2seq import SpeechToText, TextToText
 from shoal.training.tasks.text_detection import detect_table_task
 from shoal.training.tasks.token_classification import OUTSIDE, TokenClassifier
@@ -35,6 +35,9 @@ def detect_task(config: Mapping[str, Any], source: str) -> str | None:
         return SpeechToText.name
     if model_type in modeling_auto.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
         return ImageClassifier.name
+    _require_text_model(config)
+    if model_type in ENCODER_TYPES and saved.endswith("EncoderModel"):
+        return Embedder.name
     if config.get("is_encoder_decoder") and not saved.endswith("Classification"):
         return TextToText.name
     options = options_of(source)
@@ -70,6 +73,30 @@ def require_unlabelled(config: Mapping[str, Any], source: str) -> None:
             f"append ?text={text}&label={label} to the data path to predict them (with an "
             f"encoder such as BERT as --model), ?text={text} to train on the text alone, or "
             f"?prompt={text}&completion={label} to generate the labels"
+        )
+
+
+def _require_text_model(config: Mapping[str, Any]) -> None:
+    """Raise TrainingError for a model that is known to have no built-in task, such as wav2vec2."""
+    from transformers import CONFIG_MAPPING
+    from transformers.models.auto import modeling_auto
+
+    advice = "to train it anyway, use your own training loop (docs/your-program.md)"
+    if "pretrained_cfg" in config:
+        raise TrainingError(
+            "this model is in the format of timm, but built-in tasks need a transformers model, "
+            f"such as hub:microsoft/resnet-50; {advice}"
+        )
+    model_type = str(config.get("model_type"))
+    supported = (
+        modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES,
+        modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES,
+        modeling_auto.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES,
+    )
+    if model_type in CONFIG_MAPPING and model_type not in chain(*supported):
+        raise TrainingError(
+            f"no built-in task supports {model_type} models; Shoal has tasks for text models, "
+            f"image classifiers and Whisper; {advice}"
         )
 
 

@@ -20,6 +20,8 @@ from shoal.training.tasks.base import BuiltinTask, Tensors
 from shoal.training.tasks.sentence_modules import SentenceModules
 
 TEMPERATURE = 0.05
+# These models embed a text with their encoder alone, as Sentence-T5 and GTR do.
+ENCODER_TYPES = ("t5", "mt5", "umt5")
 
 
 class Embedder(BuiltinTask):
@@ -36,6 +38,8 @@ class Embedder(BuiltinTask):
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:
         super().__init__(config, files)
         self._modules = SentenceModules(files)
+        if config.get("model_type") in ENCODER_TYPES:
+            self.auto_model = "AutoModelForTextEncoding"
 
     def configure(
         self, module: Any, examples: Sequence[Example], files: dict[str, bytes], language: str
@@ -48,9 +52,15 @@ class Embedder(BuiltinTask):
         return super().tokenized(texts, max_length=self._modules.max_length, **options)
 
     def encode(self, inputs: Sequence[str], targets: Sequence[str]) -> Tensors:
+        return dict(self.tokenized(self._prompted(inputs, targets)))
+
+    def row_keys(self, examples: Sequence[Example]) -> list[str]:
+        queries, passages = [each.inputs for each in examples], [each.target for each in examples]
+        return self._prompted(queries, passages)
+
+    def _prompted(self, queries: Sequence[str], passages: Sequence[str]) -> list[str]:
         _, query, passage = self._modules.prompts
-        texts = [*(query + each for each in inputs), *(passage + each for each in targets)]
-        return dict(self.tokenized(texts))
+        return [*(query + each for each in queries), *(passage + each for each in passages)]
 
     def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
         similarities = self._similarities(output, tensors) / TEMPERATURE

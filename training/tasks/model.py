@@ -114,20 +114,27 @@ class BuiltinModel(FlatModel):
         # Cached casts would lack gradients, since the activation cache is filled without them.
         return self.autocast(cache=False)
 
-    def cache_activations(self, example: Example, directory: Path | None) -> None:
-        """Cache the frozen layers' output if that preserves an example's logits; raises OSError."""
-        stacks = (each for each in self.module.modules() if isinstance(each, torch.nn.ModuleList))
-        cache, tensors = ActivationCache(next(stacks, ()), directory), self.encode([example])
+    def cache_activations(self, examples: Sequence[Example], directory: Path | None) -> None:
+        """Cache the frozen layers' output if that preserves the results; raises OSError.
 
-        def logits() -> torch.Tensor:
-            output: torch.Tensor = self.module(**tensors).logits
-            return output
+        The examples should differ in length, so that the test includes padding.
+        """
+        stacks = (each for each in self.module.modules() if isinstance(each, torch.nn.ModuleList))
+        cache, tensors = ActivationCache(next(stacks, ()), directory), self.encode(examples)
+        if not cache.layers:
+            return
+
+        def results() -> torch.Tensor:
+            output, mask = self.module(**tensors), tensors.get("attention_mask")
+            values: torch.Tensor = output.get("logits", output[0])
+            is_by_token = mask is not None and values.shape[:-1] == mask.shape
+            return values[mask == 1] if is_by_token else values
 
         with evaluating(self.module), self._precision():
-            has_one_row = all(len(each) == 1 for each in tensors.values())
-            works = has_one_row and cache.works(logits, lambda: cache.record(logits))
+            works = cache.works(results, lambda: self._states(cache, examples, tensors))
+        cache.clear()
         self._cache = cache if works else None
-        if cache.layers and has_one_row and not works:
+        if not works:
             why = f"{type(self.module).__name__} does not support the activation cache"
             fall_back(f"frozen layers run in each step: {why}")
 
@@ -159,14 +166,18 @@ class BuiltinModel(FlatModel):
             if not torch.equal(sample, self._fingerprint):
                 cache.clear()
             self._fingerprint, self._sampled_at = sample, self.replacements
+        return self._states(cache, examples, tensors)
 
+    def _states(
+        self, cache: ActivationCache, examples: Sequence[Example], tensors: Tensors
+    ) -> torch.Tensor:
         def compute(rows: list[int]) -> Iterator[torch.Tensor]:
             inputs = {name: each[rows] for name, each in tensors.items()}
             states, mask = cache.record(lambda: self.module(**inputs)), inputs.get("attention_mask")
             lengths = [None] * len(rows) if mask is None else mask.sum(1).tolist()
             return (row[:length] for row, length in zip(states.cpu(), lengths, strict=True))
 
-        rows = cache.get([each.inputs for each in examples], compute)
+        rows = cache.get(self.task.row_keys(examples), compute)
         states: torch.Tensor = to_device(pad_sequence(rows, batch_first=True), self.device)
         return states
 

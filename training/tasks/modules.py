@@ -56,8 +56,11 @@ def is_tied(module: Any) -> bool:
 
 def head_of(module: Any) -> list[str]:
     """Return the names of the modules that map the base model's hidden states to labels."""
-    if module.base_model is module or module.can_generate():
+    if module.can_generate():
         return []
+    if module.base_model is module:
+        # The image classifiers of CLIP and SigLIP do not declare their base model.
+        return ["classifier"] * hasattr(module, "classifier")
     parts = {name: each for name, each in module.named_children() if each is not module.base_model}
     # The pooler may also be newly initialised, because a masked language model has none.
     if (pooler := getattr(module.base_model, "pooler", None)) is not None:
@@ -73,9 +76,12 @@ def last_layers(module: torch.nn.Module, count: int) -> dict[str, torch.nn.Modul
 
 def linear_layers(layers: Mapping[str, torch.nn.Module]) -> Iterator[str]:
     """Yield the names of the linear modules in these layers, which LoRA can adapt."""
+    # GPT-2's Conv1D is a linear layer with transposed weights.
+    from transformers.pytorch_utils import Conv1D
+
     for prefix, layer in layers.items():
         for name, each in layer.named_modules(prefix=prefix):
-            if isinstance(each, torch.nn.Linear):
+            if isinstance(each, torch.nn.Linear | Conv1D):
                 yield name
 
 
@@ -83,6 +89,8 @@ def _load(factory: ModelFactory, directory: Path) -> Any:
     # The saved head may have a different number of labels.
     module, report = factory.load(directory, torch.float32, ignore_mismatched_sizes=True)
     new = {*report["missing_keys"], *(each[0] for each in report["mismatched_keys"])}
+    # Checkpoints hold no integer buffers, such as BatchNorm's count of batches.
+    new -= {name for name, each in module.named_buffers() if not each.is_floating_point()}
     head = {*head_of(module), "pooler"}
     if lacking := sorted(name for name in new if not head.intersection(name.split("."))):
         raise TrainingError(

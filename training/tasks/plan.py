@@ -97,6 +97,11 @@ def select_trained(
         weights = (each for part in head for each in _weights_of(module, part))
         fixed = [name for name, each in weights if len(each) != module.config.num_labels]
     table |= {"base": request.base_name, **(request.lora or {})}
+    if not table["target_modules"]:
+        raise TrainingError(
+            f"the selected layers of {type(module).__name__} contain no linear layers for LoRA to "
+            "adapt; remove --lora, and with differential privacy also --layers"
+        )
     return Lora.for_base(request.base or Path(), table), fixed
 
 

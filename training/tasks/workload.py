@@ -94,7 +94,7 @@ class BuiltinWorkload(Workload):
         )
         top = count if 0 < count < total else None
         output = fixed_head.output_layer_name(module, head_of(module))
-        width = getattr(module.config, "hidden_size", None)
+        width = getattr(getattr(module.config, "vision_config", module.config), "hidden_size", None)
         if output and _is_probe(request, task):
             trains: Trains = "output"
             lora, config[KEPT_TENSORS] = None, linear_probe.select_trained(module, output)
@@ -195,8 +195,9 @@ class BuiltinWorkload(Workload):
 
     def prepare(self, model: BuiltinModel, data: Dataset, members: Sequence[str] = ()) -> Feed:
         examples, size = data.train, self.settings.batch
+        extremes = [choose(examples[:size], key=_length) for choose in (min, max)]
         try:
-            model.cache_activations(examples[0], self.settings.cache)
+            model.cache_activations(extremes, self.settings.cache)
         except OSError as error:
             why = f"the activation cache cannot be stored: {error.strerror}"
             fall_back(f"frozen layers run in each step: {why}")
@@ -208,9 +209,7 @@ class BuiltinWorkload(Workload):
         # Per-record gradients need every position, and a GPU gains little.
         is_plain = self.settings.privacy is None and model.device.type == "cpu"
         if is_plain and isinstance(self.task, Classifier):
-            model.skip_unread_tokens(
-                [choose(examples[:size], key=_length) for choose in (min, max)]
-            )
+            model.skip_unread_tokens(extremes)
 
         @cache
         def length(index: int) -> int:

@@ -121,7 +121,8 @@ def test_it_begins_as_the_pretrained_model_learns_and_opens_in_transformers(tmp_
     assert after["loss"] < 0.95 * before["loss"] and METRICS[task] in after
     trained = len(member.model.gradient)
     assert torch.equal(member.model.flat[trained:], member.first[trained:]), "frozen stays frozen"
-    member.says_like(factory.from_pretrained(member.written()))
+    member.says_like(factory.from_pretrained(place := member.written()))
+    member.says_like(open_checkpoint(place, None)[1])
 
 
 @pytest.mark.parametrize(("name", "task"), USUAL)
@@ -181,7 +182,17 @@ def test_adapters_open_in_peft_and_answer_as_their_users_expect(tmp_path, name, 
             assert {each["label"] for each in (answer if takes_files else answer[0])} == {*COLOURS}
 
 
-@pytest.mark.parametrize(("name", "task"), [("distilbert", SORT), ("vit", SEE), ("whisper", HEAR)])
+@pytest.mark.parametrize(
+    ("name", "task"),
+    [
+        ("distilbert", SORT),
+        ("deberta", TAG),
+        ("bert", EMBED),
+        ("vit", SEE),
+        ("swin", SEE),
+        ("whisper", HEAR),
+    ],
+)
 def test_frozen_layers_run_once_for_an_example_until_they_change(tmp_path, name, task):
     member = Member(tmp_path, name, task)
     model, calls = member.model, []
@@ -189,7 +200,8 @@ def test_frozen_layers_run_once_for_an_example_until_they_change(tmp_path, name,
     lowest.register_forward_hook(lambda *_: calls.append(1))
     model.module.eval()
     for _ in range(2):
-        usual = model.module(**model.encode(member.batch)).loss
+        tensors = model.encode(member.batch)
+        usual = model.task.loss(model.module(**tensors), tensors)
         model.loss(member.batch)
         calls.clear()
         torch.testing.assert_close(model.loss(member.batch), usual)

@@ -22,6 +22,7 @@ SIZE = {
     "num_attention_heads": 2,
     "intermediate_size": 64,
 }
+PATCHES = SIZE | {"image_size": 16, "patch_size": 8}
 BOTH = {
     f"{part}_{name}": value
     for part in ("encoder", "decoder")
@@ -45,12 +46,25 @@ MODELS = {
     "marian": lambda: hf.MarianMTModel(
         hf.MarianConfig(**BOTH, **WRITES, max_position_embeddings=32)
     ),
-    "vit": lambda: hf.ViTForImageClassification(
-        hf.ViTConfig(**SIZE, image_size=16, patch_size=8, num_labels=7)
-    ),
+    "vit": lambda: hf.ViTForImageClassification(hf.ViTConfig(**PATCHES, num_labels=7)),
     "resnet": lambda: hf.ResNetForImageClassification(
         hf.ResNetConfig(embedding_size=8, hidden_sizes=[8, 16], depths=[1, 1])
     ),
+    "deberta": lambda: hf.DebertaV2ForMaskedLM(
+        hf.DebertaV2Config(**SIZE, **TOKENS, relative_attention=True, position_buckets=8)
+    ),
+    "longformer": lambda: hf.LongformerForMaskedLM(
+        hf.LongformerConfig(**SIZE, **TOKENS, attention_window=4, sep_token_id=3)
+    ),
+    "gpt2": lambda: hf.GPT2LMHeadModel(
+        hf.GPT2Config(**SIZE, **TOKENS, bos_token_id=2, eos_token_id=3)
+    ),
+    "t5-encoder": lambda: hf.T5EncoderModel(MODELS["t5"]().config),
+    "swin": lambda: hf.SwinForImageClassification(
+        hf.SwinConfig(image_size=16, embed_dim=8, depths=[1, 1], num_heads=[1, 2], window_size=2)
+    ),
+    "deit": lambda: hf.DeiTForImageClassificationWithTeacher(hf.DeiTConfig(**PATCHES)),
+    "clip": lambda: hf.CLIPModel(hf.CLIPConfig(vision_config=PATCHES, text_config=SIZE)),
     "whisper": lambda: hf.WhisperForConditionalGeneration(
         hf.WhisperConfig(
             **BOTH,
@@ -73,7 +87,7 @@ def pretrained(place, name):
     if name == "flan-t5":
         model.lm_head.weight = torch.nn.Parameter(torch.randn_like(model.lm_head.weight))
     model.save_pretrained(place)
-    if name in ("vit", "resnet"):
+    if name in ("vit", "resnet", "swin", "deit", "clip"):
         settings = {
             "image_processor_type": "ViTImageProcessor",
             "size": {"height": 16, "width": 16},

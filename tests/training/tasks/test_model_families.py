@@ -1,0 +1,57 @@
+"""Built-in tasks with models whose structure differs from that of BERT and ViT."""
+
+import pytest
+import transformers
+
+from shoal.node.models.open_model import open_checkpoint
+from shoal.training.errors import FallbackWarning, TrainingError
+from shoal.training.tasks.detection import detect_task
+from tests.training.tasks.test_builtin_tasks import EMBED, SEE, SORT, TAG, Member
+from tests.training.tasks.tiny import examples, init
+
+
+def learns(member):
+    before = member.session.evaluate(member.first)["loss"]
+    member.train(20, 3e-3)
+    return member.session.evaluate_file(None)["loss"] < 0.9 * before
+
+
+@pytest.mark.parametrize(("name", "task"), [("clip", SEE), ("deit", SEE), ("t5-encoder", EMBED)])
+def test_the_task_is_detected_and_the_checkpoint_opens(tmp_path, name, task):
+    member = Member(tmp_path, name, task)
+    assert member.genesis.workload.task == task and learns(member)
+    place = member.written()
+    member.says_like(open_checkpoint(place, None)[1])
+    member.says_like(getattr(transformers, member.model.task.auto_model).from_pretrained(place))
+
+
+def test_a_model_that_pads_its_inputs_trains_without_the_activation_cache(tmp_path):
+    with pytest.warns(FallbackWarning, match="does not support the activation cache"):
+        member = Member(tmp_path, "longformer", TAG)
+    assert learns(member)
+
+
+def test_lora_adapts_the_transposed_layers_of_gpt2(tmp_path):
+    member = Member(tmp_path, "gpt2", SORT, "--task", SORT, "--lora")
+    assert any(name.endswith("c_attn") for name in member.genesis.lora.target_modules)
+    assert learns(member)
+    member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
+
+
+def test_lora_on_a_convolutional_network_is_refused_with_the_cause(tmp_path, capsys):
+    examples(tmp_path / "data", SEE)
+    assert init(tmp_path, "resnet", "--lora") != 0
+    assert "no linear layers for LoRA to adapt; remove --lora" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("config", "cause"),
+    [
+        ({"model_type": "wav2vec2"}, "no built-in task supports wav2vec2 models"),
+        ({"model_type": "detr", "is_encoder_decoder": True}, "no built-in task supports detr"),
+        ({"architecture": "resnet18", "pretrained_cfg": {}}, "in the format of timm"),
+    ],
+)
+def test_a_model_without_a_task_is_refused_with_the_cause(tmp_path, config, cause):
+    with pytest.raises(TrainingError, match=f"{cause}.*your own training loop"):
+        detect_task(config, str(tmp_path))
