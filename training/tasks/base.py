@@ -57,9 +57,13 @@ class BuiltinTask(ABC):
         """The tokenizer or image processor; for audio, a feature extractor and a tokenizer."""
         import transformers
 
-        return getattr(transformers, self.auto_processor).from_pretrained(
+        processor = getattr(transformers, self.auto_processor).from_pretrained(
             self.files, local_files_only=True, trust_remote_code=False, **self.processor_options()
         )
+        if getattr(processor, "pad_token", "") is None:
+            # The tokenizers of GPT-2 and Llama have no padding token.
+            processor.pad_token = processor.eos_token
+        return processor
 
     def processor_options(self) -> dict[str, Any]:
         """Return the processor's settings that the mesh's configuration determines."""

@@ -65,6 +65,14 @@ def with_labels(task: BuiltinTask, labels: Sequence[str], *, widen: bool = False
     return task_of({**task.config, **names}, task.files)
 
 
+def with_padding(task: BuiltinTask) -> BuiltinTask:
+    """Declare the padding token, by which a decoder finds the last token of each text."""
+    token = getattr(task.processor, "pad_token_id", None)
+    if token is None or task.config.get("pad_token_id") is not None:
+        return task
+    return task_of({**task.config, "pad_token_id": token}, task.files)
+
+
 def processor_files(task: BuiltinTask) -> dict[str, bytes]:
     """Return the processor's files as it saves them, so that they name their own classes."""
     with tempfile.TemporaryDirectory() as directory:

@@ -73,6 +73,7 @@ class BuiltinWorkload(Workload):
             )
         sources = [*map(request.locate, request.sources)]
         with task_errors(task.name):
+            task = plan.with_padding(task)
             files = plan.processor_files(task)
             datasets = {source: read_examples(task, source) for source in dict.fromkeys(sources)}
         if not task.labels:

@@ -1,13 +1,16 @@
 """Built-in tasks with models whose structure differs from that of BERT and ViT."""
 
+import json
+
 import pytest
 import transformers
 
 from shoal.node.models.open_model import open_checkpoint
 from shoal.training.errors import FallbackWarning, TrainingError
 from shoal.training.tasks.detection import detect_task
+from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import EMBED, SEE, SORT, TAG, Member
-from tests.training.tasks.tiny import examples, init
+from tests.training.tasks.tiny import examples, init, pretrained
 
 
 def learns(member):
@@ -36,6 +39,26 @@ def test_lora_adapts_the_transposed_layers_of_gpt2(tmp_path):
     assert any(name.endswith("c_attn") for name in member.genesis.lora.target_modules)
     assert learns(member)
     member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
+
+
+def test_a_decoder_without_a_padding_token_classifies_texts_of_any_length(tmp_path, monkeypatch):
+    def without_padding(place, name):
+        pretrained(place, name)
+        for file, change in (
+            (place / "config.json", {"pad_token_id": None}),
+            (place / "tokenizer_config.json", {"pad_token": None, "eos_token": "[SEP]"}),
+        ):
+            file.write_text(json.dumps(json.loads(file.read_text()) | change))
+        return place
+
+    monkeypatch.setattr(tiny, "pretrained", without_padding)
+    member = Member(tmp_path, "gpt2", SORT, "--task", SORT)
+    assert learns(member)
+    classify, texts = transformers.pipeline(SORT, member.written()), ["red", "my blue tent"]
+    together, alone = classify(texts, batch_size=2), classify(texts)
+    assert [each["score"] for each in together] == pytest.approx(
+        [each["score"] for each in alone], abs=1e-5
+    )
 
 
 def test_lora_on_a_convolutional_network_is_refused_with_the_cause(tmp_path, capsys):
