@@ -33,6 +33,8 @@ class Learner(ABC):
     # The ending of a member's data file.
     suffix: ClassVar[str] = ".jsonl"
     scoring_batch: ClassVar[int] = 32
+    # Whether each tensor's learning rate follows the size of its weights, as it does in Shoal.
+    has_relative_rates: ClassVar[bool] = False
 
     @abstractmethod
     def build(self) -> Any:

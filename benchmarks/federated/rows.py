@@ -103,8 +103,7 @@ SUMMARIES = Workload(
     "mts-dialog",
     partial(datasets.mts_summaries, words=50),
     Summarisation("google/flan-t5-small", epochs=3, batch=8),
-    first_rate=3e-4,
-    rates=(3e-4, 1e-3, 3e-3, 1e-2),
+    first_rate=1e-3,
 )
 RETRIEVAL = Workload(
     "retrieval",

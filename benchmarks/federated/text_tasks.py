@@ -119,6 +119,7 @@ class Summarisation(TextPairs):
 
     auto_model = "AutoModelForSeq2SeqLM"
     metric, scoring_batch = "loss", 8
+    has_relative_rates = True
 
     def build(self) -> Any:
         return self.load(self.model)

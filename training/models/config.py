@@ -30,6 +30,8 @@ BY_EPOCHS = "shoal_by_epochs"
 BATCH = "shoal_batch"
 # The configuration key with a built-in task's own outer learning rate (gossip/rule/next_terms.py).
 OWN_GAIN = "shoal_gain"
+# Marks a mesh whose learning rate is scaled by the size of each tensor (optim/optimiser.py).
+RELATIVE_RATES = "shoal_relative_rates"
 # The only files of a checkpoint's model that are in a folder: those of sentence-transformers.
 MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safetensors)")
 # Marks a mesh that respects a publisher's splits, detects formats and headers by their content,

@@ -5,6 +5,9 @@ embeddings, output heads, norms and biases. Muon's steps are scaled to the lengt
 that `muon_scale` is the only setting.
 """
 
+from collections.abc import Sequence
+from statistics import geometric_mean
+
 import torch
 
 from shoal.training.models.flat_model import FlatModel
@@ -15,6 +18,8 @@ BETAS = (0.9, 0.95)
 # Members' deltas arrive late, which acts as further momentum. With the usual ten steps on top of
 # that, a fine-tuning run of a few hundred steps oscillates.
 FINE_TUNING_MOMENTUM_STEPS = 2
+# A tensor's own learning rate differs from the common one by at most this factor.
+RELATIVE_RATE_LIMIT = 16.0
 
 
 class Optimiser:
@@ -22,7 +27,8 @@ class Optimiser:
 
     def __init__(self, model: FlatModel, *, weight_decay: float, muon_scale: float) -> None:
         """muon_scale: Muon's learning rate as a multiple of AdamW's; 0: AdamW trains all."""
-        self._muon_scale = muon_scale
+        self._muon_scale, self._trained = muon_scale, model.trained
+        self._needs_groups = False
         self.muon: Muon | None = None
         self.adamw: torch.optim.Optimizer | None = None
         matrices = hidden_matrices(model.module) if muon_scale else []
@@ -43,13 +49,38 @@ class Optimiser:
         if self.adamw is not None:
             self.adamw.param_groups[0]["betas"] = (min(BETAS[0], 1 - 1 / steps), BETAS[1])
 
+    def use_relative_rates(self) -> None:
+        """Scale each tensor's learning rate by the size of its weights, unless Muon is used.
+
+        The sizes are measured in the first step, when the model has the mesh's weights.
+        """
+        self._needs_groups = self.muon is None
+
     def step(self, learning_rate: float) -> None:
         """Update the parameters by their gradients."""
         if self.adamw is not None:
-            self.adamw.param_groups[0]["lr"] = learning_rate
+            if self._needs_groups:
+                self._group_by_size(self.adamw)
+            for group in self.adamw.param_groups:
+                group["lr"] = learning_rate * group.get("rate_factor", 1.0)
             self.adamw.step()
         if self.muon is not None:
             self.muon.step(learning_rate * self._muon_scale)
+
+    def _group_by_size(self, adamw: torch.optim.Optimizer) -> None:
+        common, self._needs_groups = adamw.param_groups.pop(), False
+        for tensor, factor in zip(self._trained, relative_sizes(self._trained), strict=True):
+            adamw.add_param_group(common | {"params": [tensor], "rate_factor": factor})
+
+
+def relative_sizes(tensors: Sequence[torch.Tensor]) -> list[float]:
+    """Return each tensor's root mean square, relative to the geometric mean of the matrices'."""
+    sizes = [float(each.detach().square().mean().sqrt()) for each in tensors]
+    matrices = [size for size, each in zip(sizes, tensors, strict=True) if size and each.ndim > 1]
+    typical = geometric_mean(matrices or [1.0])
+    return [
+        min(max(size / typical, 1 / RELATIVE_RATE_LIMIT), RELATIVE_RATE_LIMIT) for size in sizes
+    ]
 
 
 def hidden_matrices(module: torch.nn.Module) -> list[torch.nn.Parameter]:

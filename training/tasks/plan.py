@@ -16,6 +16,7 @@ from shoal.training.models.config import (
     GENERATION_CONFIG,
     KEPT_TENSORS,
     OWN_GAIN,
+    RELATIVE_RATES,
     as_trained,
 )
 from shoal.training.models.flat_model import tensors_to_keep
@@ -29,7 +30,7 @@ from shoal.training.workload import ModelRequest
 LABELS_MAX = 4096
 # Configuration keys that describe the model's previous task.
 _PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
-_PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN}
+_PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN, RELATIVE_RATES}
 
 
 def requested_task(request: ModelRequest) -> BuiltinTask:

@@ -49,6 +49,9 @@ class Recipe(NamedTuple):
     mesh: dict[str, Any]
     batch: int
     gain: float | None
+    # Whether each tensor's learning rate follows the size of its weights, as in Adafactor. T5 was
+    # pretrained that way, and its query weights are ten times smaller than its other matrices.
+    has_relative_rates: bool
 
 
 def task_recipe(
@@ -62,14 +65,14 @@ def task_recipe(
     least, limit = task.batch_range
     affordable = max(task.batch, BATCH_CHARACTERS * examples // max(1, characters))
     batch = min(max(fitting, least), limit, affordable)
-    rate = RATES[trains] * task.rate_share
+    rate, is_whole_t5 = RATES[trains] * task.rate_share, trains == "all" and _is_t5(task)
     if width and trains == "top and output":
         rate *= min(1.0, LEARNED_OUTPUT_WIDTH / width)
     elif task.labels and width and trains != "adapters":
         is_aligned = task.aligns_output and trains != "output"
         factor = ALIGNED_FACTOR if is_aligned else CLASSIFIER_FACTOR
         rate *= factor * min(1.0, CLASSIFIER_WIDTH / width)
-    elif width and trains == "all" and _is_t5(task):
+    elif width and is_whole_t5:
         rate *= max(1.0, T5_FACTOR * min(1.0, T5_WIDTH / width))
     mesh = {
         "muon_scale": 0.0,
@@ -82,7 +85,7 @@ def task_recipe(
         "warmup_tokens": WARMUP_EXAMPLES,
     }
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
-    return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None)
+    return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
 
 
 def _is_t5(task: BuiltinTask) -> bool:

@@ -19,6 +19,7 @@ from shoal.training.models.config import (
     BY_EPOCHS,
     KEPT_TENSORS,
     OWN_GAIN,
+    RELATIVE_RATES,
     is_by_epochs,
 )
 from shoal.training.models.flat_model import shared_tensors
@@ -113,6 +114,7 @@ class BuiltinWorkload(Workload):
         config |= {} if is_private and lora else {BY_EPOCHS: True}
         config |= {} if is_private else {BATCH: recipe.batch}
         config |= {} if is_private or recipe.gain is None else {OWN_GAIN: recipe.gain}
+        config |= {RELATIVE_RATES: True} if recipe.has_relative_rates else {}
         config = {**task.config, **config, "architectures": [type(module).__name__]}
         base = str(task.files)
         self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))

@@ -217,6 +217,18 @@ def test_all_layers_of_t5_are_trained_at_a_higher_rate(model_type, width, trains
     assert task_recipe(kind, members, width=width, trains=trains).mesh["learning_rate"] == rate
 
 
+@pytest.mark.parametrize(("name", "is_relative"), [("t5", True), ("bart", False)])
+def test_the_steps_of_t5_are_in_proportion_to_each_tensor(tmp_path, name, is_relative):
+    member = Member(tmp_path, name, WRITE)
+    tensors = [each.detach() for each in member.model.trained if each.ndim == 2][-2:]
+    # The weights arrive after the optimiser has been built.
+    tensors[0] *= tensors[1].norm() / tensors[0].norm() / 4
+    before = [each.clone() for each in tensors]
+    member.train(1, 1e-4)
+    small, large = ((now - old).abs().median() for now, old in zip(tensors, before, strict=True))
+    assert large / small == pytest.approx(4 if is_relative else 1, rel=0.05)
+
+
 @pytest.mark.parametrize("claimed", [10**9, 0, "many", None])
 def test_a_batch_size_from_another_member_is_bounded(claimed):
     workload = workload_of(WorkloadSettings(model={BUILTIN_TASK: SORT, BATCH: claimed}))
