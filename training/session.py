@@ -21,7 +21,7 @@ from shoal.training.errors import TrainingError
 from shoal.training.lora import require_base
 from shoal.training.models.build import set_attention
 from shoal.training.models.checkpoint_values import read_checkpoint
-from shoal.training.models.config import RELATIVE_RATES, is_by_epochs
+from shoal.training.models.config import is_by_epochs
 from shoal.training.models.inspection import layers_of
 from shoal.training.optim.group import Leader, shared_loss
 from shoal.training.optim.local_steps import LocalTrainer
@@ -109,8 +109,7 @@ class TrainingSession:
         self.trainer = LocalTrainer(model, sampler, schedule, seed=config.seed, **options)
         if is_by_epochs(config.model):
             self.trainer.optimiser.shorten_momentum(FINE_TUNING_MOMENTUM_STEPS)
-        if config.model.get(RELATIVE_RATES):
-            self.trainer.optimiser.use_relative_rates()
+        self.workload.adjust_optimiser(model, self.trainer.optimiser)
 
     def lead(self, leader: Leader) -> None:
         """Start data-parallel training with the ranks of `leader`. Raises TrainingError."""

@@ -18,6 +18,7 @@ from shoal.training.data.report import Report
 from shoal.training.errors import TrainingError
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import Sampler
+from shoal.training.optim.optimiser import Optimiser
 from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score
@@ -171,6 +172,9 @@ class Workload(ABC):
     @abstractmethod
     def build(self, seed: int, device: torch.device | None = None) -> FlatModel:
         """Return the model, with new weights initialised from `seed`."""
+
+    def adjust_optimiser(self, model: Any, optimiser: Optimiser) -> None:  # noqa: B027 - optional
+        """Change the default optimiser before its first step. DP-SGD does not call this."""
 
     @abstractmethod
     def prepare(self, model: Any, data: Any, members: Sequence[str] = ()) -> Feed:

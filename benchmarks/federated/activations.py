@@ -40,7 +40,8 @@ def skip_frozen_layers(model: Any) -> None:
 
     def replay(_: Any, arguments: Any, inputs: Tensors) -> tuple[Any, Tensors]:
         activations = inputs.pop("activations")
-        model.base_model.embeddings.forward = lambda *_, **__: activations
+        embeddings = next(model.base_model.children())
+        embeddings.forward = lambda *_, **__: activations
         return arguments, inputs
 
     model.register_forward_pre_hook(replay, with_kwargs=True)

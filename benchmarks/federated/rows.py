@@ -137,6 +137,14 @@ CLOTHING = Workload(
     ImageClassifier("google/vit-base-patch16-224", epochs=8, batch=8),
     first_rate=1e-3,
 )
+CLOTHING_RESNET = Workload(
+    "clothing-resnet",
+    "Clothing (341 photos), ResNet-18",
+    "clothing",
+    datasets.clothing,
+    ImageClassifier("microsoft/resnet-18", epochs=8, batch=8),
+    first_rate=1e-3,
+)
 HEART = Workload(
     "heart",
     "Heart disease, logistic regression",
@@ -178,5 +186,6 @@ ROWS = {
         Row("movies", "by user", MOVIES, BY_GROUP),
         Row("clothing", "disjoint labels", CLOTHING, BY_GROUP),
         Row("clothing-late", "disjoint labels, three join late", CLOTHING, BY_GROUP, (), True),
+        Row("clothing-resnet", "disjoint labels", CLOTHING_RESNET, BY_GROUP),
     )
 }

@@ -46,6 +46,9 @@ class Trainer:
             # Frozen layers run without dropout, so that caching their output changes nothing.
             if parameters := [*module.parameters()]:
                 module.train(any(each.requires_grad for each in parameters))
+            # As in Shoal, BatchNorm keeps its statistics.
+            if isinstance(module, torch.nn.BatchNorm2d):
+                module.eval()
         for _ in range(steps):
             warmup = (self._done + 1) / (WARMUP_SHARE * self.steps)
             decay = (1 - self._done / self.steps) / (1 - WARMUP_SHARE)

@@ -1,7 +1,7 @@
 """Find the parts of a transformers model without knowing its architecture."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -23,6 +23,16 @@ def output_layer(module: torch.nn.Module) -> torch.nn.Module | None:
     """Return the layer that produces the logits, if transformers exposes it."""
     head: torch.nn.Module | None = getattr(module, "get_output_embeddings", lambda: None)()
     return head
+
+
+def input_of(
+    layer: torch.nn.Module, module: torch.nn.Module, inputs: Mapping[str, torch.Tensor]
+) -> torch.Tensor:
+    """Return what one of a model's layers receives when the model evaluates these inputs."""
+    seen: list[torch.Tensor] = []
+    with layer.register_forward_pre_hook(lambda _, given: seen.extend(given)), evaluating(module):
+        module(**inputs)
+    return seen[0]
 
 
 def is_frozen(module: torch.nn.Module) -> bool:

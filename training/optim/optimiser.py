@@ -13,6 +13,7 @@ import torch
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.inspection import output_layer
 from shoal.training.optim.muon import Muon
+from shoal.training.optim.normalised_steps import NormalisedSteps
 
 BETAS = (0.9, 0.95)
 # Members' deltas arrive late, which acts as further momentum. With the usual ten steps on top of
@@ -29,6 +30,8 @@ class Optimiser:
         """muon_scale: Muon's learning rate as a multiple of AdamW's; 0: AdamW trains all."""
         self._muon_scale, self._trained = muon_scale, model.trained
         self._needs_groups = False
+        # Trains the output layer instead of AdamW, if it is set.
+        self.output: NormalisedSteps | None = None
         self.muon: Muon | None = None
         self.adamw: torch.optim.Optimizer | None = None
         matrices = hidden_matrices(model.module) if muon_scale else []
@@ -58,6 +61,8 @@ class Optimiser:
 
     def step(self, learning_rate: float) -> None:
         """Update the parameters by their gradients."""
+        if self.output is not None:
+            self.output.step(learning_rate)
         if self.adamw is not None:
             if self._needs_groups:
                 self._group_by_size(self.adamw)

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from shoal.training.models.inspection import evaluating
+from shoal.training.models.inspection import input_of
 from shoal.training.tasks.base import Tensors
 
 # The length of each label's weight vector. The layer cannot grow during training, so it starts
@@ -57,11 +57,8 @@ def align(module: Any, layer: torch.nn.Linear, names: Tensors) -> None:
     """
     if layer.out_features > layer.in_features or layer.bias is None:
         return
-    seen: list[torch.Tensor] = []
-    with layer.register_forward_pre_hook(lambda _, given: seen.extend(given)), evaluating(module):
-        module(**names)
     # A decoder's head classifies every token.
-    if (features := seen[0]).dim() != 2:
+    if (features := input_of(layer, module, names)).dim() != 2:
         return
     mean = features.mean(0)
     # The nearest matrix with orthonormal rows, which exists even if names have equal features.

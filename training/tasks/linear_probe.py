@@ -16,7 +16,7 @@ import torch
 
 from shoal.training.data.builtin_text import reference_topics
 from shoal.training.models.flat_model import tensors_to_keep
-from shoal.training.models.inspection import evaluating
+from shoal.training.models.inspection import input_of
 from shoal.training.tasks.base import BuiltinTask, Tensors
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.modules import head_of
@@ -58,10 +58,7 @@ def public_sentences() -> list[str]:
 
 
 def _standardise(module: Any, layer: torch.nn.Linear, inputs: Tensors) -> None:
-    seen: list[torch.Tensor] = []
-    with layer.register_forward_pre_hook(lambda _, given: seen.extend(given)), evaluating(module):
-        module(**inputs)
-    features = seen[0].flatten(0, -2)
+    features = input_of(layer, module, inputs).flatten(0, -2)
     mean = features.mean(0)
     deviation = float((features - mean).std())
     # A model with another alphabet may see the same unknown tokens in all sentences.

@@ -15,6 +15,7 @@ from shoal.training.models.config import (
     DATA_RULES,
     GENERATION_CONFIG,
     KEPT_TENSORS,
+    OUTPUT_FACTOR,
     OWN_GAIN,
     RELATIVE_RATES,
     as_trained,
@@ -30,7 +31,7 @@ from shoal.training.workload import ModelRequest
 LABELS_MAX = 4096
 # Configuration keys that describe the model's previous task.
 _PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
-_PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN, RELATIVE_RATES}
+_PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN, RELATIVE_RATES, OUTPUT_FACTOR}
 
 
 def requested_task(request: ModelRequest) -> BuiltinTask:

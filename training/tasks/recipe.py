@@ -31,6 +31,8 @@ CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 ALIGNED_FACTOR = 5 / 3
 # If the output layer is trained too, the rate falls in proportion above this hidden size instead.
 LEARNED_OUTPUT_WIDTH = 768
+# The length of a step of a convolutional network's output layer, times that of its features.
+OUTPUT_STEP = 10.0
 # T5's weights are several times larger than those of other models, so training all its layers
 # needs a higher rate. The factor falls in proportion above this hidden size, down to 1.
 T5_FACTOR, T5_WIDTH = 7.0, 512
@@ -66,8 +68,9 @@ def task_recipe(
     affordable = max(task.batch, BATCH_CHARACTERS * examples // max(1, characters))
     batch = min(max(fitting, least), limit, affordable)
     rate, is_whole_t5 = RATES[trains] * task.rate_share, trains == "all" and _is_t5(task)
-    if width and trains == "top and output":
-        rate *= min(1.0, LEARNED_OUTPUT_WIDTH / width)
+    if trains == "top and output":
+        # A convolutional network has no width, and its output layer gets a rate of its own.
+        rate = rate * min(1.0, LEARNED_OUTPUT_WIDTH / width) if width else RATES["top"]
     elif task.labels and width and trains != "adapters":
         is_aligned = task.aligns_output and trains != "output"
         factor = ALIGNED_FACTOR if is_aligned else CLASSIFIER_FACTOR
@@ -86,6 +89,11 @@ def task_recipe(
     }
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
+
+
+def output_factor(feature_length: float) -> float:
+    """Return the length of the steps of an output layer, as a multiple of the learning rate."""
+    return float(f"{OUTPUT_STEP / max(1.0, feature_length) / RATES['top']:.2g}")
 
 
 def _is_t5(task: BuiltinTask) -> bool:

@@ -18,14 +18,17 @@ from shoal.training.models.config import (
     BATCH,
     BY_EPOCHS,
     KEPT_TENSORS,
+    OUTPUT_FACTOR,
     OWN_GAIN,
     RELATIVE_RATES,
     is_by_epochs,
 )
 from shoal.training.models.flat_model import shared_tensors
-from shoal.training.models.inspection import evaluating, layers_of
+from shoal.training.models.inspection import evaluating, input_of, layers_of
 from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, in_sequence
+from shoal.training.optim.normalised_steps import NormalisedSteps
+from shoal.training.optim.optimiser import Optimiser
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
 from shoal.training.settings import Defaults, Machine, WorkloadSettings
@@ -37,7 +40,7 @@ from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, pre
 from shoal.training.tasks.logit_adjustment import AdjustedLoss
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
-from shoal.training.tasks.recipe import Trains, task_recipe
+from shoal.training.tasks.recipe import Trains, output_factor, task_recipe
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.shuffled_examples import shuffled_batches
@@ -100,9 +103,13 @@ class BuiltinWorkload(Workload):
         if output and _is_probe(request, task):
             trains: Trains = "output"
             lora, config[KEPT_TENSORS] = None, linear_probe.select_trained(module, output)
-        elif output and top and width and _learns_output(request, task):
+        elif output and top and _learns_output(request, task):
             trains = "top and output"
             lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, None)
+            if width is None:
+                config[OUTPUT_FACTOR] = output_factor(
+                    _feature_length(task, module, output, examples)
+                )
         else:
             # DP-SGD has too few steps to train features for a fixed output layer.
             output = None if is_private else output
@@ -231,6 +238,15 @@ class BuiltinWorkload(Workload):
 
         return Feed(data, Sampler(draw, size))
 
+    def adjust_optimiser(self, model: BuiltinModel, optimiser: Optimiser) -> None:
+        config, module = self.task.config, model.module
+        if config.get(RELATIVE_RATES):
+            optimiser.use_relative_rates()
+        # The configuration may come from another member, so the value's type is checked.
+        if isinstance(factor := config.get(OUTPUT_FACTOR), float) and self._adjusts_logits(module):
+            output = fixed_head.output_layer_name(module, head_of(module))
+            optimiser.output = NormalisedSteps(module.get_submodule(output), factor)
+
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:
         """The examples that get predictions come first."""
         size = self.settings.batch
@@ -300,6 +316,13 @@ def _learns_output(request: ModelRequest, task: BuiltinTask) -> bool:
     """Whether to train a new output layer with the top layers. Pretrained rows stay fixed."""
     is_plain = request.privacy is None and request.lora is None
     return task.learns_output and is_plain and not pretrained_head.has_pretrained_rows(task)
+
+
+def _feature_length(task: BuiltinTask, module: Any, output: str, examples: list[Example]) -> float:
+    """Return the mean length of the output layer's inputs, from one batch of examples."""
+    sample = [examples[index] for index in _spaced(len(examples), task.batch)]
+    tensors = task.encode([each.inputs for each in sample], [each.target for each in sample])
+    return float(input_of(module.get_submodule(output), module, tensors).norm(dim=-1).mean())
 
 
 def _length(example: Example) -> int:

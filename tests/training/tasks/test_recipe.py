@@ -16,13 +16,13 @@ from shoal.node.models.open_model import open_checkpoint
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.data.examples import Example
-from shoal.training.models.config import BUILTIN_TASK, BY_EPOCHS, OWN_GAIN
-from shoal.training.models.inspection import layers_of
+from shoal.training.models.config import BUILTIN_TASK, BY_EPOCHS, OUTPUT_FACTOR, OWN_GAIN
+from shoal.training.models.inspection import input_of, layers_of
 from shoal.training.settings import WorkloadSettings
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
 from shoal.training.tasks.plan import BATCH
-from shoal.training.tasks.recipe import task_recipe
+from shoal.training.tasks.recipe import OUTPUT_STEP, task_recipe
 from shoal.training.tasks.seq2seq import TextToText
 from shoal.training.tasks.shuffled_examples import shuffled_batches
 from shoal.training.workloads import workload_of
@@ -99,6 +99,18 @@ def test_logits_are_adjusted_by_the_members_labels_in_training_but_not_in_valida
     pushed_down = model.module.classifier.bias.grad[model.task.label_numbers["absent"]]
     assert pushed_down.item() == pytest.approx(1 / (len(train) + 4))
     assert member.session.batch_losses(member.first)[0] == pytest.approx(math.log(4))
+
+
+def test_a_convolutional_network_hardly_moves_the_rows_of_labels_that_a_member_lacks(tmp_path):
+    member = Member(tmp_path, "resnet", SEE, "--labels", ",".join([*tiny.COLOURS, "absent"]))
+    model, config = member.model, member.genesis.model_config
+    rate, (_, layer) = member.genesis.parameters.learning_rate, model.module.classifier
+    features = input_of(layer, model.module, model.encode(member.batch)).norm(dim=1).mean()
+    assert rate * config[OUTPUT_FACTOR] * features == pytest.approx(OUTPUT_STEP, rel=0.3)
+    member.train(1, rate)
+    moved = torch.cat([layer.weight, layer.bias[:, None]], 1).detach()
+    assert moved.norm() == pytest.approx(rate * config[OUTPUT_FACTOR], rel=1e-3)
+    assert moved[model.task.label_numbers["absent"]].norm() < 0.15 * moved.norm()
 
 
 def test_an_image_mesh_of_the_last_release_keeps_plain_cross_entropy(tmp_path):

@@ -1,0 +1,34 @@
+"""Gradient descent with one adaptive step size for a whole layer, as in NovoGrad.
+
+AdamW gives every weight a step of similar size, however small its gradient. The rows of the labels
+that a member lacks have small gradients, so under AdamW it would still lower them at full speed.
+With features that are never negative, this undoes what the owners of those labels learn.
+
+Source: Ginsburg et al., 2019, arXiv:1905.11286.
+"""
+
+import torch
+
+# The decay of the mean squared norm of the gradient.
+DECAY = 0.95
+EPSILON = 1e-8
+
+
+class NormalisedSteps:
+    """Takes steps whose usual length is `factor` times the learning rate."""
+
+    def __init__(self, layer: torch.nn.Module, factor: float) -> None:
+        self._parameters, self._factor = [*layer.parameters()], factor
+        self._squares, self._steps = self._parameters[0].new_zeros(()), 0
+
+    @torch.no_grad()
+    def step(self, learning_rate: float) -> None:
+        """Update the layer and clear its gradients, so that another optimiser does not use them."""
+        pairs = [(each, each.grad) for each in self._parameters if each.grad is not None]
+        squares = torch.stack([gradient.square().sum() for _, gradient in pairs]).sum()
+        self._squares.lerp_(squares, 1 - DECAY)
+        self._steps += 1
+        norm = (self._squares / (1 - DECAY**self._steps)).sqrt() + EPSILON
+        for parameter, gradient in pairs:
+            parameter.addcdiv_(gradient, norm, value=-learning_rate * self._factor)
+            gradient.zero_()
