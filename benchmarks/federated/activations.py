@@ -65,7 +65,10 @@ def _compute(learner: Encoder, encoded: Sequence[Tensors], path: Path) -> None:
     began = time.process_time()
     with torch.no_grad():
         for indices in chunks(order, learner.scoring_batch):
-            model(**collate([encoded[index] for index in indices]))
+            batch = collate([encoded[index] for index in indices])
+            del batch["labels"]
+            # The head may not fit the shape of the frozen layers' output.
+            model.base_model(**batch)
             for index, states in zip(indices, outputs.pop(), strict=True):
                 activations[str(index)] = states[: length(encoded[index]) or None].clone()
     partial = path.with_suffix(".partial")
