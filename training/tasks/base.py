@@ -43,7 +43,7 @@ class BuiltinTask(ABC):
     suits_linear_probe: ClassVar[bool] = False
     # Whether a new output layer is aligned with the labels' names (fixed_head.py).
     aligns_output: ClassVar[bool] = False
-    # Whether a new output layer on the top layers is trained (logit_adjustment.py).
+    # Whether a new output layer on the top layers is trained instead of fixed.
     learns_output: ClassVar[bool] = False
 
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:

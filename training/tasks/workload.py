@@ -181,7 +181,7 @@ class BuiltinWorkload(Workload):
         return BuiltinModel(self.task, module, device, has_adapters=lora is not None)
 
     def _initialise_output(self, module: Any, layer: torch.nn.Linear) -> None:
-        if self._adjusts_logits(module):
+        if self._trains_output(module):
             for each in layer.parameters():
                 each.zero_()
             return
@@ -193,10 +193,10 @@ class BuiltinWorkload(Workload):
         if self._kept_rows:
             self._kept_rows.copy_to(layer)
 
-    def _adjusts_logits(self, module: Any) -> bool:
-        """Whether the mesh trains its output layer with logit adjustment.
+    def _trains_output(self, module: Any) -> bool:
+        """Whether the mesh trains its output layer with a correction for label skew.
 
-        Older meshes train it without. So does DP-SGD, as label counts depend on all records.
+        Older meshes train it without one. So does DP-SGD, as label counts depend on all records.
         """
         config, output = self.task.config, fixed_head.output_layer_name(module, head_of(module))
         is_plain = self.settings.privacy is None and self.settings.lora is None
@@ -212,7 +212,8 @@ class BuiltinWorkload(Workload):
             why = f"the activation cache cannot be stored: {error.strerror}"
             fall_back(f"frozen layers run in each step: {why}")
 
-        if self._adjusts_logits(model.module):
+        # Normalised steps already spare the absent labels, and do worse with logit adjustment.
+        if self._trains_output(model.module) and OUTPUT_FACTOR not in self.task.config:
             targets = (each.target for each in examples)
             model.adjusted_loss = AdjustedLoss(self.task.labels, targets, model.device)
 
@@ -243,7 +244,7 @@ class BuiltinWorkload(Workload):
         if config.get(RELATIVE_RATES):
             optimiser.use_relative_rates()
         # The configuration may come from another member, so the value's type is checked.
-        if isinstance(factor := config.get(OUTPUT_FACTOR), float) and self._adjusts_logits(module):
+        if isinstance(factor := config.get(OUTPUT_FACTOR), float) and self._trains_output(module):
             output = fixed_head.output_layer_name(module, head_of(module))
             optimiser.output = NormalisedSteps(module.get_submodule(output), factor)
 

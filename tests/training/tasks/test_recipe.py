@@ -101,16 +101,21 @@ def test_logits_are_adjusted_by_the_members_labels_in_training_but_not_in_valida
     assert member.session.batch_losses(member.first)[0] == pytest.approx(math.log(4))
 
 
-def test_a_convolutional_network_hardly_moves_the_rows_of_labels_that_a_member_lacks(tmp_path):
+def test_the_output_layer_of_a_convolutional_network_moves_along_its_gradient(tmp_path):
     member = Member(tmp_path, "resnet", SEE, "--labels", ",".join([*tiny.COLOURS, "absent"]))
     model, config = member.model, member.genesis.model_config
     rate, (_, layer) = member.genesis.parameters.learning_rate, model.module.classifier
     features = input_of(layer, model.module, model.encode(member.batch)).norm(dim=1).mean()
     assert rate * config[OUTPUT_FACTOR] * features == pytest.approx(OUTPUT_STEP, rel=0.3)
-    member.train(1, rate)
-    moved = torch.cat([layer.weight, layer.bias[:, None]], 1).detach()
-    assert moved.norm() == pytest.approx(rate * config[OUTPUT_FACTOR], rel=1e-3)
-    assert moved[model.task.label_numbers["absent"]].norm() < 0.15 * moved.norm()
+    loss = model.loss(member.batch)
+    assert loss.item() == pytest.approx(math.log(4)), "it starts at zero, without logit adjustment"
+    loss.backward()
+    gradient = torch.cat([each.grad.flatten() for each in layer.parameters()])
+    member.session.trainer.optimiser.step(rate)
+    moved = torch.cat([each.detach().flatten() for each in layer.parameters()])
+    expected = -rate * config[OUTPUT_FACTOR] * gradient / gradient.norm()
+    # The tolerance covers weight decay.
+    torch.testing.assert_close(moved, expected, rtol=1e-4, atol=1e-5)
 
 
 def test_an_image_mesh_of_the_last_release_keeps_plain_cross_entropy(tmp_path):
