@@ -130,9 +130,9 @@ class BuiltinModel(FlatModel):
             is_by_token = mask is not None and values.shape[:-1] == mask.shape
             return values[mask == 1] if is_by_token else values
 
+        # `cache.get` would skip duplicates, and a batch of another size rounds differently.
         with evaluating(self.module), self._precision():
-            works = cache.works(results, lambda: self._states(cache, examples, tensors))
-        cache.clear()
+            works = cache.works(results, lambda: self._padded(self._recorded(cache, tensors)))
         self._cache = cache if works else None
         if not works:
             why = f"{type(self.module).__name__} does not support the activation cache"
@@ -166,18 +166,19 @@ class BuiltinModel(FlatModel):
             if not torch.equal(sample, self._fingerprint):
                 cache.clear()
             self._fingerprint, self._sampled_at = sample, self.replacements
-        return self._states(cache, examples, tensors)
 
-    def _states(
-        self, cache: ActivationCache, examples: Sequence[Example], tensors: Tensors
-    ) -> torch.Tensor:
-        def compute(rows: list[int]) -> Iterator[torch.Tensor]:
-            inputs = {name: each[rows] for name, each in tensors.items()}
-            states, mask = cache.record(lambda: self.module(**inputs)), inputs.get("attention_mask")
-            lengths = [None] * len(rows) if mask is None else mask.sum(1).tolist()
-            return (row[:length] for row, length in zip(states.cpu(), lengths, strict=True))
+        def compute(rows: list[int]) -> list[torch.Tensor]:
+            return self._recorded(cache, {name: each[rows] for name, each in tensors.items()})
 
-        rows = cache.get(self.task.row_keys(examples), compute)
+        return self._padded(cache.get(self.task.row_keys(examples), compute))
+
+    def _recorded(self, cache: ActivationCache, inputs: Tensors) -> list[torch.Tensor]:
+        """Return the frozen layers' output for each row, on the CPU and without padding."""
+        states, mask = cache.record(lambda: self.module(**inputs)), inputs.get("attention_mask")
+        lengths = [None] * len(states) if mask is None else mask.sum(1).tolist()
+        return [row[:length] for row, length in zip(states.cpu(), lengths, strict=True)]
+
+    def _padded(self, rows: list[torch.Tensor]) -> torch.Tensor:
         states: torch.Tensor = to_device(pad_sequence(rows, batch_first=True), self.device)
         return states
 
