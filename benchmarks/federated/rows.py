@@ -137,13 +137,10 @@ CLOTHING = Workload(
     ImageClassifier("google/vit-base-patch16-224", epochs=8, batch=8),
     first_rate=1e-3,
 )
-CLOTHING_RESNET = Workload(
-    "clothing-resnet",
-    "Clothing (341 photos), ResNet-18",
-    "clothing",
-    datasets.clothing,
-    ImageClassifier("microsoft/resnet-18", epochs=8, batch=8),
-    first_rate=1e-3,
+CLOTHING_RESNET = CLOTHING._replace(
+    name="clothing-resnet",
+    title="Clothing (341 photos), ResNet-18",
+    learner=ImageClassifier("microsoft/resnet-18", epochs=8, batch=8),
 )
 HEART = Workload(
     "heart",

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from benchmarks.federated.learner import Learner, Tensors, chunks, collate, length
-from shoal.training.optim.optimiser import relative_sizes
+from shoal.training.optim.optimiser import relative_groups, set_learning_rate
 
 WARMUP_SHARE = 0.05
 WEIGHT_DECAY = 0.01
@@ -34,10 +34,9 @@ class Trainer:
         self._learner, self._model, self._rate, self._done = learner, model, rate, 0
         self._batches = batches(encoded, learner.batch, random.Random(seed))
         self._parameters = [*trainable(model).values()]
-        groups: list[dict[str, Any]] = [{"params": self._parameters, "factor": 1.0}]
-        if learner.has_relative_rates:
-            sizes = zip(self._parameters, relative_sizes(self._parameters), strict=True)
-            groups = [{"params": [each], "factor": size} for each, size in sizes]
+        groups = (
+            relative_groups(self._parameters) if learner.has_relative_rates else self._parameters
+        )
         self._optimizer = torch.optim.AdamW(groups, weight_decay=WEIGHT_DECAY, fused=True)
 
     def train(self, steps: int) -> None:
@@ -52,8 +51,7 @@ class Trainer:
         for _ in range(steps):
             warmup = (self._done + 1) / (WARMUP_SHARE * self.steps)
             decay = (1 - self._done / self.steps) / (1 - WARMUP_SHARE)
-            for group in self._optimizer.param_groups:
-                group["lr"] = self._rate * group["factor"] * min(warmup, decay, 1.0)
+            set_learning_rate(self._optimizer, self._rate * min(warmup, decay, 1.0))
             self._learner.loss(self._model, next(self._batches)).backward()  # type: ignore[no-untyped-call]
             torch.nn.utils.clip_grad_norm_(self._parameters, GRADIENT_NORM_MAX)
             self._optimizer.step()

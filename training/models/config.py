@@ -32,7 +32,7 @@ BATCH = "shoal_batch"
 OWN_GAIN = "shoal_gain"
 # Marks a mesh whose learning rate is scaled by the size of each tensor (optim/optimiser.py).
 RELATIVE_RATES = "shoal_relative_rates"
-# The length of the output layer's steps as a multiple of the learning rate, in a mesh that does not
+# The norm of the output layer's steps as a multiple of the learning rate, in a mesh that does not
 # train this layer with AdamW (optim/normalised_steps.py).
 OUTPUT_FACTOR = "shoal_output_factor"
 # The only files of a checkpoint's model that are in a folder: those of sentence-transformers.

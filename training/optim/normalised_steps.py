@@ -15,7 +15,7 @@ EPSILON = 1e-8
 
 
 class NormalisedSteps:
-    """Takes steps whose usual length is `factor` times the learning rate."""
+    """Takes steps whose typical norm is `factor` times the learning rate."""
 
     def __init__(self, layer: torch.nn.Module, factor: float) -> None:
         self._parameters, self._factor = [*layer.parameters()], factor

@@ -7,6 +7,7 @@ that `muon_scale` is the only setting.
 
 from collections.abc import Sequence
 from statistics import geometric_mean
+from typing import Any
 
 import torch
 
@@ -66,26 +67,35 @@ class Optimiser:
         if self.adamw is not None:
             if self._needs_groups:
                 self._group_by_size(self.adamw)
-            for group in self.adamw.param_groups:
-                group["lr"] = learning_rate * group.get("rate_factor", 1.0)
+            set_learning_rate(self.adamw, learning_rate)
             self.adamw.step()
         if self.muon is not None:
             self.muon.step(learning_rate * self._muon_scale)
 
     def _group_by_size(self, adamw: torch.optim.Optimizer) -> None:
         common, self._needs_groups = adamw.param_groups.pop(), False
-        for tensor, factor in zip(self._trained, relative_sizes(self._trained), strict=True):
-            adamw.add_param_group(common | {"params": [tensor], "rate_factor": factor})
+        for group in relative_groups(self._trained):
+            adamw.add_param_group(common | group)
 
 
-def relative_sizes(tensors: Sequence[torch.Tensor]) -> list[float]:
-    """Return each tensor's root mean square, relative to the geometric mean of the matrices'."""
+def relative_groups(tensors: Sequence[torch.Tensor]) -> list[dict[str, Any]]:
+    """Return a parameter group for each tensor, for `set_learning_rate`.
+
+    Its factor is the tensor's root mean square, relative to the geometric mean of the matrices'.
+    """
     sizes = [float(each.detach().square().mean().sqrt()) for each in tensors]
     matrices = [size for size, each in zip(sizes, tensors, strict=True) if size and each.ndim > 1]
-    typical = geometric_mean(matrices or [1.0])
+    typical, limit = geometric_mean(matrices or [1.0]), RELATIVE_RATE_LIMIT
     return [
-        min(max(size / typical, 1 / RELATIVE_RATE_LIMIT), RELATIVE_RATE_LIMIT) for size in sizes
+        {"params": [each], "rate_factor": min(max(size / typical, 1 / limit), limit)}
+        for each, size in zip(tensors, sizes, strict=True)
     ]
+
+
+def set_learning_rate(optimiser: torch.optim.Optimizer, rate: float) -> None:
+    """Set the learning rate of each parameter group, times the group's factor if it has one."""
+    for group in optimiser.param_groups:
+        group["lr"] = rate * group.get("rate_factor", 1.0)
 
 
 def hidden_matrices(module: torch.nn.Module) -> list[torch.nn.Parameter]:

@@ -120,9 +120,10 @@ class BuiltinModel(FlatModel):
         The examples should differ in length, so that the test includes padding.
         """
         stacks = (each for each in self.module.modules() if isinstance(each, torch.nn.ModuleList))
-        cache, tensors = ActivationCache(next(stacks, ()), directory), self.encode(examples)
+        cache = ActivationCache(next(stacks, ()), directory)
         if not cache.layers:
             return
+        tensors = self.encode(examples)
 
         def results() -> torch.Tensor:
             output, mask = self.module(**tensors), tensors.get("attention_mask")

@@ -31,7 +31,7 @@ CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 ALIGNED_FACTOR = 5 / 3
 # If the output layer is trained too, the rate falls in proportion above this hidden size instead.
 LEARNED_OUTPUT_WIDTH = 768
-# The length of a step of a convolutional network's output layer, times that of its features.
+# A step of a convolutional network's output layer has this norm, divided by the features' norm.
 OUTPUT_STEP = 10.0
 # T5's weights are several times larger than those of other models, so training all its layers
 # needs a higher rate. The factor falls in proportion above this hidden size, down to 1.
@@ -91,9 +91,9 @@ def task_recipe(
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
 
 
-def output_factor(feature_length: float) -> float:
-    """Return the length of the steps of an output layer, as a multiple of the learning rate."""
-    return float(f"{OUTPUT_STEP / max(1.0, feature_length) / RATES['top']:.2g}")
+def output_factor(feature_norm: float) -> float:
+    """Return the norm of the steps of an output layer, as a multiple of the learning rate."""
+    return float(f"{OUTPUT_STEP / max(1.0, feature_norm) / RATES['top']:.2g}")
 
 
 def _is_t5(task: BuiltinTask) -> bool:

@@ -107,9 +107,7 @@ class BuiltinWorkload(Workload):
             trains = "top and output"
             lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, None)
             if width is None:
-                config[OUTPUT_FACTOR] = output_factor(
-                    _feature_length(task, module, output, examples)
-                )
+                config[OUTPUT_FACTOR] = output_factor(_feature_norm(task, module, output, examples))
         else:
             # DP-SGD has too few steps to train features for a fixed output layer.
             output = None if is_private else output
@@ -319,8 +317,8 @@ def _learns_output(request: ModelRequest, task: BuiltinTask) -> bool:
     return task.learns_output and is_plain and not pretrained_head.has_pretrained_rows(task)
 
 
-def _feature_length(task: BuiltinTask, module: Any, output: str, examples: list[Example]) -> float:
-    """Return the mean length of the output layer's inputs, from one batch of examples."""
+def _feature_norm(task: BuiltinTask, module: Any, output: str, examples: list[Example]) -> float:
+    """Return the mean norm of the output layer's inputs, from one batch of examples."""
     sample = [examples[index] for index in _spaced(len(examples), task.batch)]
     tensors = task.encode([each.inputs for each in sample], [each.target for each in sample])
     return float(input_of(module.get_submodule(output), module, tensors).norm(dim=-1).mean())
