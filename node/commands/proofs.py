@@ -49,7 +49,7 @@ def verify(
 
     Example: shoal verify runs/mesh/node0/checkpoints/3 --trust runs/mesh/node0/genesis/genesis.json
     """
-    from shoal.node.storage.checkpoint_dirs import reading
+    from shoal.node.storage.checkpoint_dirs import BEST, reading
     from shoal.node.verify.compressed import FACTS
     from shoal.node.verify.formats import Refused
     from shoal.node.verify.verify import trusted_mesh, verify_checkpoint
@@ -61,10 +61,10 @@ def verify(
     if (directory / FACTS).is_file():
         _verify_compressed(directory, checkpoint, mesh_id, as_json=as_json)
         return
-    is_node = (directory / "checkpoints").is_dir()
+    is_of_node = (directory / "checkpoints").is_dir() or directory.match(BEST)
     try:
         with (
-            reading(directory) if is_node else nullcontext(directory) as place,
+            reading(directory) if is_of_node else nullcontext(directory) as place,
             progress_bar("reading"),
         ):
             proof = verify_checkpoint(place, mesh_id, tell=report_progress)

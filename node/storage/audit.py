@@ -117,6 +117,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
     parent, and a plain UserError if something was not kept.
     """
     proof = verify_checkpoint(directory, deltas=False, tell=report_progress)
+    directory = proof.directory
     record = _record(directory)
     if not (directory / "deltas.bin").exists():
         raise UserError(

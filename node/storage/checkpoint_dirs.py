@@ -43,7 +43,8 @@ def newest_checkpoint(directory: Path) -> Path:
     Raises UserError if there is none.
     """
     if _has_weights(directory):
-        return directory
+        # A running node may move the link `best` while the checkpoint is being read.
+        return directory.resolve() if directory.is_symlink() else directory
     found = checkpoint_directories(directory)
     if not found:
         raise UserError(

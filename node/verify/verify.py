@@ -223,6 +223,9 @@ def verify_checkpoint(
     Raises Refused, whose `reason` names the check that failed; UserError if there is no checkpoint.
     """
     _require_a_checkpoint(directory)
+    if directory.is_symlink():
+        # A running node may move the link `best` between two of the checks.
+        directory = directory.resolve()
     tell("checking signatures", 0, 0)
     genesis = _check_genesis(directory, trust)
     epoch, in_force = _check_epochs(directory, genesis)

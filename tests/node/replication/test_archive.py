@@ -14,7 +14,7 @@ from shoal.node.replication.archive import Archive
 from shoal.node.replication.chunk_store import ChunkDirectory
 from shoal.node.replication.leases import QUIET_S
 from shoal.node.replication.retention import DELTA_LOG, Piece, Retention
-from shoal.node.storage.checkpoint_dirs import kept, reading
+from shoal.node.storage.checkpoint_dirs import kept, name_best, reading
 from testing.fake_holders import MadeUpCheckpoint
 
 ME, OTHER = b"\x01" * 32, b"\x02" * 32
@@ -98,6 +98,17 @@ def test_a_checkpoint_that_somebody_reads_stays_until_the_end(tmp_path: Path) ->
             assert not here
     disk.holdings.demote(14)
     assert disk.names() == ["archive/10", "checkpoints/13", "checkpoints/14"]
+
+
+def test_a_reader_of_the_best_link_keeps_its_checkpoint_when_the_link_moves(tmp_path: Path) -> None:
+    disk = Disk(tmp_path)
+    disk.commit(8, 11, 12)
+    (tmp_path / "checkpoints/8/model.safetensors").write_text("8")
+    name_best(tmp_path, 8)
+    with reading(tmp_path / "best") as checkpoint:
+        name_best(tmp_path, 12)
+        disk.holdings.demote(12)
+        assert (checkpoint / "model.safetensors").read_text() == "8"
 
 
 def test_what_is_served_is_the_same_before_and_after(tmp_path: Path) -> None:

@@ -119,6 +119,19 @@ def test_a_checkpoint_under_another_height_is_refused(directory: Path) -> None:
     assert verify_checkpoint(named, MESH.mesh_id).record.height == 5
 
 
+def test_a_link_that_moves_during_verification_is_followed_once(
+    directory: Path, tmp_path: Path
+) -> None:
+    link = tmp_path / "best"
+    link.symlink_to(directory)
+
+    def move(*_: object) -> None:
+        link.unlink()
+        link.symlink_to(directory.with_name("6"))
+
+    assert verify_checkpoint(link, MESH.mesh_id, tell=move).directory == directory.resolve()
+
+
 def test_an_operation_that_is_no_checkpoint_is_refused(directory: Path) -> None:
     for operation in (b"", b"\x02" + MESH.operation[1:]):
         (directory / "operation.bin").write_bytes(operation)
