@@ -9,7 +9,7 @@ differ by less than one in 2048 may count as equal, and among equals the lower p
 
 Where few values are kept, all are nearly as large as the threshold, and one magnitude per tensor is
 enough: a second bit would add a tenth to the frame for a hundredth of the energy. Where more than
-ONE_MAGNITUDE_MAX are kept there are two, split at the mean magnitude (docs/adr/0028).
+ONE_MAGNITUDE_MAX are kept there are two, split where the squared error is least (docs/adr/0028).
 
 Source: chunked top-k with error feedback as in SparseLoCo (Sarfi et al., 2025); signs with one mean
 magnitude as in EF-signSGD (Karimireddy et al., 2019, arXiv:1901.09847).
@@ -41,6 +41,9 @@ CPU_BLOCK = 64 * CHUNK
 DEVICE_BLOCK = 1 << 24
 # Up to this many values kept per chunk of 4096, each value is encoded by its sign alone.
 ONE_MAGNITUDE_MAX = 256
+# Where a tensor is sampled to choose its threshold, as fractions of its length. Multiples of the
+# golden ratio cover rows and columns evenly, whereas a fixed stride may hit only a few columns.
+SAMPLE = np.sort(np.arange(CHUNK) * (math.sqrt(5) - 1) / 2 % 1)
 
 
 class NonFiniteError(ArithmeticError):
@@ -149,8 +152,8 @@ def _quantise(
 ) -> tuple[NDArray[np.uint8], NDArray[np.float32], NDArray[np.int64]]:
     """Codes uint8 [K], centroids float32 [T, 4] and counts int64 [T, 4] of the kept values.
 
-    values: float32 [K] in tensor order. With `split` the mean magnitude of each tensor splits its
-    values; hi is the mean magnitude of those at or above it, lo of those below. Without, all are
+    values: float32 [K] in tensor order. With `split` a threshold divides the values of each
+    tensor; hi is the mean magnitude of those at or above it, lo of those below. Without, all are
     lo, and hi is the same. Sums are fp64 in a fixed order. Raises NonFiniteError.
     """
     codes = np.empty(values.size, dtype=np.uint8)
@@ -181,11 +184,28 @@ def _code(values: NDArray[np.float32], codes: NDArray[np.uint8], *, split: bool)
         # 1 is -lo, 2 is +lo.
         np.subtract(2, np.signbit(values).view(np.uint8), out=codes)
         return [total, 0.0]
-    mean, sums = np.float32(total / values.size), [0.0, 0.0]
+    # The mean is a lower bound, because the sample may miss all large values of a sparse update.
+    threshold, sums = np.float32(max(total / values.size, _best_threshold(values))), [0.0, 0.0]
     for part in parts:
         positive, magnitudes = ~np.signbit(values[part]), np.abs(values[part])
-        large = magnitudes >= mean
+        large = magnitudes >= threshold
         codes[part] = (large == positive).view(np.uint8) | 2 * positive.view(np.uint8)
         for side, is_there in enumerate((~large, large)):
             sums[side] += float((magnitudes * is_there).sum(dtype=np.float64))
     return sums
+
+
+def _best_threshold(values: NDArray[np.float32]) -> float:
+    """The threshold between two magnitudes that minimises the squared error on a sample.
+
+    It lies far above the mean if a few rows of a tensor change much more than the others, as the
+    rows of a member's own labels do in an output layer.
+    """
+    sample = values[(SAMPLE * values.size).astype(np.intp)] if values.size > SAMPLE.size else values
+    if sample.size == 1:
+        return 0.0
+    sums = np.sort(np.abs(sample)).cumsum(dtype=np.float64)
+    counts = np.arange(1, sample.size)
+    low, high = sums[:-1] / counts, (sums[-1] - sums[:-1]) / counts[::-1]
+    best = np.argmax(counts * low**2 + counts[::-1] * high**2)
+    return float(low[best] + high[best]) / 2

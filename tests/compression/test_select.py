@@ -67,9 +67,10 @@ def test_a_sign_and_the_mean_magnitude_of_which_there_are_two_where_many_are_kep
     for tensor in range(len(tensor_sizes)):
         mine = values[tensor_ids(selection) == tensor]
         codes = selection.codes[tensor_ids(selection) == tensor]
-        large = np.abs(mine) >= np.float32(np.abs(mine).mean())
-        large &= per_chunk > ONE_MAGNITUDE_MAX
-        assert np.array_equal(np.isin(codes, (0, 3)), large)
+        large = np.isin(codes, (0, 3))
+        assert large.any() == (per_chunk > ONE_MAGNITUDE_MAX)
+        assert np.array_equal(large, np.abs(mine) >= np.abs(mine[large]).min(initial=np.inf))
+        assert (np.abs(mine[large]) >= np.float32(np.abs(mine).mean())).all()
         assert np.array_equal(codes >= 2, ~np.signbit(mine))
         assert selection.counts[tensor].tolist() == np.bincount(codes, minlength=4).tolist()
         low, high = selection.centroids[tensor, 2:].tolist()
@@ -79,6 +80,30 @@ def test_a_sign_and_the_mean_magnitude_of_which_there_are_two_where_many_are_kep
             assert high == pytest.approx(np.abs(mine[large]).mean(), rel=1e-6)
         if not large.all():
             assert low == pytest.approx(np.abs(mine[~large]).mean(), rel=1e-6)
+
+
+def squared_error(values, threshold):
+    magnitudes = np.abs(values).astype(np.float64)
+    sides = (magnitudes[magnitudes < threshold], magnitudes[magnitudes >= threshold])
+    return sum(side.var() * side.size for side in sides if side.size)
+
+
+@pytest.mark.parametrize("shape", [(10, 300), (10, 2048), (4096, 64)])
+@pytest.mark.parametrize("scaled", ["nothing", "rows", "columns"])
+def test_two_magnitudes_come_close_to_the_least_squared_error(shape, scaled):
+    matrix = np.random.default_rng(0).standard_normal(shape).astype(np.float32)
+    if scaled != "nothing":
+        (matrix if scaled == "rows" else matrix.T)[1::8] *= 10
+    values = matrix.ravel()
+    sent = select(values, Layout((values.size,)), CHUNK).values()
+    least = min(squared_error(values, each) for each in np.geomspace(0.1, 30, 100))
+    assert np.square(values - sent).sum() < 1.03 * least
+
+
+def test_a_sparse_update_that_the_sample_misses_is_sent_exactly():
+    values = np.zeros(1 << 20, dtype=np.float32)
+    values[[1, 2]] = 3.0, -3.0
+    assert np.array_equal(select(values, Layout((values.size,)), CHUNK).values(), values)
 
 
 def test_nothing_clearly_larger_than_a_chosen_value_is_left_out():

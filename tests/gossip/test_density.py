@@ -22,14 +22,16 @@ from shoal.gossip.weighting.density import (
 LAYOUT = Layout((40 * 4096, 192, 192 * 512))
 
 
-def heavy_tailed(seed: int) -> torch.Tensor:
-    values = np.random.default_rng(seed).standard_t(3, LAYOUT.total)
-    return torch.from_numpy(values.astype(np.float32))
+def normal_and_heavy_tailed(seed: int) -> list[torch.Tensor]:
+    generator = np.random.default_rng(seed)
+    both = generator.standard_normal(LAYOUT.total), generator.standard_t(3, LAYOUT.total)
+    return [torch.from_numpy(values.astype(np.float32)) for values in both]
 
 
 @pytest.mark.parametrize(("kept", "cost"), LEVELS)
 def test_a_delta_takes_the_bytes_that_the_table_says(kept: int, cost: float) -> None:
-    taken = len(encode(select(heavy_tailed(kept), LAYOUT, kept))) / LAYOUT.total
+    frames = [encode(select(each, LAYOUT, kept)) for each in normal_and_heavy_tailed(kept)]
+    taken = max(map(len, frames)) / LAYOUT.total
     # A small model's headers weigh more; the values weigh what they weigh in a large one.
     assert 0.85 * cost < taken < 1.05 * cost + 200 / LAYOUT.total
 
