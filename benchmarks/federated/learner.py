@@ -11,6 +11,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 from benchmarks.federated.datasets import Example
+from shoal.training.optim.normalised_steps import NormalisedSteps
 
 Tensors = dict[str, torch.Tensor]
 # The label of padding and of other positions that have no loss.
@@ -63,6 +64,10 @@ class Learner(ABC):
     @abstractmethod
     def score_checkpoint(self, checkpoint: Path, examples: Sequence[Example]) -> np.ndarray:
         """Like `score`, for a checkpoint of Shoal."""
+
+    def output_optimiser(self, model: Any, encoded: Sequence[Tensors]) -> NormalisedSteps | None:
+        """Return the optimiser of the output layer, if Shoal does not use AdamW for it."""
+        return None
 
     def labels_in(self, examples: Sequence[Example]) -> list[str]:
         """Return the labels that the model has to tell apart."""

@@ -14,9 +14,12 @@ import transformers
 from torch.nn.functional import cross_entropy
 
 from benchmarks.federated.datasets import Example
-from benchmarks.federated.learner import IGNORED, Learner, Tensors
+from benchmarks.federated.learner import IGNORED, Learner, Tensors, collate
 from shoal.training.device import multiplies_bfloat16
 from shoal.training.models.flat_model import BFLOAT16_WIDTH
+from shoal.training.models.inspection import input_of
+from shoal.training.optim.normalised_steps import NormalisedSteps
+from shoal.training.tasks.recipe import output_factor
 
 LORA_RANK, LORA_ALPHA = 8, 16
 
@@ -158,6 +161,20 @@ class ImageClassifier(Encoder):
         for image, label, _ in examples:
             (path / label).mkdir(parents=True, exist_ok=True)
             shutil.copy(image, path / label)
+
+
+class ConvolutionalClassifier(ImageClassifier):
+    """As in Shoal, the output layer starts at zero and has one adaptive step size."""
+
+    def build(self) -> Any:
+        model = super().build()
+        for each in model.classifier.parameters():
+            torch.nn.init.zeros_(each)
+        return model
+
+    def output_optimiser(self, model: Any, encoded: Sequence[Tensors]) -> NormalisedSteps:
+        features = input_of(model.classifier[-1], model, collate(encoded[: self.batch]))
+        return NormalisedSteps(model.classifier, output_factor(float(features.norm(dim=-1).mean())))
 
 
 class Chat(Pretrained):

@@ -38,6 +38,7 @@ class Trainer:
             relative_groups(self._parameters) if learner.has_relative_rates else self._parameters
         )
         self._optimizer = torch.optim.AdamW(groups, weight_decay=WEIGHT_DECAY, fused=True)
+        self._output = learner.output_optimiser(model, encoded)
 
     def train(self, steps: int) -> None:
         """Make the next steps."""
@@ -51,9 +52,12 @@ class Trainer:
         for _ in range(steps):
             warmup = (self._done + 1) / (WARMUP_SHARE * self.steps)
             decay = (1 - self._done / self.steps) / (1 - WARMUP_SHARE)
-            set_learning_rate(self._optimizer, self._rate * min(warmup, decay, 1.0))
+            rate = self._rate * min(warmup, decay, 1.0)
+            set_learning_rate(self._optimizer, rate)
             self._learner.loss(self._model, next(self._batches)).backward()  # type: ignore[no-untyped-call]
             torch.nn.utils.clip_grad_norm_(self._parameters, GRADIENT_NORM_MAX)
+            if self._output is not None:
+                self._output.step(rate)
             self._optimizer.step()
             self._optimizer.zero_grad()
             self._done += 1

@@ -25,6 +25,7 @@ from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.learner import IGNORED
 from benchmarks.federated.nodes import run_shoal
 from benchmarks.federated.pretrained import (
+    ConvolutionalClassifier,
     ImageClassifier,
     TextClassifier,
     TokenClassifier,
@@ -33,7 +34,7 @@ from benchmarks.federated.pretrained import (
 from benchmarks.federated.results import Results, key_of
 from benchmarks.federated.rows import Row, Workload
 from benchmarks.federated.table import table
-from benchmarks.federated.trainer import batches
+from benchmarks.federated.trainer import Trainer, batches
 from testing.processes import SHOAL
 from tests.training.tasks.tiny import PHRASES, THINGS, pretrained
 
@@ -145,6 +146,15 @@ def test_cached_activations_give_the_same_scores(tmp_path, name):
     skip_frozen_layers(model)
     with_activations, _ = cached(learner, encoded, tmp_path / "activations")
     np.testing.assert_allclose(learner.score(model, with_activations), expected, rtol=1e-6)
+
+
+def test_a_convolutional_baseline_barely_moves_the_rows_of_absent_labels(tmp_path):
+    Image.new("RGB", (16, 16), "red").save(path := tmp_path / "red.png")
+    learner = ConvolutionalClassifier(str(pretrained(tmp_path / "cnn", "resnet")), 1, 2, THINGS)
+    model, encoded = learner.build(), learner.encode([Example(str(path), THINGS[0], "")] * 2)
+    Trainer(learner, model, encoded, rate=1e-3, seed=0).train(1)
+    own, *absent = model.classifier[-1].weight.norm(dim=1).tolist()
+    assert 0 < max(absent) < own / 2
 
 
 def test_the_worst_member_is_judged_by_its_own_labels(experiment):
