@@ -66,7 +66,7 @@ class Description:
     generates_text: bool = False
     # Whether `shoal serve` offers the prediction API instead of the text generation API.
     predicts: bool = False
-    # Whether deltas are dense, so that trust can be measured on fewer parameters.
+    # Whether deltas are dense, so that trust is measured on fewer parameters, and cuts are short.
     has_dense_deltas: bool = False
     # The outer learning rate for dense deltas, or None for the usual rule.
     gain: float | None = None

@@ -74,14 +74,15 @@ def weigh(
 @dataclass
 class ClearRule:
     """schema: the trainable tensors. sampled: measure the gain and trust on a sample of them, with
-    about `sample_size` parameters; None is the default of weighting/sample.py. own_gain: as in
-    `next_terms`."""
+    about `sample_size` parameters; None is the default of weighting/sample.py. own_gain and
+    ignores_timing: as in `next_terms`."""
 
     schema: ModelSchema
     verify: Verify
     sampled: bool = False
     sample_size: int | None = None
     own_gain: float | None = None
+    ignores_timing: bool = False
     is_sparse = True
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -129,7 +130,10 @@ class ClearRule:
                 contribution_of(delta.header, frame, terms=terms, schema=schema, load=load)
             )
         measured = schema if sample is None else sample.schema
-        return next_terms(base.terms(base.height), parts, roster, measured, self.own_gain)
+        previous, gain = base.terms(base.height), self.own_gain
+        return next_terms(
+            previous, parts, roster, measured, gain, ignores_timing=self.ignores_timing
+        )
 
     def apply_cut(
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier

@@ -17,7 +17,13 @@ from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE, next_trust
 from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms, median_clip
 from shoal.gossip.weighting.gain import Contribution, measure_gain
-from shoal.gossip.weighting.weights import MemberShare, objective_weights, pace_gain, usual_steps
+from shoal.gossip.weighting.weights import (
+    MemberShare,
+    objective_weights,
+    pace_gain,
+    usual_steps,
+    without_timing_noise,
+)
 
 # A task's outer learning rate warms up from 1 over this many checkpoints after the first. At the
 # peak learning rate, its full value makes a classifier oscillate between the members' labels.
@@ -30,10 +36,13 @@ def next_terms(
     roster: Roster,
     schema: ModelSchema,
     own_gain: float | None = None,
+    *,
+    ignores_timing: bool = False,
 ) -> DeltaTerms:
     """Gives identical bits on every machine, for any order of members and contributions.
 
-    While deltas are dense, `own_gain` replaces GAIN and kappa, after a warm-up.
+    While deltas are dense, `own_gain` replaces GAIN and kappa, after a warm-up. With
+    `ignores_timing`, one delta more or less in a cut does not change a member's measured speed.
     """
     mesh, members, weights = roster
     keys = {(contribution.member, contribution.sequence) for contribution in contributions}
@@ -41,6 +50,9 @@ def next_terms(
     tokens: Counter[bytes] = Counter()
     for part in contributions:
         tokens[part.member] += part.usual_tokens
+    if ignores_timing:
+        deltas = Counter(part.member for part in contributions)
+        tokens = Counter(without_timing_noise(tokens, deltas))
     steps = usual_steps((part.member, part.steps) for part in contributions)
     trust = next_trust(previous.trusted, contributions, schema) if mesh.trust else {}
     trusted = [MemberShare(*member, trust.get(member[0], FULL_PERMILLE)) for member in members]

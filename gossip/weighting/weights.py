@@ -82,6 +82,21 @@ def objective_weights(
     return _capped(ratios)
 
 
+def without_timing_noise(
+    tokens: Mapping[bytes, int], deltas: Mapping[bytes, int]
+) -> dict[bytes, int]:
+    """Relative token counts, as if each member's number of deltas were up to 1 nearer the mean.
+
+    Whether a delta falls just before or just after a cut is chance. In a cut of two deltas per
+    member, it would otherwise make one member seem three times as fast as an equally fast one.
+    """
+    members, total = len(deltas), sum(deltas.values())
+    return {
+        member: tokens[member] * min(max(total, (own - 1) * members), (own + 1) * members) // own
+        for member, own in deltas.items()
+    }
+
+
 def pace_gain(weights: Sequence[tuple[bytes, float]], tokens: Mapping[bytes, int]) -> float:
     """The factor for the gain, from 1 to 1.25, that compensates for slow members.
 

@@ -115,7 +115,9 @@ class Genesis:
         if self.privacy is None or not self.privacy.masked_sums:
             if self.workload.has_dense_deltas:
                 size, gain = sample.DENSE_PARAMETERS, self.workload.gain
-                return ClearRule(self.schema.trainable, verify, True, size, gain)
+                return ClearRule(
+                    self.schema.trainable, verify, True, size, gain, ignores_timing=True
+                )
             return ClearRule(self.schema.trainable, verify, self.sampled)
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(

@@ -108,6 +108,31 @@ def test_an_own_gain_warms_up_and_applies_only_to_dense_deltas(height, gain) -> 
     assert next_terms(dense, parts, roster, SCHEMA).alpha == usual
 
 
+def weights_after(counts, tokens=(10, 10, 10, 10), **options):
+    """The weights after a cut with these numbers of deltas, of these numbers of tokens each."""
+    previous, own = epoch(0, 4), {member(who + 1): who for who in range(4)}
+    parts = [
+        replace(part, usual_tokens=tokens[own[part.member]])
+        for part in contributions(4, max(counts), previous)
+        if part.sequence <= counts[own[part.member]]
+    ]
+    terms = next_terms(
+        previous, parts, Roster(MeshParameters(trust=False), members(4)), SCHEMA, **options
+    )
+    return [terms.weight_of(each) for each in own]
+
+
+def test_one_delta_more_or_less_does_not_change_the_weights_if_timing_is_ignored():
+    assert weights_after((1, 2, 2, 3), ignores_timing=True) == [0.25] * 4
+    assert weights_after((1, 2, 2, 3)) == pytest.approx([3 / 7, 3 / 14, 3 / 14, 1 / 7])
+
+
+def test_real_differences_in_speed_count_even_if_timing_is_ignored():
+    shorter = weights_after((1, 2, 2, 3), (10, 5, 10, 10), ignores_timing=True)
+    assert shorter == pytest.approx([0.2, 0.4, 0.2, 0.2])
+    assert weights_after((2, 6, 8, 8), ignores_timing=True) == weights_after((3, 6, 7, 7))
+
+
 def test_the_last_member_of_a_mesh_counts_once_whatever_the_gain_was() -> None:
     previous = epoch(4, 4, alpha=3.0)
     for deltas in (0, 3):

@@ -89,6 +89,14 @@ def test_the_genesis_sets_a_classifiers_outer_learning_rate(tmp_path, name, task
             parse_document(json.dumps(content).encode())
 
 
+def test_only_new_meshes_ignore_the_timing_of_deltas(tmp_path):
+    genesis = Member(tmp_path, "bert", SORT).genesis
+    assert genesis.rule.ignores_timing
+    content = json.loads(genesis.document)
+    del content["model"][BY_EPOCHS]
+    assert not parse_document(json.dumps(content | {"format": 6}).encode()).rule.ignores_timing
+
+
 def test_logits_are_adjusted_by_the_members_labels_in_training_but_not_in_validation(tmp_path):
     member = Member(tmp_path, "vit", SEE, "--labels", ",".join([*tiny.COLOURS, "absent"]))
     model, train = member.model, member.session.data.train
