@@ -14,7 +14,7 @@ from shoal.training.data.examples import Example
 from shoal.training.device import to_device
 from shoal.training.errors import fall_back, task_errors
 from shoal.training.models.activation_cache import ActivationCache
-from shoal.training.models.config import ADAPTER_PREFIX, KEPT_TENSORS, is_by_epochs
+from shoal.training.models.config import ADAPTER_PREFIX, IGNORE_INDEX, KEPT_TENSORS, is_by_epochs
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.inspection import assuming_padding, evaluating, is_frozen, layers_of
 from shoal.training.scores import Score, finite
@@ -78,11 +78,12 @@ class BuiltinModel(FlatModel):
 
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
         """If `predicted` is set, metrics other than the loss cover only that many examples."""
-        total, count, pairs = 0.0, 0, list[tuple[Any, Any]]()
+        total, terms, count, pairs = 0.0, 0, 0, list[tuple[Any, Any]]()
         for batch in batches:
             with self._forward(batch) as (output, tensors):
-                total += len(batch) * float(self.task.loss(output, tensors))
-                count += len(batch)
+                own = _labelled_tokens(tensors) if self.task.labels_tokens else len(batch)
+                total += own * float(self.task.loss(output, tensors))
+                terms, count = terms + own, count + len(batch)
                 if predicted is None or len(pairs) < predicted:
                     results = self.task.predictions_of(self.module, output, tensors)
                     for (prediction, reference), example in zip(results, batch, strict=True):
@@ -91,7 +92,7 @@ class BuiltinModel(FlatModel):
                         )
         with task_errors(self.task.name):
             score = self.task.metrics(*zip(*pairs, strict=True))
-        means = finite({"loss": total / count, **score.means})
+        means = finite({"loss": total / terms, **score.means})
         return Score(means, count, score.labels, len(pairs) if len(pairs) < count else 0)
 
     @contextmanager
@@ -188,3 +189,7 @@ class BuiltinModel(FlatModel):
         return (
             self._cache.replaying(states) if self._cache and states is not None else nullcontext()
         )
+
+
+def _labelled_tokens(tensors: Tensors) -> int:
+    return max(1, int((tensors["labels"] != IGNORE_INDEX).sum()))

@@ -107,6 +107,19 @@ class Member:
         torch.testing.assert_close(own[name], other[name], atol=2e-3, rtol=1e-3)
 
 
+@pytest.mark.parametrize(("name", "task"), [("bert", SORT), ("distilbert", TAG), ("t5", WRITE)])
+def test_the_validation_loss_does_not_depend_on_the_batch_size(tmp_path, name, task):
+    member = Member(tmp_path, name, task)
+    first, second = member.batch[:2]
+    longer = second._replace(inputs=f"{second.inputs} red red red")
+    if task == WRITE:
+        longer = longer._replace(target=longer.inputs)
+    member.model.module.eval()
+    with torch.no_grad():
+        together, apart = map(member.model.score, ([[first, longer]], [[first], [longer]]))
+    assert together["loss"] == pytest.approx(apart["loss"], rel=1e-5)
+
+
 @pytest.mark.parametrize(("name", "task"), USUAL + OTHERS)
 def test_it_begins_as_the_pretrained_model_learns_and_opens_in_transformers(tmp_path, name, task):
     member = Member(tmp_path, name, task)
