@@ -20,6 +20,8 @@ ROW_NORM = 2.0
 # Directions that fit the features need to move them less, and suit a longer vector.
 ALIGNED_ROW_NORM = 4.0
 NAME_CHARACTERS = 100
+# The number of dominant directions of a decoder's features that its output layer avoids.
+COMMON_DIRECTIONS = 8
 
 
 def output_layer_name(module: Any, head: list[str]) -> str | None:
@@ -55,7 +57,7 @@ def align(module: Any, layer: torch.nn.Linear, names: Tensors) -> None:
 
     Training then starts from a zero-shot classifier. The names are public, so this reveals no data.
     """
-    if layer.out_features > layer.in_features or layer.bias is None:
+    if layer.out_features > layer.in_features:
         return
     # A decoder's head classifies every token.
     if (features := input_of(layer, module, names)).dim() != 2:
@@ -65,3 +67,19 @@ def align(module: Any, layer: torch.nn.Linear, names: Tensors) -> None:
     left, _, right = torch.linalg.svd(features - mean, full_matrices=False)
     layer.weight.copy_(ALIGNED_ROW_NORM * left @ right)
     layer.bias.copy_(-layer.weight @ mean)
+
+
+@torch.no_grad()
+def avoid_common_features(module: Any, layer: torch.nn.Linear, names: Tensors) -> None:
+    """Make a decoder's rows orthogonal to the dominant directions of the label names' features.
+
+    All texts share a few very large features, and a decoder's head has no bias to cancel them, so
+    they would decide its first predictions. Its last token is too poor a summary for `align`.
+    """
+    if (tokens := input_of(layer, module, names)).dim() != 3:
+        return
+    features = tokens[range(len(tokens)), names["attention_mask"].sum(1) - 1]
+    count = min(COMMON_DIRECTIONS, layer.in_features // 4)
+    common = torch.linalg.svd(features, full_matrices=False).Vh[:count]
+    rows = layer.weight - layer.weight @ common.T @ common
+    layer.weight.copy_(ROW_NORM * torch.nn.functional.normalize(rows))

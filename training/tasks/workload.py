@@ -35,7 +35,7 @@ from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
-from shoal.training.tasks.classification import Classifier
+from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, preview, read_examples
 from shoal.training.tasks.logit_adjustment import AdjustedLoss
 from shoal.training.tasks.model import BuiltinModel
@@ -184,9 +184,12 @@ class BuiltinWorkload(Workload):
                 each.zero_()
             return
         fixed_head.initialise(layer)
-        if isinstance(self.task, Classifier) and self.task.aligns_output:
+        if isinstance(self.task, TextClassifier):
             names = self.task.features([*map(fixed_head.as_words, self.task.labels)])
-            fixed_head.align(module, layer, names)
+            if layer.bias is None:
+                fixed_head.avoid_common_features(module, layer, names)
+            elif self.task.aligns_output:
+                fixed_head.align(module, layer, names)
         self.task.adjust_new_output(layer)
         if self._kept_rows:
             self._kept_rows.copy_to(layer)

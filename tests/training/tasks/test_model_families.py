@@ -8,6 +8,7 @@ import transformers
 from shoal.node.models.open_model import open_checkpoint
 from shoal.training.errors import FallbackWarning, TrainingError
 from shoal.training.tasks.detection import detect_task
+from shoal.training.tasks.fixed_head import ROW_NORM
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import EMBED, SEE, SORT, TAG, Member
 from tests.training.tasks.tiny import examples, init, pretrained
@@ -39,6 +40,13 @@ def test_lora_adapts_the_transposed_layers_of_gpt2(tmp_path):
     assert any(name.endswith("c_attn") for name in member.genesis.lora.target_modules)
     assert learns(member)
     member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
+
+
+def test_a_decoder_starts_without_a_preference_for_any_label(tmp_path):
+    model = Member(tmp_path, "gpt2", SORT, "--task", SORT).model
+    logits = model.module.eval()(**model.task.features(model.task.labels)).logits
+    assert logits.abs().max() < 1e-3
+    assert model.module.score.weight.norm(dim=1).tolist() == pytest.approx([ROW_NORM] * 3, abs=1e-4)
 
 
 def test_a_decoder_without_a_padding_token_classifies_texts_of_any_length(tmp_path, monkeypatch):
