@@ -4,7 +4,10 @@ AdamW gives every weight a step of similar size, however small its gradient. The
 that a member lacks have small gradients, so under AdamW it would still lower them at full speed.
 With features that are never negative, this undoes what the owners of those labels learn.
 
-Source: Ginsburg et al., 2019, arXiv:1905.11286.
+Such features also have a large common mean, which acts as a bias that each member pulls towards its
+own labels. Centring each row of the gradient leaves that direction out of the steps.
+
+Sources: Ginsburg et al., 2019, arXiv:1905.11286; Yong et al., 2020, arXiv:2004.01461.
 """
 
 import torch
@@ -25,6 +28,9 @@ class NormalisedSteps:
     def step(self, learning_rate: float) -> None:
         """Update the layer and clear its gradients, so that another optimiser does not use them."""
         pairs = [(each, each.grad) for each in self._parameters if each.grad is not None]
+        for _, gradient in pairs:
+            if gradient.dim() == 2:
+                gradient.sub_(gradient.mean(1, keepdim=True))
         squares = torch.stack([gradient.square().sum() for _, gradient in pairs]).sum()
         self._squares.lerp_(squares, 1 - DECAY)
         self._steps += 1
