@@ -118,7 +118,8 @@ def test_the_output_layer_of_a_convolutional_network_moves_along_its_gradient(tm
     loss = model.loss(member.batch)
     assert loss.item() == pytest.approx(math.log(4)), "it starts at zero, without logit adjustment"
     loss.backward()
-    gradient = torch.cat([each.grad.flatten() for each in layer.parameters()])
+    rows, bias = (each.grad for each in layer.parameters())
+    gradient = torch.cat([(rows - rows.mean(1, keepdim=True)).flatten(), bias])
     member.session.trainer.optimiser.step(rate)
     moved = torch.cat([each.detach().flatten() for each in layer.parameters()])
     expected = -rate * config[OUTPUT_FACTOR] * gradient / gradient.norm()
