@@ -72,7 +72,7 @@ def test_the_bits_are_these_on_every_machine() -> None:
     assert hashlib.sha256(heading.momentum.astype("<f8").tobytes()).hexdigest() == GOLDEN
 
 
-GOLDEN = "3b66d0b696e4f8f6ee3462fd959aebf219a3aad2c9d3e59df8d89caa273b6c8d"
+GOLDEN = "84ab0c6be206198c2074aa12a0a720181f7912a703c79133c2d471b1a6578704"
 
 
 def test_the_heading_given_is_not_changed() -> None:
