@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.compression.codec import encode
-from shoal.compression.layout import Layout
+from shoal.compression.layout import CHUNK, Layout
 from shoal.compression.select import select
 from shoal.gossip.weighting.density import (
     LEVELS,
@@ -31,9 +31,11 @@ def normal_and_heavy_tailed(seed: int) -> list[torch.Tensor]:
 @pytest.mark.parametrize(("kept", "cost"), LEVELS)
 def test_a_delta_takes_the_bytes_that_the_table_says(kept: int, cost: float) -> None:
     frames = [encode(select(each, LAYOUT, kept)) for each in normal_and_heavy_tailed(kept)]
-    taken = max(map(len, frames)) / LAYOUT.total
+    normal, heavy_tailed = (len(each) / LAYOUT.total for each in frames)
     # A small model's headers weigh more; the values weigh what they weigh in a large one.
-    assert 0.85 * cost < taken < 1.05 * cost + 200 / LAYOUT.total
+    assert max(normal, heavy_tailed) < 1.05 * cost + 200 / LAYOUT.total
+    # A dense delta with heavy tails has few large magnitudes, so their bit plane compresses well.
+    assert (normal if kept == CHUNK else heavy_tailed) > 0.85 * cost
 
 
 @settings(deadline=None)
