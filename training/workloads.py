@@ -66,7 +66,8 @@ class Description:
     generates_text: bool = False
     # Whether `shoal serve` offers the prediction API instead of the text generation API.
     predicts: bool = False
-    # Whether deltas are dense, so that trust is measured on fewer parameters, and cuts are short.
+    # Whether deltas are dense, so that trust can be measured on fewer parameters. Such meshes also
+    # ignore the timing of single deltas when they weight their members.
     has_dense_deltas: bool = False
     # The outer learning rate for dense deltas, or None for the usual rule.
     gain: float | None = None

@@ -5,7 +5,7 @@ that a member lacks have small gradients, so under AdamW it would still lower th
 With features that are never negative, this undoes what the owners of those labels learn.
 
 Such features also have a large common mean, which acts as a bias that each member pulls towards its
-own labels. Centring each row of the gradient leaves that direction out of the steps.
+own labels. Centring each row of the gradient removes the offset that all features share.
 
 Sources: Ginsburg et al., 2019, arXiv:1905.11286; Yong et al., 2020, arXiv:2004.01461.
 """

@@ -38,7 +38,7 @@ class BuiltinTask(ABC):
     # The number of held-out examples to compute metrics on; None means all evaluated examples.
     predicted_max: ClassVar[int | None] = None
     # Whether each token has a label, so that the loss is a mean over tokens instead of examples.
-    labels_tokens: ClassVar[bool] = False
+    has_token_labels: ClassVar[bool] = False
     # Whether DP-SGD works: the loss is a mean over examples, and few parameters are trained.
     supports_privacy: ClassVar[bool] = False
     # Whether frozen features are enough for the task, so that DP-SGD trains only the output layer.

@@ -78,12 +78,12 @@ class BuiltinModel(FlatModel):
 
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
         """If `predicted` is set, metrics other than the loss cover only that many examples."""
-        total, terms, count, pairs = 0.0, 0, 0, list[tuple[Any, Any]]()
+        total, weights, count, pairs = 0.0, 0, 0, list[tuple[Any, Any]]()
         for batch in batches:
             with self._forward(batch) as (output, tensors):
-                own = _labelled_tokens(tensors) if self.task.labels_tokens else len(batch)
-                total += own * float(self.task.loss(output, tensors))
-                terms, count = terms + own, count + len(batch)
+                weight = _labelled_tokens(tensors) if self.task.has_token_labels else len(batch)
+                total += weight * float(self.task.loss(output, tensors))
+                weights, count = weights + weight, count + len(batch)
                 if predicted is None or len(pairs) < predicted:
                     results = self.task.predictions_of(self.module, output, tensors)
                     for (prediction, reference), example in zip(results, batch, strict=True):
@@ -92,7 +92,7 @@ class BuiltinModel(FlatModel):
                         )
         with task_errors(self.task.name):
             score = self.task.metrics(*zip(*pairs, strict=True))
-        means = finite({"loss": total / terms, **score.means})
+        means = finite({"loss": total / weights, **score.means})
         return Score(means, count, score.labels, len(pairs) if len(pairs) < count else 0)
 
     @contextmanager

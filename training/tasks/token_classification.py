@@ -36,7 +36,7 @@ class TokenClassifier(BuiltinTask):
     )
     # Each token has a label, so the gradient of a batch is less noisy than a classifier's.
     rate_share = 1.5
-    labels_tokens = True
+    has_token_labels = True
 
     def validated(self, inputs: Any, target: Any) -> tuple[str, list[Span]]:
         annotations = self._as_list(target)
