@@ -65,7 +65,9 @@ class Learner(ABC):
     def score_checkpoint(self, checkpoint: Path, examples: Sequence[Example]) -> np.ndarray:
         """Like `score`, for a checkpoint of Shoal."""
 
-    def output_optimiser(self, model: Any, encoded: Sequence[Tensors]) -> NormalisedSteps | None:
+    def output_optimiser(
+        self, model: Any, encoded: Sequence[Tensors], *, has_peers: bool
+    ) -> NormalisedSteps | None:
         """Return the optimiser of the output layer, if Shoal does not use AdamW for it."""
         return None
 

@@ -19,7 +19,7 @@ from shoal.training.device import multiplies_bfloat16
 from shoal.training.models.flat_model import BFLOAT16_WIDTH
 from shoal.training.models.inspection import input_of
 from shoal.training.optim.normalised_steps import NormalisedSteps
-from shoal.training.tasks.recipe import output_factor
+from shoal.training.tasks.recipe import RATES, output_factor
 
 LORA_RANK, LORA_ALPHA = 8, 16
 
@@ -140,10 +140,24 @@ class TokenClassifier(Encoder):
 
 
 class ImageClassifier(Encoder):
-    """One label for a photo."""
+    """One label for a photo. As in Shoal, the output layer starts at zero and has its own steps."""
 
     auto_model, auto_processor = "AutoModelForImageClassification", "AutoImageProcessor"
     trained_share, suffix, scoring_batch = 1 / 12, "", 4
+
+    def build(self) -> Any:
+        model = super().build()
+        for each in model.classifier.parameters():
+            torch.nn.init.zeros_(each)
+        return model
+
+    def output_optimiser(
+        self, model: Any, encoded: Sequence[Tensors], *, has_peers: bool
+    ) -> NormalisedSteps:
+        *_, layer = model.classifier.modules()
+        norm = input_of(layer, model, collate(encoded[: self.batch])).norm(dim=-1).mean()
+        factor = output_factor(float(norm), RATES["top and output"])
+        return NormalisedSteps(layer, factor, has_peers=has_peers)
 
     def encode(self, examples: Sequence[Example]) -> list[Tensors]:
         from PIL import Image
@@ -161,20 +175,6 @@ class ImageClassifier(Encoder):
         for image, label, _ in examples:
             (path / label).mkdir(parents=True, exist_ok=True)
             shutil.copy(image, path / label)
-
-
-class ConvolutionalClassifier(ImageClassifier):
-    """As in Shoal, the output layer starts at zero and has one adaptive step size."""
-
-    def build(self) -> Any:
-        model = super().build()
-        for each in model.classifier.parameters():
-            torch.nn.init.zeros_(each)
-        return model
-
-    def output_optimiser(self, model: Any, encoded: Sequence[Tensors]) -> NormalisedSteps:
-        features = input_of(model.classifier[-1], model, collate(encoded[: self.batch]))
-        return NormalisedSteps(model.classifier, output_factor(float(features.norm(dim=-1).mean())))
 
 
 class Chat(Pretrained):

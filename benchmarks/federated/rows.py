@@ -10,7 +10,6 @@ from benchmarks.federated.datasets import Data
 from benchmarks.federated.learner import Learner
 from benchmarks.federated.pretrained import (
     Chat,
-    ConvolutionalClassifier,
     ImageClassifier,
     Instruction,
     TextClassifier,
@@ -141,7 +140,7 @@ CLOTHING = Workload(
 CLOTHING_RESNET = CLOTHING._replace(
     name="clothing-resnet",
     title="Clothing (341 photos), ResNet-18",
-    learner=ConvolutionalClassifier("microsoft/resnet-18", epochs=8, batch=8),
+    learner=ImageClassifier("microsoft/resnet-18", epochs=8, batch=8),
 )
 HEART = Workload(
     "heart",

@@ -18,7 +18,7 @@ GROUPED_BATCHES = 20
 
 
 class Trainer:
-    """Trains a model for `steps` steps, or else for the learner's number of epochs."""
+    """Trains a FedAvg client for `steps` steps, or else a single model for all epochs."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class Trainer:
             relative_groups(self._parameters) if learner.has_relative_rates else self._parameters
         )
         self._optimizer = torch.optim.AdamW(groups, weight_decay=WEIGHT_DECAY, fused=True)
-        self._output = learner.output_optimiser(model, encoded)
+        self._output = learner.output_optimiser(model, encoded, has_peers=steps is not None)
 
     def train(self, steps: int) -> None:
         """Make the next steps."""

@@ -25,7 +25,6 @@ from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.learner import IGNORED
 from benchmarks.federated.nodes import run_shoal
 from benchmarks.federated.pretrained import (
-    ConvolutionalClassifier,
     ImageClassifier,
     TextClassifier,
     TokenClassifier,
@@ -150,7 +149,7 @@ def test_cached_activations_give_the_same_scores(tmp_path, name):
 
 def test_a_convolutional_baseline_barely_moves_the_rows_of_absent_labels(tmp_path):
     Image.new("RGB", (16, 16), "red").save(path := tmp_path / "red.png")
-    learner = ConvolutionalClassifier(str(pretrained(tmp_path / "cnn", "resnet")), 1, 2, THINGS)
+    learner = ImageClassifier(str(pretrained(tmp_path / "cnn", "resnet")), 1, 2, THINGS)
     model, encoded = learner.build(), learner.encode([Example(str(path), THINGS[0], "")] * 2)
     Trainer(learner, model, encoded, rate=1e-3, seed=0).train(1)
     own, *absent = model.classifier[-1].weight.norm(dim=1).tolist()

@@ -12,6 +12,8 @@ Sources: Ginsburg et al., 2019, arXiv:1905.11286; Yong et al., 2020, arXiv:2004.
 
 import torch
 
+from shoal.training.optim.drift_correction import DriftCorrection
+
 # The decay of the mean squared norm of the gradient.
 DECAY = 0.95
 EPSILON = 1e-8
@@ -20,9 +22,11 @@ EPSILON = 1e-8
 class NormalisedSteps:
     """Takes steps whose typical norm is `factor` times the learning rate."""
 
-    def __init__(self, layer: torch.nn.Module, factor: float) -> None:
+    def __init__(self, layer: torch.nn.Module, factor: float, *, has_peers: bool = True) -> None:
+        """With `has_peers`, others change the layer too, so the steps correct client drift."""
         self._parameters, self._factor = [*layer.parameters()], factor
         self._squares, self._steps = self._parameters[0].new_zeros(()), 0
+        self._drift = DriftCorrection(self._parameters) if has_peers else None
 
     @torch.no_grad()
     def step(self, learning_rate: float) -> None:
@@ -31,6 +35,8 @@ class NormalisedSteps:
         for _, gradient in pairs:
             if gradient.dim() == 2:
                 gradient.sub_(gradient.mean(1, keepdim=True))
+        if self._drift is not None:
+            self._drift.correct([gradient for _, gradient in pairs])
         squares = torch.stack([gradient.square().sum() for _, gradient in pairs]).sum()
         self._squares.lerp_(squares, 1 - DECAY)
         self._steps += 1

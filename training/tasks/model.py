@@ -20,7 +20,6 @@ from shoal.training.models.inspection import assuming_padding, evaluating, is_fr
 from shoal.training.scores import Score, finite
 from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
-from shoal.training.tasks.logit_adjustment import AdjustedLoss
 
 # Every n-th frozen weight is sampled to detect that the weights have changed.
 SAMPLE_EVERY = 1009
@@ -43,8 +42,6 @@ class BuiltinModel(FlatModel):
             sends_kept=not is_by_epochs(task.config),
         )
         self.task = task
-        # Replaces the task's loss in training steps, but not in validation.
-        self.adjusted_loss: AdjustedLoss | None = None
         for each in module.modules():
             # Running statistics cannot be aggregated across members, so they stay fixed.
             if isinstance(each, _BatchNorm) or is_frozen(each):
@@ -72,8 +69,6 @@ class BuiltinModel(FlatModel):
         parts: int = 1,
     ) -> torch.Tensor:
         with self._forward(batch[part::parts]) as (output, tensors):
-            if self.adjusted_loss is not None and self.module.training:
-                return self.adjusted_loss(output.logits, tensors["labels"])
             return self.task.loss(output, tensors)
 
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:

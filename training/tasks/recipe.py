@@ -20,7 +20,7 @@ BATCH_CHARACTERS = 16_000
 RATES: dict[Trains, float] = {
     "all": 1e-4,
     "top": 3e-4,
-    "top and output": 1e-3,
+    "top and output": 3e-4,
     "adapters": 2e-3,
     "output": 1.5e-2,
 }
@@ -31,7 +31,7 @@ CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 ALIGNED_FACTOR = 5 / 3
 # If the output layer is trained too, the rate falls in proportion above this hidden size instead.
 LEARNED_OUTPUT_WIDTH = 768
-# A step of a convolutional network's output layer has this norm, divided by the features' norm.
+# A step of such an output layer has this norm, divided by the features' norm.
 OUTPUT_STEP = 10.0
 # T5's weights are several times larger than those of other models, so training all its layers
 # needs a higher rate. The factor falls in proportion above this hidden size, down to 1.
@@ -69,8 +69,8 @@ def task_recipe(
     batch = min(max(fitting, least), limit, affordable)
     rate, is_whole_t5 = RATES[trains] * task.rate_share, trains == "all" and _is_t5(task)
     if trains == "top and output":
-        # A convolutional network has no width, and its output layer gets a rate of its own.
-        rate = rate * min(1.0, LEARNED_OUTPUT_WIDTH / width) if width else RATES["top"]
+        # A convolutional network has no width.
+        rate *= min(1.0, LEARNED_OUTPUT_WIDTH / width) if width else 1.0
     elif task.labels and width and trains != "adapters":
         is_aligned = task.aligns_output and trains != "output"
         factor = ALIGNED_FACTOR if is_aligned else CLASSIFIER_FACTOR
@@ -91,9 +91,9 @@ def task_recipe(
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
 
 
-def output_factor(feature_norm: float) -> float:
+def output_factor(feature_norm: float, learning_rate: float) -> float:
     """Return the norm of the steps of an output layer, as a multiple of the learning rate."""
-    return float(f"{OUTPUT_STEP / max(1.0, feature_norm) / RATES['top']:.2g}")
+    return float(f"{OUTPUT_STEP / max(1.0, feature_norm) / learning_rate:.2g}")
 
 
 def _is_t5(task: BuiltinTask) -> bool:

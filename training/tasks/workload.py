@@ -37,7 +37,6 @@ from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, preview, read_examples
-from shoal.training.tasks.logit_adjustment import AdjustedLoss
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
 from shoal.training.tasks.recipe import Trains, output_factor, task_recipe
@@ -106,8 +105,6 @@ class BuiltinWorkload(Workload):
         elif output and top and _learns_output(request, task):
             trains = "top and output"
             lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, None)
-            if width is None:
-                config[OUTPUT_FACTOR] = output_factor(_feature_norm(task, module, output, examples))
         else:
             # DP-SGD has too few steps to train features for a fixed output layer.
             output = None if is_private else output
@@ -115,6 +112,9 @@ class BuiltinWorkload(Workload):
             lora, config[KEPT_TENSORS] = plan.select_trained(request, module, trained, output)
             trains = "adapters" if lora else "top" if top else "all"
         recipe = task_recipe(task, members, width=width, trains=trains)
+        if output and trains == "top and output":
+            norm = _feature_norm(task, module, output, examples)
+            config[OUTPUT_FACTOR] = output_factor(norm, recipe.mesh["learning_rate"])
         # DP-SGD samples its own batches, but the mark also leaves frozen tensors out of the deltas.
         config |= {} if is_private and lora else {BY_EPOCHS: True}
         config |= {} if is_private else {BATCH: recipe.batch}
@@ -195,10 +195,7 @@ class BuiltinWorkload(Workload):
             self._kept_rows.copy_to(layer)
 
     def _trains_output(self, module: Any) -> bool:
-        """Whether the mesh trains its output layer with a correction for label skew.
-
-        Older meshes train it without one. So does DP-SGD, as label counts depend on all records.
-        """
+        """Whether the output layer has an optimiser of its own; older meshes use AdamW for it."""
         config, output = self.task.config, fixed_head.output_layer_name(module, head_of(module))
         is_plain = self.settings.privacy is None and self.settings.lora is None
         is_trained = output is not None and f"{output}.weight" not in config.get(KEPT_TENSORS, ())
@@ -212,11 +209,6 @@ class BuiltinWorkload(Workload):
         except OSError as error:
             why = f"the activation cache cannot be stored: {error.strerror}"
             fall_back(f"frozen layers run in each step: {why}")
-
-        # Normalised steps already spare the absent labels, and do worse with logit adjustment.
-        if self._trains_output(model.module) and OUTPUT_FACTOR not in self.task.config:
-            targets = (each.target for each in examples)
-            model.adjusted_loss = AdjustedLoss(self.task.labels, targets, model.device)
 
         # Per-record gradients need every position, and a GPU gains little.
         is_plain = self.settings.privacy is None and model.device.type == "cpu"

@@ -18,6 +18,7 @@ from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.data.examples import Example
 from shoal.training.models.config import BUILTIN_TASK, BY_EPOCHS, OUTPUT_FACTOR, OWN_GAIN
 from shoal.training.models.inspection import input_of, layers_of
+from shoal.training.optim.optimiser import Optimiser
 from shoal.training.settings import WorkloadSettings
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
@@ -67,7 +68,7 @@ def test_an_image_classifier_trains_its_output_layer_from_zero(tmp_path):
     member = Member(tmp_path, "vit", SEE)
     layer = member.model.module.classifier
     assert not layer.weight.any() and not layer.bias.any()
-    assert member.genesis.parameters.learning_rate == 1e-3
+    assert member.genesis.parameters.learning_rate == 3e-4
     assert any("classifier" in each.name for each in member.genesis.schema.trainable.tensors)
     member.train(5)
     assert layer.weight.any()
@@ -97,26 +98,15 @@ def test_only_new_meshes_ignore_the_timing_of_deltas(tmp_path):
     assert not parse_document(json.dumps(content | {"format": 6}).encode()).rule.ignores_timing
 
 
-def test_logits_are_adjusted_by_the_members_labels_in_training_but_not_in_validation(tmp_path):
-    member = Member(tmp_path, "vit", SEE, "--labels", ",".join([*tiny.COLOURS, "absent"]))
-    model, train = member.model, member.session.data.train
-    own = Counter(each.target for each in train)[train[0].target]
-    loss = model.loss(train[:1])
-    assert loss.item() == pytest.approx(-math.log((own + 1) / (len(train) + 4)))
-    loss.backward()
-    pushed_down = model.module.classifier.bias.grad[model.task.label_numbers["absent"]]
-    assert pushed_down.item() == pytest.approx(1 / (len(train) + 4))
-    assert member.session.batch_losses(member.first)[0] == pytest.approx(math.log(4))
-
-
-def test_the_output_layer_of_a_convolutional_network_moves_along_its_gradient(tmp_path):
-    member = Member(tmp_path, "resnet", SEE, "--labels", ",".join([*tiny.COLOURS, "absent"]))
+@pytest.mark.parametrize("name", ["resnet", "vit"])
+def test_the_output_layer_of_an_image_classifier_moves_along_its_gradient(tmp_path, name):
+    member = Member(tmp_path, name, SEE, "--labels", ",".join([*tiny.COLOURS, "absent"]))
     model, config = member.model, member.genesis.model_config
-    rate, (_, layer) = member.genesis.parameters.learning_rate, model.module.classifier
+    rate, (*_, layer) = member.genesis.parameters.learning_rate, model.module.classifier.modules()
     features = input_of(layer, model.module, model.encode(member.batch)).norm(dim=1).mean()
     assert rate * config[OUTPUT_FACTOR] * features == pytest.approx(OUTPUT_STEP, rel=0.3)
     loss = model.loss(member.batch)
-    assert loss.item() == pytest.approx(math.log(4)), "it starts at zero, without logit adjustment"
+    assert loss.item() == pytest.approx(math.log(4)), "it starts at zero"
     loss.backward()
     rows, bias = (each.grad for each in layer.parameters())
     gradient = torch.cat([(rows - rows.mean(1, keepdim=True)).flatten(), bias])
@@ -127,13 +117,14 @@ def test_the_output_layer_of_a_convolutional_network_moves_along_its_gradient(tm
     torch.testing.assert_close(moved, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_an_image_mesh_of_the_last_release_keeps_plain_cross_entropy(tmp_path):
+def test_an_image_mesh_of_the_last_release_trains_its_output_layer_with_adamw(tmp_path):
     member = Member(tmp_path, "vit", SEE)
     settings = member.session.workload.settings
     model = {name: each for name, each in settings.model.items() if name != BY_EPOCHS}
     workload = workload_of(settings.model_copy(update={"model": model}))
-    workload.prepare(older := workload.build(0), member.session.data)
-    assert older.adjusted_loss is None and member.model.adjusted_loss is not None
+    optimiser = Optimiser(older := workload.build(0), weight_decay=0.0, muon_scale=0.0)
+    workload.adjust_optimiser(older, optimiser)
+    assert optimiser.output is None and member.session.trainer.optimiser.output is not None
 
 
 @pytest.mark.parametrize("name", ["bert", "distilbert"])
