@@ -135,7 +135,7 @@ CLOTHING = Workload(
     "clothing",
     datasets.clothing,
     ImageClassifier("google/vit-base-patch16-224", epochs=8, batch=8),
-    first_rate=1e-3,
+    first_rate=3e-4,
 )
 CLOTHING_RESNET = CLOTHING._replace(
     name="clothing-resnet",
