@@ -22,11 +22,10 @@ EPSILON = 1e-8
 class NormalisedSteps:
     """Takes steps whose typical norm is `factor` times the learning rate."""
 
-    def __init__(self, layer: torch.nn.Module, factor: float, *, has_peers: bool = True) -> None:
-        """With `has_peers`, others change the layer too, so the steps correct client drift."""
+    def __init__(self, layer: torch.nn.Module, factor: float, *, corrects_drift: bool) -> None:
         self._parameters, self._factor = [*layer.parameters()], factor
         self._squares, self._steps = self._parameters[0].new_zeros(()), 0
-        self._drift = DriftCorrection(self._parameters) if has_peers else None
+        self._drift = DriftCorrection(self._parameters) if corrects_drift else None
 
     @torch.no_grad()
     def step(self, learning_rate: float) -> None:

@@ -54,6 +54,11 @@ def is_tied(module: Any) -> bool:
     )
 
 
+def width_of(module: Any) -> int | None:
+    """Return the hidden size of a transformer, or None for a convolutional network."""
+    return getattr(getattr(module.config, "vision_config", module.config), "hidden_size", None)
+
+
 def head_of(module: Any) -> list[str]:
     """Return the names of the modules that map the base model's hidden states to labels."""
     if module.can_generate():

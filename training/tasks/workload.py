@@ -38,7 +38,7 @@ from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, preview, read_examples
 from shoal.training.tasks.model import BuiltinModel
-from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
+from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of, width_of
 from shoal.training.tasks.recipe import Trains, output_factor, task_recipe
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
@@ -98,7 +98,6 @@ class BuiltinWorkload(Workload):
         )
         top = count if 0 < count < total else None
         output = fixed_head.output_layer_name(module, head_of(module))
-        width = getattr(getattr(module.config, "vision_config", module.config), "hidden_size", None)
         if output and _is_probe(request, task):
             trains: Trains = "output"
             lora, config[KEPT_TENSORS] = None, linear_probe.select_trained(module, output)
@@ -111,7 +110,7 @@ class BuiltinWorkload(Workload):
             trained = top or (total if _freezes_embeddings(request, task) else None)
             lora, config[KEPT_TENSORS] = plan.select_trained(request, module, trained, output)
             trains = "adapters" if lora else "top" if top else "all"
-        recipe = task_recipe(task, members, width=width, trains=trains)
+        recipe = task_recipe(task, members, width=width_of(module), trains=trains)
         if output and trains == "top and output":
             norm = _feature_norm(task, module, output, examples)
             config[OUTPUT_FACTOR] = output_factor(norm, recipe.mesh["learning_rate"])
@@ -239,7 +238,10 @@ class BuiltinWorkload(Workload):
         # The configuration may come from another member, so the value's type is checked.
         if isinstance(factor := config.get(OUTPUT_FACTOR), float) and self._trains_output(module):
             output = fixed_head.output_layer_name(module, head_of(module))
-            optimiser.output = NormalisedSteps(module.get_submodule(output), factor)
+            # Meshes that train a convolutional network's top stage did worse with the correction.
+            optimiser.output = NormalisedSteps(
+                module.get_submodule(output), factor, corrects_drift=width_of(module) is not None
+            )
 
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:
         """The examples that get predictions come first."""

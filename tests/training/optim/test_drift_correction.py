@@ -43,13 +43,13 @@ def test_the_meshs_first_weights_do_not_count_as_movement():
     assert gradient.tolist() == pytest.approx([1.0, 0.0])
 
 
-def loss_with_disjoint_labels(seed, *, has_peers):
+def loss_with_disjoint_labels(seed, *, corrects_drift):
     """Four members with one label each take turns to add five steps to the shared layer."""
     torch.manual_seed(seed)
     labels = torch.arange(4).repeat_interleave(50)
     features = (1 + torch.randn(200, 16) + 0.5 * torch.randn(4, 16)[labels]).relu()
     layers = [torch.nn.Linear(16, 4, bias=False) for _ in range(4)]
-    members = [NormalisedSteps(layer, 1.0, has_peers=has_peers) for layer in layers]
+    members = [NormalisedSteps(layer, 1.0, corrects_drift=corrects_drift) for layer in layers]
     shared = torch.zeros(64)
     for _ in range(40):
         for label, (layer, member) in enumerate(zip(layers, members, strict=True)):
@@ -63,5 +63,5 @@ def loss_with_disjoint_labels(seed, *, has_peers):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_the_correction_lowers_the_loss_under_label_skew(seed):
-    loss = loss_with_disjoint_labels(seed, has_peers=True)
-    assert loss < loss_with_disjoint_labels(seed, has_peers=False)
+    loss = loss_with_disjoint_labels(seed, corrects_drift=True)
+    assert loss < loss_with_disjoint_labels(seed, corrects_drift=False)
