@@ -1,4 +1,4 @@
-"""Text generation during training, for sample answers, replay and the solo baseline."""
+"""Text generation in training: sample answers, paraphrases, replay and the solo baseline."""
 
 import sys
 import time
@@ -82,16 +82,19 @@ def continued(
     limit: int,
     *,
     temperature: float = 0,
+    top_k: int = 0,
+    samples: int = 1,
     is_enough: Callable[[int], bool] = lambda tokens: False,
 ) -> list[list[int]]:
     """Return up to `limit` generated tokens for each prompt, including the stop token.
 
     The result is [] for an empty prompt, and for all prompts if the model cannot generate text.
     Tokens are sampled with torch's global random state, or chosen greedily if `temperature` is 0.
-    `is_enough` gets the number of tokens so far, and may end all prompts early.
+    Each prompt has `samples` consecutive results. `is_enough` gets the number of tokens so far, and
+    may end all prompts early.
     """
     length = max(map(len, prompts), default=0)
-    nothing: list[list[int]] = [[] for _ in prompts]
+    nothing: list[list[int]] = [[] for _ in range(len(prompts) * samples)]
     if not length:
         return nothing
     prefix = _common_prefix([each for each in prompts if each])
@@ -107,7 +110,7 @@ def continued(
             input_ids[row, columns] = torch.tensor(each)
             mask[row, columns] = 1
     options: dict[str, Any] = (
-        {"temperature": temperature, "top_k": 0, "top_p": 1.0}
+        {"temperature": temperature, "top_k": top_k, "top_p": 1.0}
         if temperature > 0
         else {"temperature": None}
     )
@@ -119,12 +122,17 @@ def continued(
 
     try:
         with evaluating(module), model.autocast():
-            if prefix:
+            input_ids, mask = input_ids.to(model.device), mask.to(model.device)
+            if samples > 1 and length > 1:
+                positions = (mask[:, :-1].cumsum(1) - 1).clamp(min=0)
+                padded = {"attention_mask": mask[:, :-1], "position_ids": positions}
+                options |= _state_after(module, input_ids[:, :-1], samples, **padded)
+            elif prefix:
                 shared = torch.tensor([prefix], device=model.device)
                 options |= _state_after(module, shared, len(prompts))
             output = module.generate(
-                input_ids=input_ids.to(model.device),
-                attention_mask=mask.to(model.device),
+                input_ids=input_ids.repeat_interleave(samples, 0),
+                attention_mask=mask.repeat_interleave(samples, 0),
                 max_new_tokens=limit,
                 do_sample=temperature > 0,
                 num_beams=1,
@@ -138,9 +146,9 @@ def continued(
         fall_back(f"{type(module).__name__} cannot generate sample answers: {one_line(error)}")
         return nothing
     results = []
-    for each, tokens in zip(prompts, output[:, length:].tolist(), strict=True):
+    for row, tokens in enumerate(output[:, length:].tolist()):
         last = next((index for index, token in enumerate(tokens) if token in ends), limit)
-        results.append(tokens[: last + 1] if each else [])
+        results.append(tokens[: last + 1] if prompts[row // samples] else [])
     return results
 
 
@@ -151,12 +159,14 @@ def _common_prefix(prompts: Sequence[list[int]]) -> list[int]:
     return first[: next((index for index in range(limit) if first[index] != last[index]), limit)]
 
 
-def _state_after(module: Any, prefix: torch.Tensor, count: int) -> dict[str, Any]:
-    """Return the arguments with which `generate` reuses the KV cache of a prefix [1, length] in
+def _state_after(
+    module: Any, prefix: torch.Tensor, count: int, **inputs: torch.Tensor
+) -> dict[str, Any]:
+    """Return the arguments with which `generate` reuses the KV cache of each row of `prefix` in
     `count` rows, or {} if the model has no such cache."""
     from transformers import DynamicCache
 
-    state = getattr(module(input_ids=prefix), "past_key_values", None)
+    state = getattr(module(input_ids=prefix, **inputs), "past_key_values", None)
     if not isinstance(state, DynamicCache):
         return {}
     state.batch_repeat_interleave(count)

@@ -3,13 +3,13 @@
 The easiest way to tell a few questions apart is by their first words, and a model that relies on
 those fails on paraphrases. Copies with other words inserted force it to use their content instead.
 With replay (replay.py), the words come from replayed questions, which the model must tell apart
-too. Without it they are random.
+too. Without it they are random, and half of the copies may be paraphrases (paraphrases.py).
 """
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import islice, pairwise
+from itertools import islice, pairwise, product
 
 import numpy as np
 
@@ -29,6 +29,9 @@ BEFORE, WITHIN = 7, 3
 SMALL_TOKENS, EPOCHS_MIN, COPIES_MAX = 40_000, 4, 32
 # The most random words in a question, and the number of tokens that they are drawn from.
 RANDOM_WORDS_MAX, COMMON_TOKENS = 6, 6000
+
+# Returns up to a given number of paraphrases of some of the questions.
+Paraphrase = Callable[[Sequence[str], int], Mapping[str, Sequence[str]]]
 
 
 def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: int) -> Corpus:
@@ -54,10 +57,17 @@ def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: 
     )
 
 
-def with_random_words(corpus: Corpus, tokenizer: Tokenizer, seed: int, run_tokens: int) -> Corpus:
+def with_random_words(
+    corpus: Corpus,
+    tokenizer: Tokenizer,
+    seed: int,
+    run_tokens: int,
+    paraphrase: Paraphrase | None = None,
+) -> Corpus:
     """Return a corpus that a run reads once, in place of a small one that it would read often.
 
-    In all epochs but one, each short opening question gets new random words.
+    In all epochs but one, each short opening question gets new random words. In up to half of
+    them, it is replaced by a paraphrase instead.
     """
     assert corpus.marks is not None, "questions are in documents"
     epochs = min(COPIES_MAX, round(run_tokens / len(corpus.train)))
@@ -72,10 +82,15 @@ def with_random_words(corpus: Corpus, tokenizer: Tokenizer, seed: int, run_token
     if not any(words for *_, words, _ in documents) or not (common := _common_words(tokenizer)):
         return corpus
     parts = [(corpus.train, marks)]
-    for start, end, words, begin in documents * (epochs - 1):
+    questions = [" ".join(words) for *_, words, _ in documents if words]
+    others = paraphrase(questions, epochs // 2) if paraphrase else {}
+    for epoch, (start, end, words, begin) in product(range(epochs - 1), documents):
         noisy = [*words]
-        for _ in range(draws.randint(0, RANDOM_WORDS_MAX) if words else 0):
-            noisy.insert(draws.randrange(len(noisy)), draws.choice(common))
+        if epoch < len(texts := others.get(" ".join(words), ())):
+            noisy = texts[epoch].split()
+        else:
+            for _ in range(draws.randint(0, RANDOM_WORDS_MAX) if words else 0):
+                noisy.insert(draws.randrange(len(noisy)), draws.choice(common))
         if words and (question := prompt(tokenizer, [_message(noisy)])):
             asked = np.array([FIRST, *[0] * (len(question) - 1)], np.uint8)
             parts.append((np.array(question, corpus.train.dtype), asked))

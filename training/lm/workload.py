@@ -28,6 +28,7 @@ from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.evaluation import document_batches, validation_batches
 from shoal.training.lm.int8_steps import PROBE_TOKENS, use_int8
 from shoal.training.lm.model import Batch, LanguageModel
+from shoal.training.lm.paraphrases import REQUIREMENTS, paraphrases
 from shoal.training.lm.preview import preview
 from shoal.training.lm.records import TextGradients
 from shoal.training.lm.replay import Replay
@@ -82,6 +83,7 @@ class LanguageWorkload(Workload):
         self._batch = settings.batch
         # The untrained model's own answers, which the first `prepare` generates.
         self._replays: dict[LanguageModel, Replay | None] = {}
+        self._paraphrases: dict[LanguageModel, dict[str, list[str]]] = {}
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -208,14 +210,36 @@ class LanguageWorkload(Workload):
         if in_epochs and len(data.train) <= CORPUS_TOKENS_MAX:
             # New tokens in each epoch would make an activation cache useless.
             if settings.augment and data.summary.conversations and own.windows is None:
-                own = with_random_words(own, self.tokenizer, settings.seed, settings.run_tokens)
+                own = self._augmented(model, own)
             epochs = ShuffledEpochs(own, tokens=step_tokens, sequence=sequence)
             sampler = epochs.sampler(settings.micro_batch)
         else:
             sampler = own.sampler(self._batch, sequence, settings.micro_batch)
+        if settings.paraphrase and not any(self._paraphrases.get(model, {}).values()):
+            fall_back(f"train.paraphrase has no effect: {REQUIREMENTS}")
         questions = [[turns[-1]["content"], answer] for turns, answer in self._questions(own)]
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
         return Feed(own, sampler, status | {"rehearses": replay is not None})
+
+    @property
+    def _may_generate_data(self) -> bool:
+        # Only a model with new adapters gives its original answers here, since a full model has not
+        # received its weights yet. Several processes would each generate different answers, and
+        # DP-SGD has too few steps to spare.
+        settings = self.settings
+        return bool(settings.lora) and settings.processes == 1 and settings.privacy is None
+
+    def _augmented(self, model: LanguageModel, data: Corpus) -> Corpus:
+        seed, tokenizer = self.settings.seed, self.tokenizer
+        is_wanted = self.settings.paraphrase and self._may_generate_data
+
+        def paraphrase(questions: Sequence[str], wanted: int) -> dict[str, list[str]]:
+            # When the shards change later, the model is no longer the original one.
+            if is_wanted and model not in self._paraphrases:
+                self._paraphrases[model] = paraphrases(model, tokenizer, seed, questions, wanted)
+            return self._paraphrases.get(model, {})
+
+        return with_random_words(data, tokenizer, seed, self.settings.run_tokens, paraphrase)
 
     def _speed_up_float32(self, model: LanguageModel) -> None:
         if prefers_float32_base(self.settings):
@@ -234,13 +258,10 @@ class LanguageWorkload(Workload):
 
     def _replay(self, model: LanguageModel, data: Corpus) -> Replay | None:
         settings = self.settings
-        # Only a model with new adapters gives its original answers here, since a full model has not
-        # received its weights yet. Several processes would each generate different answers, and
-        # DP-SGD has too few steps to spare.
-        is_possible = settings.lora and settings.processes == 1 and settings.privacy is None
         # A dataset that does not fit in memory is repeated too rarely to be overfitted.
         is_useful = data.summary.conversations and data.train.nbytes <= MEMORY_BYTES
-        if settings.rehearsal and is_possible and is_useful and model not in self._replays:
+        is_wanted = settings.rehearsal and is_useful and self._may_generate_data
+        if is_wanted and model not in self._replays:
             self._replays[model] = Replay.of(
                 model, self.tokenizer, data, seed=settings.seed, run_tokens=settings.run_tokens
             )
