@@ -226,7 +226,9 @@ def test_built_in_tasks_train_evaluate_and_serve(tmp_path, monkeypatch, name, ta
     monkeypatch.setenv("SHOAL_TRAIN__DEVICE", "cpu")
     member, device = Member(tmp_path, name, task, *options), torch.device(DEVICE)
     settings = worker_configuration(load_settings(tmp_path / "mesh" / "node0"), member.genesis)
-    session = session_of(settings, learning_rate=3e-4, warmup_tokens=0)
+    # Without warm-up and decay, the usual steps of an image classifier's output layer overshoot.
+    rate = 1e-5 if task == "image-classification" else 3e-4
+    session = session_of(settings, learning_rate=rate, warmup_tokens=0)
     session.rebase(member.first)
     expected = member.session.evaluate(member.first)["loss"]
     assert session.evaluate(member.first)["loss"] == pytest.approx(expected, rel=0.05)
