@@ -1,9 +1,9 @@
 """Let the base model paraphrase short questions, as further training data for a few facts.
 
 A small model does not follow an instruction to paraphrase, but it continues a text that announces a
-paraphrase. Many of the results are only on the same topic. They still bring the words and forms
-that people use for it, which the training questions lack. Those that stray from the
-topic teach the model to give trained answers to unrelated questions, so this is off by default.
+paraphrase. Many results share only the question's topic, but they add vocabulary that the training
+questions lack. Off-topic results probably explain why the model then gives trained answers to
+unrelated questions, which is why `train.paraphrase` is off by default.
 """
 
 import re
