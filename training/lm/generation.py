@@ -11,6 +11,7 @@ import torch
 from shoal.training.data.conversations import Message, Question
 from shoal.training.errors import TrainingError, fall_back, one_line
 from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, TemplateRefusal, plain_chat
+from shoal.training.lm.int8_steps import evaluating_in_int8
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
 from shoal.training.models.inspection import evaluating
@@ -84,6 +85,8 @@ def continued(
     temperature: float = 0,
     top_k: int = 0,
     samples: int = 1,
+    purpose: str = "sample answers",
+    is_exact: bool = True,
     is_enough: Callable[[int], bool] = lambda tokens: False,
 ) -> list[list[int]]:
     """Return up to `limit` generated tokens for each prompt, including the stop token.
@@ -91,7 +94,7 @@ def continued(
     The result is [] for an empty prompt, and for all prompts if the model cannot generate text.
     Tokens are sampled with torch's global random state, or chosen greedily if `temperature` is 0.
     Each prompt has `samples` consecutive results. `is_enough` gets the number of tokens so far, and
-    may end all prompts early.
+    may end all prompts early. Unless `is_exact`, the model uses the 8-bit products of its steps.
     """
     length = max(map(len, prompts), default=0)
     nothing: list[list[int]] = [[] for _ in range(len(prompts) * samples)]
@@ -121,7 +124,7 @@ def continued(
         return torch.full((len(tokens),), is_done, device=tokens.device)
 
     try:
-        with evaluating(module), model.autocast():
+        with (evaluating if is_exact else evaluating_in_int8)(module), model.autocast():
             input_ids, mask = input_ids.to(model.device), mask.to(model.device)
             if samples > 1 and length > 1:
                 positions = (mask[:, :-1].cumsum(1) - 1).clamp(min=0)
@@ -143,7 +146,7 @@ def continued(
             )
     except (AttributeError, RuntimeError, TypeError, ValueError) as error:
         # Some trainable models do not support generation.
-        fall_back(f"{type(module).__name__} cannot generate sample answers: {one_line(error)}")
+        fall_back(f"{type(module).__name__} cannot generate {purpose}: {one_line(error)}")
         return nothing
     results = []
     for row, tokens in enumerate(output[:, length:].tolist()):

@@ -1,5 +1,8 @@
 """Turn on 8-bit products for a language model's training steps, if the model tolerates them."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 from torch.nn import functional
 
@@ -24,21 +27,31 @@ def use_int8(model: LanguageModel, tokens: torch.Tensor, *, is_chat: bool) -> bo
         layer.in_int8 = _products(layer.weight, quantise, is_output=layer.weight is output)
     # In some models, rounding spoils the prediction after the first token and hardly any other.
     # A chat is not trained on that prediction.
-    if divergences(model, layers, tokens)[int(is_chat) :].mean() <= DIVERGENCE_LIMIT:
+    if divergences(model, tokens)[int(is_chat) :].mean() <= DIVERGENCE_LIMIT:
         return True
     for layer in layers:
         layer.in_int8 = None
     return False
 
 
-def divergences(
-    model: LanguageModel, layers: list[FrozenLinear], tokens: torch.Tensor
-) -> torch.Tensor:
-    """Return how much the 8-bit products of these layers change each token's prediction."""
-    exact = model.logits(tokens)[0].log_softmax(-1)
-    with evaluating(model.module):
+@contextmanager
+def evaluating_in_int8(module: torch.nn.Module) -> Iterator[None]:
+    """Like `evaluating`, but the layers that have 8-bit products use them."""
+    with evaluating(module):
+        layers = [each for each in module.modules() if isinstance(each, FrozenLinear)]
         for layer in layers:
             layer.train()
+        try:
+            yield
+        finally:
+            for layer in layers:
+                layer.eval()
+
+
+def divergences(model: LanguageModel, tokens: torch.Tensor) -> torch.Tensor:
+    """Return how much the 8-bit products change each token's prediction."""
+    exact = model.logits(tokens)[0].log_softmax(-1)
+    with evaluating_in_int8(model.module):
         found = model.module(input_ids=tokens, **model.no_cache).logits[0].float().log_softmax(-1)
     return functional.kl_div(found, exact, reduction="none", log_target=True).sum(-1)
 

@@ -2,8 +2,8 @@
 
 A small model does not follow an instruction to paraphrase, but it continues a text that announces a
 paraphrase. Many results share only the question's topic, but they add vocabulary that the training
-questions lack. Off-topic results probably explain why the model then gives trained answers to
-unrelated questions, which is why `train.paraphrase` is off by default.
+questions lack. They also teach the model to give its trained answers to unrelated questions, so a
+few of those are replayed beside them (replay.py).
 """
 
 import re
@@ -50,6 +50,7 @@ def paraphrases(
         generated = continued(
             model, tokenizer, [prompts[each] for each in batch], NEW_TOKENS,
             temperature=TEMPERATURE, top_k=TOP_K, samples=samples,
+            purpose="paraphrases", is_exact=False,
         )  # fmt: skip
         for index, question in enumerate(batch):
             texts = map(tokenizer.decode, generated[index * samples : (index + 1) * samples])

@@ -17,6 +17,7 @@ self-synthesized rehearsal (Huang et al., 2024).
 import time
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple, Self
 
 import numpy as np
@@ -43,14 +44,21 @@ QUESTION_TOKENS = 24
 ANSWER_TOKENS = 24
 # Tokens per soft label. The others have a negligible probability.
 TOP_TOKENS = 16
-# If this share of the answers begins with the same two tokens, the data teaches a style.
-STYLE_SHARE = 0.5
+# If this share of the answers begins with the same two tokens, the data teaches a style. In a table
+# of facts, half of them may well begin with "Yes,".
+STYLE_SHARE = 0.75
 # A token that occurs in more than this share of the questions is treated as a stop word.
 USUAL_SHARE = 0.125
 # Answers count as duplicates if this many initial tokens are equal.
 DUPLICATE_TOKENS = 3
 # With fewer replay examples than this, the model would only memorise them.
 LEAST = 8
+# The limits of `short_replay`. About a fifth of its questions are usable. A model that forgets
+# departs from its original answer within the first few tokens.
+SHORT_QUESTIONS, SHORT_QUESTION_TOKENS, SHORT_ANSWER_TOKENS, SHORT_TOP_K = 128, 16, 10, 50
+
+# The tokens of a prompt and of its answer.
+Example = tuple[list[int], list[int]]
 
 
 class Replay(NamedTuple):
@@ -98,16 +106,9 @@ class Replay(NamedTuple):
         if len(pairs) < LEAST:
             fall_back("replay is off, because the base model generated too few usable examples")
             return None
-        tokens, marks, labels = list[int](), list[int](), list[SoftLabels]()
-        for question, answer in pairs:
-            tokens += question + answer
-            marks += [FIRST, *[0] * (len(question) - 1), *[TARGET] * len(answer)]
-            labels.append(_soft_labels(model, question + answer))
-        return cls(
-            np.array(tokens, np.uint32),
-            np.array(marks, np.uint8),
-            SoftLabels(*map(torch.cat, zip(*labels, strict=True))),
-        )
+        tokens, marks = map(np.concatenate, zip(*map(encoded, pairs), strict=True))
+        labels = [_soft_labels(model, question + answer) for question, answer in pairs]
+        return cls(tokens, marks, SoftLabels(*map(torch.cat, zip(*labels, strict=True))))
 
     def appended_to(self, corpus: Corpus, share: float) -> Corpus:
         """Append the replay data to a corpus. `share` of the sequences will begin in it."""
@@ -121,26 +122,62 @@ class Replay(NamedTuple):
         )
 
 
+def encoded(example: Example) -> tuple[Tokens, Marks]:
+    """Return an example as a document whose targets are the answer."""
+    question, answer = example
+    marks = [FIRST, *[0] * (len(question) - 1), *[TARGET] * len(answer)]
+    return np.array(question + answer, np.uint32), np.array(marks, np.uint8)
+
+
+def short_replay(
+    model: LanguageModel, tokenizer: Tokenizer, corpus: Corpus, seed: int
+) -> list[Example]:
+    """Return a few questions with the start of the model's answer, as ordinary training data.
+
+    The result is empty if the corpus teaches a style.
+    """
+    before = before_question(tokenizer)
+    if not before or corpus.marks is None or _has_style(corpus.train, corpus.marks[0]):
+        return []
+    torch.manual_seed(seed)
+    prefixes = _prefixes(corpus.train, corpus.marks[0], before, seed)[:SHORT_QUESTIONS]
+    generated = _generated(
+        model, tokenizer, before, prefixes,
+        question_tokens=SHORT_QUESTION_TOKENS, answer_tokens=SHORT_ANSWER_TOKENS, top_k=SHORT_TOP_K,
+    )  # fmt: skip
+    return _relevant([*generated.values()])
+
+
 def _generated(
-    model: LanguageModel, tokenizer: Tokenizer, before: list[int], prefixes: list[list[int]]
-) -> dict[str, tuple[list[int], list[int]]]:
+    model: LanguageModel,
+    tokenizer: Tokenizer,
+    before: list[int],
+    prefixes: list[list[int]],
+    *,
+    question_tokens: int = QUESTION_TOKENS,
+    answer_tokens: int = ANSWER_TOKENS,
+    top_k: int = 0,
+) -> dict[str, Example]:
     """Complete each prefix to a question, and return the prompt and the answer of each question."""
     ends = {*tokenizer.special, *tokenizer.document_end}
-    continuations = continued(
-        model, tokenizer, [before + each for each in prefixes], QUESTION_TOKENS, temperature=1.0
-    )
-    # Skip questions that were truncated.
-    texts = {
-        tokenizer.decode(prefix + rest).strip()
-        for prefix, rest in zip(prefixes, continuations, strict=True)
-        if ends.intersection(rest)
-    }
+    generate = partial(continued, model, tokenizer, purpose="replay data", is_exact=False)
+    starts = [before + each for each in prefixes]
+    texts = set[str]()
+    for prefix, rest in zip(
+        prefixes, generate(starts, question_tokens, temperature=1.0, top_k=top_k), strict=True
+    ):
+        text = tokenizer.decode(prefix + rest).strip()
+        # Of a text that was truncated, only a complete first question is usable.
+        if ends.intersection(rest):
+            texts.add(text)
+        elif "?" in text:
+            texts.add(text[: text.index("?") + 1])
     prompts = {
         text: tokens
         for text in sorted(texts)
         if (tokens := prompt(tokenizer, [{"role": "user", "content": text}]))
     }
-    answers = continued(model, tokenizer, [*prompts.values()], ANSWER_TOKENS)
+    answers = generate([*prompts.values()], answer_tokens)
     return dict(zip(prompts, zip(prompts.values(), answers, strict=True), strict=True))
 
 
@@ -161,7 +198,7 @@ def _soft_labels(model: LanguageModel, tokens: list[int]) -> SoftLabels:
     return SoftLabels(indices.roll(1, 0), (top / top.sum(1, keepdim=True)).roll(1, 0))
 
 
-def _relevant(pairs: list[tuple[list[int], list[int]]]) -> list[tuple[list[int], list[int]]]:
+def _relevant(pairs: list[Example]) -> list[Example]:
     """Keep the answers that share a content word with their question and have a unique start.
 
     The others are mostly refusals, and replaying them would teach the model to refuse the questions

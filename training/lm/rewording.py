@@ -7,17 +7,18 @@ too. Without it they are random, and half of the copies may be paraphrases (para
 """
 
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice, pairwise, product
+from typing import NamedTuple
 
 import numpy as np
 
 from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.encoding import FIRST, TARGET, Marks
+from shoal.training.lm.encoding import TARGET, Marks
 from shoal.training.lm.generation import MESSAGE, prompt
 from shoal.training.lm.packing import document_begins
-from shoal.training.lm.replay import Replay
+from shoal.training.lm.replay import Example, Replay, encoded
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
 
 # Large datasets and long questions have enough variety of their own.
@@ -30,8 +31,21 @@ SMALL_TOKENS, EPOCHS_MIN, COPIES_MAX = 40_000, 4, 32
 # The most random words in a question, and the number of tokens that they are drawn from.
 RANDOM_WORDS_MAX, COMMON_TOKENS = 6, 6000
 
-# Returns up to a given number of paraphrases of some of the questions.
-Paraphrase = Callable[[Sequence[str], int], Mapping[str, Sequence[str]]]
+# How often a run reads each example that is replayed beside paraphrases.
+REPLAYS = 3
+
+
+class Generated(NamedTuple):
+    """What the base model contributes to the training data."""
+
+    # The paraphrases of some of the questions.
+    paraphrases: Mapping[str, Sequence[str]] = {}
+    # Unrelated questions, without which the model gives its trained answers to everything.
+    replay: Sequence[Example] = ()
+
+
+# Takes the questions and the number of paraphrases wanted for each.
+Generate = Callable[[Sequence[str], int], Generated]
 
 
 def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: int) -> Corpus:
@@ -40,7 +54,7 @@ def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: 
     draws = random.Random(seed)
     replayed = [words for words, _ in _questions(replay.tokens, replay.marks, tokenizer, draws)]
     own = _questions(corpus.train, corpus.marks[0], tokenizer, draws)
-    tokens, marks = list[int](), list[int]()
+    examples = []
     for words, answer in islice(own, QUESTIONS_MAX if replayed else 0):
         begins, within = ([w.strip("?.") for w in each] for each in draws.choices(replayed, k=2))
         # Keep all original words, since any of them may determine the answer.
@@ -48,26 +62,21 @@ def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: 
         place, start = draws.randrange(len(words)), draws.randrange(len(within))
         words[place:place] = within[start : start + draws.randint(0, WITHIN)]
         if question := prompt(tokenizer, [_message(begins[: draws.randint(2, BEFORE)] + words)]):
-            tokens += question + answer
-            marks += [FIRST, *[0] * (len(question) - 1), *[TARGET] * len(answer)]
-    return replace(
-        corpus,
-        train=np.append(corpus.train, np.array(tokens, corpus.train.dtype)),
-        marks=(np.append(corpus.marks[0], np.array(marks, np.uint8)), corpus.marks[1]),
-    )
+            examples.append((question, answer))
+    return _extended(corpus, map(encoded, examples))
 
 
-def with_random_words(
+def with_varied_questions(
     corpus: Corpus,
     tokenizer: Tokenizer,
     seed: int,
     run_tokens: int,
-    paraphrase: Paraphrase | None = None,
+    generate: Generate = lambda questions, wanted: Generated(),
 ) -> Corpus:
     """Return a corpus that a run reads once, in place of a small one that it would read often.
 
     In all epochs but one, each short opening question gets new random words. In up to half of
-    them, it is replaced by a paraphrase instead.
+    them, it is replaced by a generated paraphrase instead. Generated replay data is added.
     """
     assert corpus.marks is not None, "questions are in documents"
     epochs = min(COPIES_MAX, round(run_tokens / len(corpus.train)))
@@ -81,24 +90,28 @@ def with_random_words(
     ]
     if not any(words for *_, words, _ in documents) or not (common := _common_words(tokenizer)):
         return corpus
-    parts = [(corpus.train, marks)]
     questions = [" ".join(words) for *_, words, _ in documents if words]
-    others = paraphrase(questions, epochs // 2) if paraphrase else {}
+    paraphrases, replay = generate(questions, epochs // 2)
+    parts = [*map(encoded, replay)] * REPLAYS
     for epoch, (start, end, words, begin) in product(range(epochs - 1), documents):
         noisy = [*words]
-        if epoch < len(texts := others.get(" ".join(words), ())):
+        if epoch < len(texts := paraphrases.get(" ".join(words), ())):
             noisy = texts[epoch].split()
         else:
             for _ in range(draws.randint(0, RANDOM_WORDS_MAX) if words else 0):
                 noisy.insert(draws.randrange(len(noisy)), draws.choice(common))
         if words and (question := prompt(tokenizer, [_message(noisy)])):
-            asked = np.array([FIRST, *[0] * (len(question) - 1)], np.uint8)
-            parts.append((np.array(question, corpus.train.dtype), asked))
-            parts.append((corpus.train[begin:end], marks[begin:end]))
+            parts += [encoded((question, [])), (corpus.train[begin:end], marks[begin:end])]
         else:
             parts.append((corpus.train[start:end], marks[start:end]))
-    tokens, marks = map(np.concatenate, zip(*parts, strict=True))
-    return replace(corpus, train=tokens, marks=(marks, corpus.marks[1]))
+    return _extended(corpus, parts)
+
+
+def _extended(corpus: Corpus, parts: Iterable[tuple[Tokens, Marks]]) -> Corpus:
+    assert corpus.marks is not None, "the parts are documents"
+    own = (corpus.train, corpus.marks[0])
+    tokens, marks = map(np.concatenate, zip(own, *parts, strict=True))
+    return replace(corpus, train=tokens.astype(corpus.train.dtype), marks=(marks, corpus.marks[1]))
 
 
 def _common_words(tokenizer: Tokenizer) -> list[str]:

@@ -31,8 +31,8 @@ from shoal.training.lm.model import Batch, LanguageModel
 from shoal.training.lm.paraphrases import REQUIREMENTS, paraphrases
 from shoal.training.lm.preview import preview
 from shoal.training.lm.records import TextGradients
-from shoal.training.lm.replay import Replay
-from shoal.training.lm.rewording import with_random_words, with_rewordings
+from shoal.training.lm.replay import Replay, short_replay
+from shoal.training.lm.rewording import Generated, with_rewordings, with_varied_questions
 from shoal.training.lm.shared_corpus import part_of
 from shoal.training.lm.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
 from shoal.training.lm.step_memory import prefers_float32_base
@@ -83,7 +83,7 @@ class LanguageWorkload(Workload):
         self._batch = settings.batch
         # The untrained model's own answers, which the first `prepare` generates.
         self._replays: dict[LanguageModel, Replay | None] = {}
-        self._paraphrases: dict[LanguageModel, dict[str, list[str]]] = {}
+        self._generated: dict[LanguageModel, Generated] = {}
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -215,7 +215,9 @@ class LanguageWorkload(Workload):
             sampler = epochs.sampler(settings.micro_batch)
         else:
             sampler = own.sampler(self._batch, sequence, settings.micro_batch)
-        if settings.paraphrase and not any(self._paraphrases.get(model, {}).values()):
+        if settings.paraphrase and not any(
+            self._generated.get(model, Generated()).paraphrases.values()
+        ):
             fall_back(f"train.paraphrase has no effect: {REQUIREMENTS}")
         questions = [[turns[-1]["content"], answer] for turns, answer in self._questions(own)]
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
@@ -233,13 +235,15 @@ class LanguageWorkload(Workload):
         seed, tokenizer = self.settings.seed, self.tokenizer
         is_wanted = self.settings.paraphrase and self._may_generate_data
 
-        def paraphrase(questions: Sequence[str], wanted: int) -> dict[str, list[str]]:
+        def generate(questions: Sequence[str], wanted: int) -> Generated:
             # When the shards change later, the model is no longer the original one.
-            if is_wanted and model not in self._paraphrases:
-                self._paraphrases[model] = paraphrases(model, tokenizer, seed, questions, wanted)
-            return self._paraphrases.get(model, {})
+            if is_wanted and model not in self._generated:
+                found = paraphrases(model, tokenizer, seed, questions, wanted)
+                replay = short_replay(model, tokenizer, data, seed) if found else []
+                self._generated[model] = Generated(found, replay)
+            return self._generated.get(model, Generated())
 
-        return with_random_words(data, tokenizer, seed, self.settings.run_tokens, paraphrase)
+        return with_varied_questions(data, tokenizer, seed, self.settings.run_tokens, generate)
 
     def _speed_up_float32(self, model: LanguageModel) -> None:
         if prefers_float32_base(self.settings):

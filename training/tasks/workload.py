@@ -239,7 +239,9 @@ class BuiltinWorkload(Workload):
         if isinstance(factor := config.get(OUTPUT_FACTOR), float) and self._trains_output(module):
             output = fixed_head.output_layer_name(module, head_of(module))
             optimiser.output = NormalisedSteps(
-                module.get_submodule(output), factor, corrects_drift=corrects_drift(width_of(module))
+                module.get_submodule(output),
+                factor,
+                corrects_drift=corrects_drift(width_of(module)),
             )
 
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:

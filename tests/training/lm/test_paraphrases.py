@@ -11,7 +11,7 @@ from shoal.training.lm import workload
 from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.paraphrases import FEWEST, MOST, TEMPLATE, TOTAL, paraphrases, usable_part
-from shoal.training.lm.rewording import with_random_words
+from shoal.training.lm.rewording import REPLAYS, Generated, with_varied_questions
 from shoal.training.lm.tokenizer import ByteTokenizer, load_tokenizer
 from shoal.training.models.config import BY_EPOCHS
 from shoal.training.session import TrainingSession
@@ -81,10 +81,10 @@ def test_paraphrases_replace_half_of_the_copies_and_keep_the_answers(tmp_path):
     chat_files(tmp_path)
     corpus = read(tmp_path, tokenizer := load_tokenizer(tmp_path), ROWS)
 
-    def paraphrase(questions, wanted):
-        return {each: [f"{each} again"] * wanted for each in questions[1:]}
+    def generate(questions, wanted):
+        return Generated({each: [f"{each} again"] * wanted for each in questions[1:]})
 
-    found = with_random_words(corpus, tokenizer, 0, 8 * len(corpus.train), paraphrase)
+    found = with_varied_questions(corpus, tokenizer, 0, 8 * len(corpus.train), generate)
     before, after = [*documents(corpus, tokenizer)], [*documents(found, tokenizer)]
     assert [answer for _, answer in after] == [answer for _, answer in before] * 8
     replaced = [
@@ -94,6 +94,18 @@ def test_paraphrases_replace_half_of_the_copies_and_keep_the_answers(tmp_path):
     ]
     assert len(replaced) == 4 * (len(before) - 1)
     assert all(new.replace(" again", "") == question for question, new in replaced)
+
+
+def test_replayed_examples_are_added_and_only_their_answers_are_targets(tmp_path):
+    chat_files(tmp_path)
+    corpus = read(tmp_path, tokenizer := load_tokenizer(tmp_path), ROWS)
+    question, answer = (tokenizer.encode(each).tolist() for each in ("Why?", "Because"))
+    generated = Generated(replay=[(question, answer)])
+    found = with_varied_questions(corpus, tokenizer, 0, 8 * len(corpus.train), lambda *_: generated)
+    after = [*documents(found, tokenizer)]
+    assert after.count(["Why?", "Because"]) == REPLAYS
+    assert len(after) == 8 * len([*documents(corpus, tokenizer)]) + REPLAYS
+    assert found.train.dtype == corpus.train.dtype
 
 
 def session_with(directory, *, has_adapters=True, **options):
