@@ -9,6 +9,9 @@ import torch
 from benchmarks.federated.learner import Learner, Tensors
 from benchmarks.federated.trainer import Trainer, set_weights, trainable
 
+# Shoal's default.
+LOCAL_STEPS = 5
+
 
 def fedavg(
     learner: Learner,
@@ -30,11 +33,10 @@ def fedavg(
     except ImportError as error:
         raise SystemExit(f"FedAvg needs Flower ({error}); see --help") from None
 
-    local_steps = learner.local_steps
-    examples_per_round = len(clients) * local_steps * learner.batch
+    examples_per_round = len(clients) * LOCAL_STEPS * learner.batch
     rounds = math.ceil(learner.epochs * sum(map(len, clients)) / examples_per_round)
     trainers = [
-        Trainer(learner, model, data, rate=rate, seed=seed + index, steps=rounds * local_steps)
+        Trainer(learner, model, data, rate=rate, seed=seed + index, steps=rounds * LOCAL_STEPS)
         for index, data in enumerate(clients)
     ]
 
@@ -56,7 +58,7 @@ def fedavg(
         weights, replies = deserialised(shared), list[Any]()
         for trainer, data in zip(trainers, clients, strict=True):
             set_weights(model, weights)
-            trainer.train(local_steps)
+            trainer.train(LOCAL_STEPS)
             reply = FitRes(Status(Code.OK, ""), serialised(), len(data), {})
             replies.append((None, reply))
             sent += sum(map(len, (*shared.tensors, *reply.parameters.tensors)))

@@ -16,7 +16,6 @@ from benchmarks.federated.pretrained import (
     TokenClassifier,
 )
 from benchmarks.federated.text_tasks import MultiLabel, Regression, Retrieval, Summarisation
-from shoal.training.tasks.recipe import SHORT_ROUND
 
 MEMBERS = 4
 IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
@@ -141,7 +140,7 @@ CLOTHING = Workload(
 CLOTHING_RESNET = CLOTHING._replace(
     name="clothing-resnet",
     title="Clothing (341 photos), ResNet-18",
-    learner=ImageClassifier("microsoft/resnet-18", epochs=8, batch=8, local_steps=SHORT_ROUND),
+    learner=ImageClassifier("microsoft/resnet-18", epochs=8, batch=8),
 )
 HEART = Workload(
     "heart",

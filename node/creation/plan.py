@@ -102,9 +102,6 @@ def mesh_parameters(
     is_pretrained: bool,
 ) -> MeshParameters:
     """Return the user's parameters on top of the workload's defaults."""
-    if request.budget is not None or "budget" in request.mesh:
-        # The length of a round then follows from the user's budget.
-        defaults = {name: value for name, value in defaults.items() if name != "local_steps"}
     values, privacy = {**defaults, **request.mesh}, request.privacy
     check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
     # Fine-tuning ends unless the user set a round limit or a schedule. With DP-SGD the budget ends

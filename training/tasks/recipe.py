@@ -41,9 +41,6 @@ T5_FACTOR, T5_WIDTH = 7.0, 512
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
 # The outer learning rate of classifiers after its warm-up.
 CLASSIFIER_GAIN = 2.0
-# Without a correction of client drift, a trained output layer needs frequent averaging. Its rounds
-# are shortened to SHORT_ROUND steps if a member takes fewer than SHORT_RUN steps.
-SHORT_ROUND, SHORT_RUN = 2, 500
 # For a run without an end. The default warm-up counts tokens, not examples.
 WARMUP_EXAMPLES = 128
 
@@ -90,19 +87,8 @@ def task_recipe(
         "trust": not task.labels,
         "warmup_tokens": WARMUP_EXAMPLES,
     }
-    steps = epochs * examples / (len(members) * batch)
-    if trains == "top and output" and not corrects_drift(width) and steps < SHORT_RUN:
-        mesh["local_steps"] = SHORT_ROUND
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
-
-
-def corrects_drift(width: int | None) -> bool:
-    """Whether a trained output layer corrects client drift, in a model with this hidden size.
-
-    Meshes that train a convolutional network's top stage did worse with the correction.
-    """
-    return width is not None
 
 
 def output_factor(feature_norm: float, learning_rate: float) -> float:

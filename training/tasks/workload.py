@@ -39,7 +39,7 @@ from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, preview, read_examples
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of, width_of
-from shoal.training.tasks.recipe import Trains, corrects_drift, output_factor, task_recipe
+from shoal.training.tasks.recipe import Trains, output_factor, task_recipe
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.shuffled_examples import shuffled_batches
@@ -238,10 +238,9 @@ class BuiltinWorkload(Workload):
         # The configuration may come from another member, so the value's type is checked.
         if isinstance(factor := config.get(OUTPUT_FACTOR), float) and self._trains_output(module):
             output = fixed_head.output_layer_name(module, head_of(module))
+            # Meshes that train a convolutional network's top stage did worse with the correction.
             optimiser.output = NormalisedSteps(
-                module.get_submodule(output),
-                factor,
-                corrects_drift=corrects_drift(width_of(module)),
+                module.get_submodule(output), factor, corrects_drift=width_of(module) is not None
             )
 
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:

@@ -227,16 +227,6 @@ def parameters_of(mesh: dict[str, object]) -> MeshParameters:
     return mesh_parameters(request, default_config(), {}, is_pretrained=False)
 
 
-@pytest.mark.parametrize(
-    ("mesh", "budget", "steps"),
-    [({}, None, 2), ({}, "0.01", 0), ({"budget": 0.01}, None, 0), ({"local_steps": 9}, "0.01", 9)],
-)
-def test_a_users_budget_replaces_the_workloads_round_length(mesh, budget, steps) -> None:
-    request = MeshRequest(Path(), preset=Preset(mesh), budget=budget)
-    found = mesh_parameters(request, default_config(), {"local_steps": 2}, is_pretrained=True)
-    assert found.local_steps == steps
-
-
 def test_a_presets_mesh_table_becomes_the_meshs_parameters() -> None:
     parameters = parameters_of({"local_steps": 32})
     assert parameters == MeshParameters(local_steps=32)

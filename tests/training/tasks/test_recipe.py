@@ -219,21 +219,6 @@ def test_the_batch_size_follows_the_amount_and_length_of_the_data(examples, char
 
 
 @pytest.mark.parametrize(
-    ("width", "trains", "examples", "steps"),
-    [
-        (None, "top and output", 80, 2),
-        (None, "top and output", 20_000, None),
-        (768, "top and output", 80, None),
-        (None, "all", 80, None),
-    ],
-)
-def test_short_runs_without_drift_correction_have_short_rounds(width, trains, examples, steps):
-    members = [[Example(*["x"] * len(Example._fields))] * examples] * 4
-    recipe = task_recipe(TextClassifier({}, None), members, width=width, trains=trains)
-    assert recipe.mesh.get("local_steps") == steps
-
-
-@pytest.mark.parametrize(
     ("model_type", "width", "trains", "rate"),
     [
         ("t5", 512, "all", 7e-4),
