@@ -19,7 +19,7 @@ from shoal.training.device import multiplies_bfloat16
 from shoal.training.models.flat_model import BFLOAT16_WIDTH
 from shoal.training.models.inspection import input_of
 from shoal.training.optim.normalised_steps import NormalisedSteps
-from shoal.training.tasks.modules import width_of
+from shoal.training.tasks.output_steps import output_steps
 from shoal.training.tasks.recipe import RATES, output_factor
 
 LORA_RANK, LORA_ALPHA = 8, 16
@@ -158,8 +158,7 @@ class ImageClassifier(Encoder):
         *_, layer = model.classifier.modules()
         norm = input_of(layer, model, collate(encoded[: self.batch])).norm(dim=-1).mean()
         factor = output_factor(float(norm), RATES["top and output"])
-        corrects_drift = has_peers and width_of(model) is not None
-        return NormalisedSteps(layer, factor, corrects_drift=corrects_drift)
+        return output_steps(model, layer, factor, has_peers=has_peers)
 
     def encode(self, examples: Sequence[Example]) -> list[Tensors]:
         from PIL import Image

@@ -5,10 +5,13 @@ that a member lacks have small gradients, so under AdamW it would still lower th
 With features that are never negative, this undoes what the owners of those labels learn.
 
 Such features also have a large common mean, which acts as a bias that each member pulls towards its
-own labels. Centring each row of the gradient removes the offset that all features share.
+own labels. Centring each row of the gradient removes the offset that all features share. The
+convolutions below the layer have such inputs too, so the gradients of their filters are centred.
 
 Sources: Ginsburg et al., 2019, arXiv:1905.11286; Yong et al., 2020, arXiv:2004.01461.
 """
+
+from collections.abc import Sequence
 
 import torch
 
@@ -22,18 +25,26 @@ EPSILON = 1e-8
 class NormalisedSteps:
     """Takes steps whose typical norm is `factor` times the learning rate."""
 
-    def __init__(self, layer: torch.nn.Module, factor: float, *, corrects_drift: bool) -> None:
+    def __init__(
+        self,
+        layer: torch.nn.Module,
+        factor: float,
+        *,
+        corrects_drift: bool,
+        filters: Sequence[torch.Tensor] = (),
+    ) -> None:
         self._parameters, self._factor = [*layer.parameters()], factor
         self._squares, self._steps = self._parameters[0].new_zeros(()), 0
         self._drift = DriftCorrection(self._parameters) if corrects_drift else None
+        self._centred = [each for each in (*self._parameters, *filters) if each.dim() > 1]
 
     @torch.no_grad()
     def step(self, learning_rate: float) -> None:
         """Update the layer and clear its gradients, so that another optimiser does not use them."""
         pairs = [(each, each.grad) for each in self._parameters if each.grad is not None]
-        for _, gradient in pairs:
-            if gradient.dim() == 2:
-                gradient.sub_(gradient.mean(1, keepdim=True))
+        for each in self._centred:
+            if each.grad is not None:
+                each.grad.sub_(each.grad.mean([*range(1, each.dim())], keepdim=True))
         if self._drift is not None:
             self._drift.correct([gradient for _, gradient in pairs])
         squares = torch.stack([gradient.square().sum() for _, gradient in pairs]).sum()

@@ -27,7 +27,6 @@ from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.inspection import evaluating, input_of, layers_of
 from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, in_sequence
-from shoal.training.optim.normalised_steps import NormalisedSteps
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
@@ -39,6 +38,7 @@ from shoal.training.tasks.classification import Classifier, TextClassifier
 from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, preview, read_examples
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of, width_of
+from shoal.training.tasks.output_steps import output_steps
 from shoal.training.tasks.recipe import Trains, output_factor, task_recipe
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
@@ -238,10 +238,7 @@ class BuiltinWorkload(Workload):
         # The configuration may come from another member, so the value's type is checked.
         if isinstance(factor := config.get(OUTPUT_FACTOR), float) and self._trains_output(module):
             output = fixed_head.output_layer_name(module, head_of(module))
-            # Meshes that train a convolutional network's top stage did worse with the correction.
-            optimiser.output = NormalisedSteps(
-                module.get_submodule(output), factor, corrects_drift=width_of(module) is not None
-            )
+            optimiser.output = output_steps(module, module.get_submodule(output), factor)
 
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:
         """The examples that get predictions come first."""
