@@ -66,7 +66,7 @@ class TrainingOptions(BaseModel):
     augment: bool = True
     """insert random words into the short questions of a small chat dataset, against overfitting"""
     paraphrase: bool = False
-    """also train on the base model's paraphrases of these questions; the model forgets more"""
+    """also train on the base model's paraphrases of these questions, which delays the start"""
     activation_checkpointing: bool = False
     """recompute activations in the backward pass, which saves memory but takes longer"""
     attention: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = "auto"

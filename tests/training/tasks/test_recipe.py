@@ -22,6 +22,7 @@ from shoal.training.optim.optimiser import Optimiser
 from shoal.training.settings import WorkloadSettings
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
+from shoal.training.tasks.output_steps import output_steps
 from shoal.training.tasks.plan import BATCH
 from shoal.training.tasks.recipe import OUTPUT_STEP, task_recipe
 from shoal.training.tasks.seq2seq import TextToText
@@ -115,6 +116,22 @@ def test_the_output_layer_of_an_image_classifier_moves_along_its_gradient(tmp_pa
     expected = -rate * config[OUTPUT_FACTOR] * gradient / gradient.norm()
     # The tolerance covers weight decay.
     torch.testing.assert_close(moved, expected, rtol=1e-4, atol=1e-5)
+
+
+def test_the_gradients_of_trained_filters_are_centred_unless_they_are_depthwise():
+    torch.manual_seed(0)
+    frozen, dense, depthwise = (torch.nn.Conv2d(4, 4, 2, groups=each) for each in (1, 1, 4))
+    layer = torch.nn.Linear(4, 3)
+    module = torch.nn.Sequential(
+        frozen.requires_grad_(False), dense, depthwise, torch.nn.Flatten(), layer
+    )
+    module.config = None
+    module(torch.rand(2, 4, 4, 4)).square().sum().backward()
+    before = [each.weight.grad.clone() for each in (dense, depthwise)]
+    output_steps(module, layer, 1.0).step(0.1)
+    torch.testing.assert_close(dense.weight.grad, before[0] - before[0].mean((1, 2, 3), True))
+    assert not torch.allclose(dense.weight.grad, before[0])
+    assert torch.equal(depthwise.weight.grad, before[1])
 
 
 def test_an_image_mesh_of_the_last_release_trains_its_output_layer_with_adamw(tmp_path):
