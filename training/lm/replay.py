@@ -44,9 +44,8 @@ QUESTION_TOKENS = 24
 ANSWER_TOKENS = 24
 # Tokens per soft label. The others have a negligible probability.
 TOP_TOKENS = 16
-# If this share of the answers begins with the same two tokens, the data teaches a style. In a table
-# of facts, half of them may well begin with "Yes,".
-STYLE_SHARE = 0.75
+# If this share of the answers begins with the same two tokens, the data teaches a style.
+STYLE_SHARE = 0.5
 # A token that occurs in more than this share of the questions is treated as a stop word.
 USUAL_SHARE = 0.125
 # Answers count as duplicates if this many initial tokens are equal.

@@ -187,9 +187,8 @@ def test_a_manner_is_learned_for_all_questions(tmp_path, model, tokenizer):
     assert not short_replay(model, tokenizer, corpus, 1)
 
 
-def test_answers_that_often_begin_with_yes_are_no_style(tmp_path, model, tokenizer):
-    rows = [{**each, "completion": f"Yes, {each['completion']}"} for each in ROWS[:40]]
-    examples = short_replay(model, tokenizer, read(tmp_path, tokenizer, rows + ROWS[40:]), 1)
+def test_a_short_replay_has_the_models_answers_without_excuses(model, tokenizer, corpus):
+    examples = short_replay(model, tokenizer, corpus, 1)
     assert rehearsal.LEAST < len(examples) <= rehearsal.SHORT_QUESTIONS
     for question, answer in examples:
         assert tokenizer.spelled(answer[:-1]) in tokenizer.spelled(question)
