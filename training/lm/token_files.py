@@ -237,9 +237,13 @@ def _lock_for_writing(entry: Entry) -> BinaryIO:
     while True:
         if entry.open() is not None:
             raise BuiltMeanwhile
-        # Tokens are as confidential as their text.
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # Another process may rename or remove the directory at any time.
+        # Another process may rename or remove the directory at any time, even within mkdir.
+        try:
+            # Tokens are as confidential as their text.
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        except FileExistsError as error:
+            if Path(error.filename).is_symlink():
+                raise
         with suppress(FileNotFoundError):
             file = path.open("ab")
             try:

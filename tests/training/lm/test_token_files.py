@@ -121,6 +121,22 @@ def test_of_many_that_want_the_same_one_writes_it(book: Path, cache: Path) -> No
     assert entry.stat().st_mode & 0o077 == 0, "others can read the tokens"
 
 
+def test_a_directory_that_vanishes_while_it_is_created_is_created_again(book, cache, monkeypatch):
+    def vanished(path, **_):
+        monkeypatch.undo()
+        raise FileExistsError(errno.EEXIST, "File exists", str(path))
+
+    expected = load(str(book), BYTES)
+    monkeypatch.setattr(Path, "mkdir", vanished)
+    assert same(read(book, cache), expected)
+
+
+def test_a_cache_that_is_a_broken_link_is_reported(book, tmp_path):
+    (link := tmp_path / "link").symlink_to(tmp_path / "missing")
+    with pytest.raises(TrainingError, match="cannot write tokens"):
+        read(book, link)
+
+
 def test_what_a_killed_process_left_is_never_taken_for_whole(book: Path, cache: Path) -> None:
     read(book, cache)
     (entry,) = cache.iterdir()
