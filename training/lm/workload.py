@@ -239,7 +239,7 @@ class LanguageWorkload(Workload):
             # When the shards change later, the model is no longer the original one.
             if is_wanted and model not in self._generated:
                 found = paraphrases(model, tokenizer, seed, questions, wanted)
-                replay = short_replay(model, tokenizer, data, seed) if found else []
+                replay = short_replay(model, tokenizer, data, seed) if any(found.values()) else []
                 self._generated[model] = Generated(found, replay)
             return self._generated.get(model, Generated())
 
