@@ -7,6 +7,8 @@ of these begin like questions in the training data, because those are the ones t
 confuse. The targets are the original model's probabilities, which preserve more than its sampled
 tokens do.
 
+`train.paraphrase` uses a smaller variant, `short_replay`, whose targets are the generated tokens.
+
 If most answers in the training data begin alike, such as with "Ahoy!", that style is taken to be
 intended for all questions, and replay is skipped.
 

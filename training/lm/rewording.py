@@ -2,8 +2,8 @@
 
 The easiest way to tell a few questions apart is by their first words, and a model that relies on
 those fails on paraphrases. Copies with other words inserted force it to use their content instead.
-With replay (replay.py), the words come from replayed questions, which the model must tell apart
-too. Without it they are random, and half of the copies may be paraphrases (paraphrases.py).
+With `train.rehearsal`, the words come from replayed questions, which the model must tell apart too.
+Otherwise they are random, and half of the copies may be paraphrases (paraphrases.py).
 """
 
 import random

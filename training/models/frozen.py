@@ -77,7 +77,7 @@ class FrozenLinear(torch.nn.Linear):
     def step_products(self, inputs: torch.Tensor) -> Products | None:
         """Return the 8-bit products, if this layer has them and is in training mode.
 
-        Validation and generation must show the model as its users will run it.
+        Validation and sample answers must show the model as its users will run it.
         """
         if self.in_int8 is None or not self.training:
             return None
