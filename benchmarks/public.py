@@ -5,8 +5,8 @@
     python -m benchmarks.public run --rows ncbi --methods shoal --set mesh.learning_rate=1e-3
     python -m benchmarks.public table [--update]      # the Markdown for RESULTS.md
 
-The datasets are downloaded from GitHub and checked against their hashes. With --data FOLDER they
-are read from FOLDER/banking77, FOLDER/ncbi-disease and so on instead (see federated/sources.py).
+The datasets are downloaded from GitHub or Debian and checked against their hashes. With --data
+FOLDER, those in FOLDER/banking77 and so on are read from there instead (see federated/sources.py).
 
 Each result and each learning-rate trial is appended to the results file as one line of JSON, and
 is not measured again; --again repeats Shoal's runs. Runs with --set or --init are recorded too,

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
+from transformers.modeling_outputs import BaseModelOutput
 
 from benchmarks.federated.learner import Tensors, chunks, collate, length
 from benchmarks.federated.pretrained import Encoder, layers_of
@@ -38,7 +39,12 @@ def cached(learner: Encoder, encoded: Sequence[Tensors], path: Path) -> tuple[li
 def skip_frozen_layers(model: Any) -> None:
     """Make a model start from the `activations` in its input."""
 
-    def replay(_: Any, arguments: Any, inputs: Tensors) -> tuple[Any, Tensors]:
+    def replay(_: Any, arguments: Any, inputs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+        if model.config.is_encoder_decoder:
+            # `generate` passes the encoder's output itself.
+            if "activations" in inputs:
+                inputs["encoder_outputs"] = BaseModelOutput(inputs.pop("activations"))
+            return arguments, inputs
         activations = inputs.pop("activations")
         embeddings = next(model.base_model.children())
         embeddings.forward = lambda *_, **__: activations
@@ -57,10 +63,14 @@ def skip_frozen_layers(model: Any) -> None:
 
 def _compute(learner: Encoder, encoded: Sequence[Tensors], path: Path) -> None:
     model, outputs, activations = learner.build().eval(), [], {}
-    trained = [*filter(_is_trained, layers_of(model))]
-    for layer in trained:
-        layer.forward = _unchanged
-    trained[0].register_forward_pre_hook(lambda _, inputs: outputs.append(inputs[0]))
+    if model.config.is_encoder_decoder:
+        encoder = model.get_encoder()
+        encoder.register_forward_hook(lambda _, __, output: outputs.append(output[0]))
+    else:
+        encoder, trained = model.base_model, [*filter(_is_trained, layers_of(model))]
+        for layer in trained:
+            layer.forward = _unchanged
+        trained[0].register_forward_pre_hook(lambda _, inputs: outputs.append(inputs[0]))
     order = sorted(range(len(encoded)), key=lambda index: length(encoded[index]))
     began = time.process_time()
     with torch.no_grad():
@@ -68,7 +78,7 @@ def _compute(learner: Encoder, encoded: Sequence[Tensors], path: Path) -> None:
             batch = collate([encoded[index] for index in indices])
             del batch["labels"]
             # The head may not fit the shape of the frozen layers' output.
-            model.base_model(**batch)
+            encoder(**batch)
             for index, states in zip(indices, outputs.pop(), strict=True):
                 activations[str(index)] = states[: length(encoded[index]) or None].clone()
     partial = path.with_suffix(".partial")

@@ -4,7 +4,9 @@ The division and every subsample use a fixed seed, so all methods and seeds see 
 """
 
 import csv
+import gzip
 import random
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -19,6 +21,8 @@ MEDQUAD_INSTRUCTION, MEDQUAD_WORDS = "Answer briefly.", 24
 MTS_INSTRUCTION, MTS_WORDS = "Name the section of the clinical note.", 20
 # The mean of fewer ratings is mostly noise.
 RATINGS_MIN = 3
+# Shorter prompts are mostly single numbers and letters.
+PROMPT_WORDS = range(2, 26)
 
 
 class Example(NamedTuple):
@@ -67,6 +71,15 @@ def banking77(folder: Path, size: int | None = None, spare: int = 0) -> Data:
     )
     train, size = shuffled(train), size or len(train)
     return divided(train[:size], train[size : size + spare], test)
+
+
+def banking77_pairs(folder: Path, size: int, spare: int) -> Data:
+    """Two queries, and whether they have the same intent. They are grouped by that label."""
+    data = banking77(folder)
+    # Validation pairs share no query with the members' pairs.
+    parts = (data.train[spare:], data.train[:spare], data.test)
+    owned, validation, test = (_pairs(part) for part in parts)
+    return divided(owned[:size], validation, test)
 
 
 def ncbi_disease(folder: Path, size: int, spare: int) -> Data:
@@ -163,9 +176,38 @@ def clothing(folder: Path) -> Data:
     return divided(train, [], test)
 
 
+def telephone_prompts(folder: Path, spare: int, test: int) -> Data:
+    """Recorded sentences of a telephone system, grouped by its function, such as voicemail."""
+    with gzip.open(next(folder.rglob("*.txt.gz")), "rt", encoding="utf-8") as file:
+        lines = [line.strip().partition(": ") for line in file]
+    sounds = next(folder.resolve().glob("asterisk/sounds/*"))
+    by_text = {
+        text.lower(): Example(str(path), text, re.split("[-/]", name)[0])
+        for name, _, text in lines
+        if len(text.split()) in PROMPT_WORDS and (path := sounds / f"{name}.wav").is_file()
+        # Brackets describe sounds that are not speech.
+        if not re.search(r"[(\[<]", text)
+    }
+    order = shuffled([*by_text.values()])
+    return divided(order[test + spare :], order[test : test + spare], order[:test])
+
+
 def dat_rows(path: Path) -> list[list[str]]:
     """The cells of a file of MovieTweetings."""
     return [line.split("::") for line in path.read_text(encoding="utf-8").splitlines()]
+
+
+def _pairs(queries: Sequence[Example]) -> list[Example]:
+    """Give every other query a partner of its own intent, and the rest one of another."""
+    draws, pairs, by_intent = random.Random(0), [], defaultdict(list)
+    for text, intent, _ in queries:
+        by_intent[intent].append(text)
+    for index, (text, intent, _) in enumerate(shuffled(queries)):
+        other = draws.choice([each for each in by_intent if each != intent])
+        label, wanted = ("different", other) if index % 2 else ("same", intent)
+        if partners := [each for each in by_intent[wanted] if each != text]:
+            pairs.append(Example([text, draws.choice(partners)], label, label))
+    return pairs
 
 
 def _sampled(examples: Sequence[Example], size: int) -> Data:

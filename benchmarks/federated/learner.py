@@ -93,7 +93,8 @@ class Learner(ABC):
 
     def badness(self, value: float) -> float:
         """Order values of the metric so that the best is the smallest; NaN is the worst."""
-        return np.inf if np.isnan(value) else value if self.metric in ("loss", "RMSE") else -value
+        is_error = self.metric in ("loss", "RMSE", "WER")
+        return np.inf if np.isnan(value) else value if is_error else -value
 
 
 def length(example: Tensors) -> int:
@@ -111,7 +112,7 @@ def collate(examples: Sequence[Tensors]) -> Tensors:
     batch = {}
     for name, first in examples[0].items():
         column = [example[name] for example in examples]
-        if first.dim() and "input_ids" in examples[0]:
+        if first.dim() and (name == "labels" or "input_ids" in examples[0]):
             batch[name] = pad_sequence(column, True, IGNORED if name == "labels" else 0)
         else:
             batch[name] = torch.stack(column)

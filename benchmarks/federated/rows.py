@@ -15,7 +15,14 @@ from benchmarks.federated.pretrained import (
     TextClassifier,
     TokenClassifier,
 )
-from benchmarks.federated.text_tasks import MultiLabel, Regression, Retrieval, Summarisation
+from benchmarks.federated.speech import Speech
+from benchmarks.federated.text_tasks import (
+    MultiLabel,
+    PairClassifier,
+    Regression,
+    Retrieval,
+    Summarisation,
+)
 
 MEMBERS = 4
 IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
@@ -68,6 +75,15 @@ DISTILBERT = Workload(
     partial(datasets.banking77, size=1000, spare=400),
     TextClassifier("distilbert/distilbert-base-uncased", epochs=3, batch=16),
     first_rate=1e-3,
+)
+PAIRS = Workload(
+    "pairs",
+    "Banking77 (3,000 sentence pairs), MiniLM",
+    "banking77",
+    partial(datasets.banking77_pairs, size=3000, spare=700),
+    PairClassifier(MINILM, epochs=3, batch=16),
+    first_rate=1e-3,
+    hardest_split=DIRICHLET,
 )
 NCBI = Workload(
     "ncbi",
@@ -129,6 +145,14 @@ RATINGS = Workload(
     Regression(MINILM, epochs=3, batch=16),
     first_rate=3e-4,
 )
+SPEECH = Workload(
+    "speech",
+    "French telephone prompts, Whisper tiny",
+    "telephone-prompts",
+    partial(datasets.telephone_prompts, spare=40, test=100),
+    Speech("openai/whisper-tiny", epochs=10, batch=4),
+    first_rate=1e-4,
+)
 CLOTHING = Workload(
     "clothing",
     "Clothing (341 photos), ViT",
@@ -172,6 +196,7 @@ ROWS = {
         ),
         Row("banking77-dp", "IID, Shoal with epsilon 8", BANKING77, IID, ("privacy.epsilon=8",)),
         Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
+        Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
         Row("ncbi", "IID", NCBI, IID),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
@@ -179,6 +204,7 @@ ROWS = {
         Row("retrieval", "by source site", RETRIEVAL, BY_GROUP),
         Row("genres", "by first genre", GENRES, BY_GROUP),
         Row("ratings", "by first genre", RATINGS, BY_GROUP),
+        Row("speech", "by function", SPEECH, BY_GROUP),
         Row("heart", "by hospital", HEART, BY_GROUP),
         Row("movies", "by user", MOVIES, BY_GROUP),
         Row("clothing", "disjoint labels", CLOTHING, BY_GROUP),

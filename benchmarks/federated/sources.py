@@ -1,8 +1,11 @@
-"""Fetch the public datasets, pinned by commit and by the SHA-256 of the files that are used."""
+"""Fetch the public datasets, pinned by version and by the SHA-256 of the files that are used."""
 
 import hashlib
+import io
 import shutil
+import subprocess
 import tarfile
+import tempfile
 import urllib.request
 from collections.abc import Iterator
 from fnmatch import fnmatch
@@ -15,8 +18,9 @@ Files = dict[str, bytes]
 
 
 class Source(NamedTuple):
-    """The files that match `patterns` in one folder of a GitHub repository."""
+    """The files that match `patterns` in one folder of a GitHub repository or Debian packages."""
 
+    # OWNER/NAME with a commit, or the names of the packages with their version.
     repository: str
     commit: str
     folder: str
@@ -74,25 +78,35 @@ SOURCES = {
         ("validation/*/*.jpg", "test/*/*.jpg"),
         "273f10e82509b6efffcc0c891f01310f406f51a43c8f6553bc84ecb8c4a5c8fb",
     ),
+    "telephone-prompts": Source(
+        "asterisk-core-sounds-fr asterisk-core-sounds-fr-wav",
+        "1.6.1-1",
+        "usr/share/",
+        ("asterisk/sounds/*/*.wav", "asterisk/sounds/*/*/*.wav", "doc/*/core-sounds-fr.txt.gz"),
+        "ef42c57503ff4d82f4e216e01959c638651909041759c07b23436aec2ebc8a5e",
+    ),
 }
 
 
 def fetch(name: str, folder: Path | None, cache: Path) -> Path:
     """Return a directory in `cache` with the verified files of a dataset.
 
-    They come from GitHub, or from `folder`/NAME, which holds them as they are or as NAME.tar.zst.
+    They are downloaded, unless `folder`/NAME holds them as they are or as NAME.tar.zst.
     """
     source, target = SOURCES[name], cache / name
     if target.is_dir():
         return target
-    files = _downloaded(source) if folder is None else _local(source, folder / name)
+    if folder is not None and (folder / name).is_dir():
+        files = _local(source, folder / name)
+    else:
+        files = _downloaded(source) if "/" in source.repository else _from_debian(source)
     if name == "heart-disease":
         # The mirror writes NaN where the UCI files have a question mark.
         files = {path: content.replace(b"NaN", b"?") for path, content in files.items()}
     if (found := digest(files)) != source.sha256:
         raise SystemExit(
             f"the {len(files)} files of {name} have the SHA-256 {found}, not {source.sha256}; "
-            f"use those of {source.repository} at commit {source.commit}"
+            f"use those of {source.repository} at {source.commit}"
         )
     partial = target.with_suffix(".partial")
     shutil.rmtree(partial, ignore_errors=True)
@@ -115,6 +129,19 @@ def _downloaded(source: Source) -> Files:
             return dict(_extracted(source, archive, source.folder))
     except OSError as error:
         raise SystemExit(f"cannot download {address}: {error}; pass --data FOLDER") from None
+
+
+def _from_debian(source: Source) -> Files:
+    packages, files = [f"{each}={source.commit}" for each in source.repository.split()], {}
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            subprocess.run(["apt-get", "-qq", "download", *packages], cwd=folder, check=True)
+        except (OSError, subprocess.CalledProcessError) as error:
+            raise SystemExit(f"cannot download {packages}: {error}; pass --data FOLDER") from None
+        for package in Path(folder).iterdir():
+            archive = subprocess.check_output(["dpkg-deb", "--fsys-tarfile", package])
+            files.update(_extracted(source, io.BytesIO(archive), source.folder))
+    return files
 
 
 def _local(source: Source, folder: Path) -> Files:

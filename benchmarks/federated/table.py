@@ -24,7 +24,7 @@ def table(rows: Sequence["Row"], results: Results) -> str:
             method: [*{each["seed"]: each for each in results.find(**key_of(row, method))}.values()]
             for method in NAMES
         }
-        percent = metric in ("accuracy", "F1", "recall@1")
+        percent = metric in ("accuracy", "F1", "recall@1", "WER")
         number = (lambda value: f"{100 * value:.1f}") if percent else "{:.3f}".format
         quality.append(
             [

@@ -1,4 +1,4 @@
-"""Multi-label classification, regression, retrieval and summarisation with plain transformers."""
+"""Sentence pairs, multi-label classification, regression, retrieval and summarisation."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,6 +20,22 @@ from benchmarks.federated.pretrained import (
 
 # The default of sentence-transformers for in-batch negatives.
 SIMILARITY_SCALE = 20.0
+
+
+class PairClassifier(TextClassifier):
+    """One label for two texts, which the model reads together."""
+
+    def encode(self, examples: Sequence[Example]) -> list[Tensors]:
+        encoded = []
+        for texts, label, _ in examples:
+            tokens = self.processor(*texts, truncation=True)
+            encoded.append({name: torch.tensor(each) for name, each in tokens.items()})
+            encoded[-1]["labels"] = torch.tensor(self.label_of(label))
+        return encoded
+
+    def write(self, examples: Sequence[Example], path: Path) -> None:
+        rows = ({"sentence1": a, "sentence2": b, "label": label} for (a, b), label, _ in examples)
+        write_lines(path, rows)
 
 
 class MultiLabel(TextClassifier):
