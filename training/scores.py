@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
+from operator import mul
 from statistics import StatisticsError, correlation, fmean
 from typing import Any, NamedTuple, TypeVar
 
@@ -22,6 +23,9 @@ FULL_EXAMPLES_MAX = 10_000
 # The means of x, y, xx, yy and xy for predictions x and references y. Unlike Pearson's correlation,
 # which follows from them, they can be averaged across members. They are not shown as metrics.
 MOMENTS = tuple(f"moment/{name}" for name in ("x", "y", "xx", "yy", "xy"))
+# The mean "size/NAME" is the number of tokens or words per example that the metric NAME averages
+# over. It weights that metric across members, and is not shown either.
+SIZE = "size/"
 # A variance below this share of the mean square is a rounding error.
 VARIANCE_MIN = 1e-12
 
@@ -59,17 +63,18 @@ class Score(Mapping[str, float]):
     @cached_property
     def _metrics(self) -> dict[str, float]:
         """The means, Pearson's correlation, macro F1, and each label's F1 from worst to best."""
-        if all(name in self.means for name in MOMENTS):
-            shown = {name: each for name, each in self.means.items() if name not in MOMENTS}
+        means = {name: each for name, each in self.means.items() if not name.startswith(SIZE)}
+        if all(name in means for name in MOMENTS):
+            shown = {name: each for name, each in means.items() if name not in MOMENTS}
             return shown | _pearson(*(self.means[name] for name in MOMENTS))
         present = sorted((each.f1, name) for name, each in self.labels.items() if each.references)
         if not present:
-            return dict(self.means)
+            return means
         averages = {"f1": fmean(f1 for f1, _ in present)}
         # With one label for each example, micro F1 would only repeat the accuracy.
         if "accuracy" not in self.means:
             averages["micro_f1"] = _summed([*self.labels.values()]).f1
-        return {**self.means, **averages, **{f"f1/{name}": f1 for f1, name in present}}
+        return {**means, **averages, **{f"f1/{name}": f1 for f1, name in present}}
 
     def __getitem__(self, name: str) -> float:
         return self._metrics[name]
@@ -136,14 +141,14 @@ def combine(scores: Sequence[Score]) -> Score:
     """Return the score on the union of the data behind one or more scores.
 
     Means are weighted by sample size, or equally if a size is unknown, and only those that all
-    scores have are kept. F1, RMSE and Pearson's correlation are exact. Spearman's correlation needs
-    the ranks in all of the data, so its mean gets another name.
+    scores have are kept. Losses, error rates, F1, RMSE and Pearson's correlation are exact.
+    Spearman's correlation needs the ranks in all of the data, so its mean gets another name.
     """
     is_counted = all(each.count for each in scores)
     sizes = [each.count if is_counted else 1 for each in scores]
     predictions = [each.generated or size for each, size in zip(scores, sizes, strict=True)]
     means = {
-        name: fmean([each.means[name] for each in scores], sizes if name == "loss" else predictions)
+        name: _mean(name, scores, sizes if name.removeprefix(SIZE) == "loss" else predictions)
         for name in scores[0].means
         if all(name in each.means for each in scores)
     }
@@ -173,6 +178,12 @@ def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
     """Yield lists of `size` items; the last may be shorter."""
     remaining = iter(items)
     return iter(lambda: [*islice(remaining, size)], [])
+
+
+def _mean(name: str, scores: Sequence[Score], examples: Sequence[int]) -> float:
+    sizes = [each.means.get(SIZE + name, 0.0) for each in scores]
+    weights = [*map(mul, examples, sizes)] if min(sizes) > 0 else examples
+    return fmean([each.means[name] for each in scores], weights)
 
 
 def _pearson(x: float, y: float, xx: float, yy: float, xy: float) -> dict[str, float]:

@@ -1,5 +1,6 @@
-"""The public benchmark's metrics and data for the further text tasks."""
+"""The public benchmark's metrics and data for the further text tasks and for speech."""
 
+import gzip
 from statistics import fmean, pstdev
 from types import SimpleNamespace
 
@@ -9,7 +10,14 @@ import torch
 from benchmarks.federated import datasets
 from benchmarks.federated.datasets import Example
 from benchmarks.federated.learner import collate
-from benchmarks.federated.text_tasks import MultiLabel, Regression, Retrieval, Summarisation
+from benchmarks.federated.speech import word_errors
+from benchmarks.federated.text_tasks import (
+    MultiLabel,
+    PairClassifier,
+    Regression,
+    Retrieval,
+    Summarisation,
+)
 from tests.training.tasks.tiny import pretrained
 
 
@@ -59,3 +67,40 @@ def test_ratings_are_standardised_by_the_training_movies(tmp_path):
     assert len({each.input for part in data for each in part}) == 40
     scores = [each.target for each in data.train]
     assert (fmean(scores), pstdev(scores)) == pytest.approx((0, 1), abs=1e-9)
+
+
+def test_pairs_are_labelled_by_intent_and_validation_pairs_have_other_queries(tmp_path):
+    for name in ("train", "test"):
+        rows = "".join(f"{name} {n} {n % 3},{n % 3}\n" for n in range(100))
+        (tmp_path / f"{name}.csv").write_text(f"text,category\n{rows}")
+    data = datasets.banking77_pairs(tmp_path, size=40, spare=20)
+    assert [*map(len, data)] == [36, 4, 20, 100]
+    for (first, second), label, _ in (each for part in data for each in part):
+        assert first != second and (first[-1] == second[-1]) == (label == "same")
+    owned, spare = (
+        {text for each in part for text in each.input} for part in (data.owned, data.spare)
+    )
+    assert owned.isdisjoint(spare)
+
+
+def test_a_pair_is_encoded_as_the_tokenizer_joins_it(tmp_path):
+    learner = PairClassifier(str(pretrained(tmp_path, "bert")), 1, 1, ["different", "same"])
+    [pair] = learner.encode([Example(["red tent", "a loom"], "same", "")])
+    expected = {**learner.processor("red tent", "a loom"), "labels": 1}
+    assert {name: each.tolist() for name, each in pair.items()} == expected
+
+
+def test_word_errors_ignore_case_and_punctuation():
+    assert word_errors("Le numéro, vite.", " le Numéro") == (1, 3)
+    assert word_errors("deux mots", "") == (2, 2)
+
+
+def test_telephone_prompts_are_distinct_recorded_sentences(tmp_path):
+    texts = {"vm-a": "un mot", "vm-b": "Un mot", "conf-a": "deux mots", "beep": "(un bip)"}
+    (sounds := tmp_path / "asterisk/sounds/fr").mkdir(parents=True)
+    for name in texts:
+        (sounds / f"{name}.wav").touch()
+    lines = [f"{name}: {text}\n" for name, text in {**texts, "absent": "pas ici"}.items()]
+    (tmp_path / "list.txt.gz").write_bytes(gzip.compress("".join(lines).encode()))
+    data = datasets.telephone_prompts(tmp_path, spare=0, test=1)
+    assert sorted(each.group for part in data for each in part) == ["conf", "vm"]

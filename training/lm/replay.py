@@ -88,8 +88,7 @@ class Replay(NamedTuple):
         before = before_question(tokenizer)
         if not before or corpus.marks is None:
             return None
-        if _has_style(corpus.train, corpus.marks[0]):
-            fall_back("replay is off, because most answers begin alike, which counts as a style")
+        if _skips_for_style(corpus.train, corpus.marks[0]):
             return None
         torch.manual_seed(seed)
         prefixes = _prefixes(corpus.train, corpus.marks[0], before, seed)
@@ -138,7 +137,7 @@ def short_replay(
     The result is empty if the corpus teaches a style.
     """
     before = before_question(tokenizer)
-    if not before or corpus.marks is None or _has_style(corpus.train, corpus.marks[0]):
+    if not before or corpus.marks is None or _skips_for_style(corpus.train, corpus.marks[0]):
         return []
     torch.manual_seed(seed)
     prefixes = _prefixes(corpus.train, corpus.marks[0], before, seed)[:SHORT_QUESTIONS]
@@ -215,13 +214,15 @@ def _relevant(pairs: list[Example]) -> list[Example]:
     ]
 
 
-def _has_style(tokens: Tokens, marks: Marks) -> bool:
-    """Whether most answers begin alike."""
+def _skips_for_style(tokens: Tokens, marks: Marks) -> bool:
+    """Whether most answers begin alike. If so, the user is told that replay is off."""
     targets = marks == TARGET
     begins = np.flatnonzero(targets[1:-1] & targets[2:] & ~targets[:-2]) + 1
     pairs = np.stack([tokens[begins], tokens[begins + 1]])
     _, counts = np.unique(pairs, axis=1, return_counts=True)
-    return bool(counts.max(initial=0) >= STYLE_SHARE * len(begins))
+    if has_style := bool(counts.max(initial=0) >= STYLE_SHARE * len(begins)):
+        fall_back("replay is off, because most answers begin alike, which counts as a style")
+    return has_style
 
 
 def _prefixes(tokens: Tokens, marks: Marks, before: list[int], seed: int) -> list[list[int]]:

@@ -17,7 +17,7 @@ from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.config import ADAPTER_PREFIX, IGNORE_INDEX, KEPT_TENSORS, is_by_epochs
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.inspection import assuming_padding, evaluating, is_frozen, layers_of
-from shoal.training.scores import Score, finite
+from shoal.training.scores import SIZE, Score, finite
 from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
 
@@ -87,7 +87,8 @@ class BuiltinModel(FlatModel):
                         )
         with task_errors(self.task.name):
             score = self.task.metrics(*zip(*pairs, strict=True))
-        means = finite({"loss": total / weights, **score.means})
+        size = {f"{SIZE}loss": weights / count} if self.task.has_token_labels else {}
+        means = finite({"loss": total / weights, **score.means, **size})
         return Score(means, count, score.labels, len(pairs) if len(pairs) < count else 0)
 
     @contextmanager

@@ -12,10 +12,10 @@ from shoal.training.data.examples import Columns, Example
 from shoal.training.data.media import AUDIO_SUFFIXES, cut_at_pauses, sound
 from shoal.training.device import to_device
 from shoal.training.models.config import GENERATION_CONFIG, IGNORE_INDEX, KEPT_TENSORS, is_by_epochs
-from shoal.training.scores import Score
+from shoal.training.scores import SIZE, Score
 from shoal.training.tasks import languages
 from shoal.training.tasks.base import TOKENS_MAX, BuiltinTask, Tensors, text_of
-from shoal.training.tasks.text_metrics import error_rates, translation_scores
+from shoal.training.tasks.text_metrics import error_rates, reference_lengths, translation_scores
 
 # The longest audio that is transcribed. Training examples must fit the model's window.
 SECONDS_MAX = 3600
@@ -168,7 +168,9 @@ class SpeechToText(Seq2SeqTask):
         )
 
     def metrics(self, predictions: Sequence[str], references: Sequence[str]) -> Score:
-        return Score(error_rates(predictions, references, self.config.get(LANGUAGE)))
+        language = self.config.get(LANGUAGE)
+        sizes = {SIZE + name: n for name, n in reference_lengths(references, language).items()}
+        return Score(error_rates(predictions, references, language) | sizes)
 
     def predict(
         self,

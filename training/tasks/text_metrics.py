@@ -2,6 +2,7 @@
 
 import unicodedata
 from collections.abc import Sequence
+from statistics import fmean
 
 from shoal.training.data.optional import library
 
@@ -29,6 +30,15 @@ def error_rates(
     texts = [[_normalized(text, language) for text in each] for each in (references, predictions)]
     words = [[*map(_segmented, each)] for each in texts]
     return {"wer": float(jiwer.wer(*words)), "cer": float(jiwer.cer(*texts))}
+
+
+def reference_lengths(references: Sequence[str], language: str | None = None) -> dict[str, float]:
+    """Return the mean number of words and characters that each of the `error_rates` counts."""
+    texts = [_normalized(text, language) for text in references]
+    return {
+        "wer": fmean(len(_segmented(text).split()) for text in texts),
+        "cer": fmean(map(len, texts)),
+    }
 
 
 def translation_scores(predictions: Sequence[str], references: Sequence[str]) -> dict[str, float]:

@@ -184,7 +184,8 @@ def test_a_manner_is_learned_for_all_questions(tmp_path, model, tokenizer):
     corpus = read(tmp_path, tokenizer, rows)
     with pytest.warns(FallbackWarning, match="most answers begin alike"):
         assert Replay.of(model, tokenizer, corpus, seed=1) is None
-    assert not short_replay(model, tokenizer, corpus, 1)
+    with pytest.warns(FallbackWarning, match="most answers begin alike"):
+        assert not short_replay(model, tokenizer, corpus, 1)
 
 
 def test_a_short_replay_has_the_models_answers_without_excuses(model, tokenizer, corpus):

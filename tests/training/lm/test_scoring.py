@@ -54,6 +54,12 @@ def test_each_mean_is_weighted_by_the_examples_behind_it():
     assert (dict(unknown), unknown.count) == ({"loss": 3}, 0)
 
 
+@pytest.mark.parametrize("size", [{}, {"size/loss": 0}, {"size/loss": -1}])
+def test_a_missing_or_impossible_length_leaves_the_weights_by_examples(size):
+    total = combine([Score({"loss": 1, "size/loss": 3}, 10), Score({"loss": 5, **size}, 30)])
+    assert dict(total) == {"loss": 4}
+
+
 def test_a_score_survives_json():
     score = classified("aab", "abb")
     assert Score.from_json(json.loads(json.dumps(score.to_json()))).to_json() == score.to_json()

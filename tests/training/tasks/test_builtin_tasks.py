@@ -21,6 +21,7 @@ from shoal.serving.answers import Origin
 from shoal.serving.predictions import Predictor, make_app
 from shoal.training.optim.schedule import Schedule
 from shoal.training.rounds import RoundOrder
+from shoal.training.scores import combine
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor
@@ -108,7 +109,7 @@ class Member:
 
 
 @pytest.mark.parametrize(("name", "task"), [("bert", SORT), ("distilbert", TAG), ("t5", WRITE)])
-def test_the_validation_loss_does_not_depend_on_the_batch_size(tmp_path, name, task):
+def test_the_validation_loss_does_not_depend_on_batches_or_members(tmp_path, name, task):
     member = Member(tmp_path, name, task)
     first, second = member.batch[:2]
     longer = second._replace(inputs=f"{second.inputs} red red red")
@@ -117,7 +118,9 @@ def test_the_validation_loss_does_not_depend_on_the_batch_size(tmp_path, name, t
     member.model.module.eval()
     with torch.no_grad():
         together, apart = map(member.model.score, ([[first, longer]], [[first], [longer]]))
+        members = combine([member.model.score([[each]]) for each in (first, longer)])
     assert together["loss"] == pytest.approx(apart["loss"], rel=1e-5)
+    assert members["loss"] == pytest.approx(together["loss"], rel=1e-5)
 
 
 @pytest.mark.parametrize(("name", "task"), USUAL + OTHERS)

@@ -5,6 +5,7 @@ import torch
 import transformers
 
 from shoal.training.data.examples import Example
+from shoal.training.scores import Score, combine
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.seq2seq import SpeechToText, TextToText
 from tests.training.tasks.tiny import pretrained, tone
@@ -89,6 +90,14 @@ def test_a_transcript_may_fill_all_positions(tmp_path, text):
     for each, longer in ((task, f"{text}x"), (older_mesh, text)):
         with pytest.raises(ValueError, match="maximum output length"):
             each.validated(AUDIO, longer)
+
+
+def test_the_error_rates_of_members_combine_exactly(whisper):
+    metrics = whisper[0].metrics
+    transcripts, references = ["no", "a red tent", "帐"], ["Yes!", "a red tent is here", "帐篷"]
+    members = [metrics(transcripts[part], references[part]) for part in (slice(1), slice(1, 3))]
+    total = combine([Score(each.means, n) for each, n in zip(members, (1, 2), strict=True)])
+    assert dict(total) == pytest.approx({"wer": 4 / 8, "cer": 12 / 23})
 
 
 def test_transcription_may_fill_all_positions(whisper):
