@@ -19,6 +19,7 @@ T = TypeVar("T")
 HELD_OUT_SHARE = 0.1
 MEDQUAD_INSTRUCTION, MEDQUAD_WORDS = "Answer briefly.", 24
 MTS_INSTRUCTION, MTS_WORDS = "Name the section of the clinical note.", 20
+NCBI_WORDS = 40
 # The mean of fewer ratings is mostly noise.
 RATINGS_MIN = 3
 # Shorter prompts are mostly single numbers and letters.
@@ -88,6 +89,16 @@ def ncbi_disease(folder: Path, size: int, spare: int) -> Data:
         [*_sentences(folder / f"{name}.tsv")] for name in ("train", "devel", "test")
     )
     return divided(shuffled(train)[:size], shuffled(devel)[:spare], test)
+
+
+def ncbi_mentions(folder: Path, size: int, spare: int) -> Data:
+    """The first words of a sentence, and whether they mention a disease."""
+
+    def classified(sentence: Example) -> Example:
+        label = "none" if {*sentence.target[:NCBI_WORDS]} == {"O"} else "disease"
+        return Example(" ".join(sentence.input[:NCBI_WORDS]), label, label)
+
+    return _changed(ncbi_disease(folder, size, spare), classified)
 
 
 def medquad(folder: Path, size: int, spare: int, test: int) -> Data:

@@ -94,6 +94,15 @@ NCBI = Workload(
     first_rate=1e-3,
     hardest_split=IID,
 )
+MENTIONS = Workload(
+    "mentions",
+    "NCBI-disease (3,000 sentences, two labels), MiniLM",
+    "ncbi-disease",
+    partial(datasets.ncbi_mentions, size=3000, spare=700),
+    TextClassifier(MINILM, epochs=3, batch=16),
+    first_rate=3e-4,
+    hardest_split=DIRICHLET,
+)
 MEDQUAD = Workload(
     "medquad",
     "MedQuAD (600 shortened answers, `--epochs 3`), SmolLM2 with LoRA",
@@ -198,6 +207,7 @@ ROWS = {
         Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
         Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
         Row("ncbi", "IID", NCBI, IID),
+        Row("mentions", "Dirichlet 0.1", MENTIONS, DIRICHLET),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),

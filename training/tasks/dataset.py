@@ -131,7 +131,8 @@ def describe(sources: Sequence[Dataset]) -> tuple[str, ...]:
     left_out = [f"{file}: {why}" for each in sources for file, why in each.report.left_out.items()]
     notes = [f"{file}: {note}" for each in sources for file, note in each.report.notes.items()]
     usable, unusable = (sum(len(n.examples) for n in sources), sum(n.unusable for n in sources))
-    lines = [f"{usable:,} examples" + (f"; {len(labels)} labels: {counted}" if labels else "")]
+    found = f"; {len(labels)} label{'s' * (len(labels) > 1)}: {counted}" if labels else ""
+    lines = [f"{usable:,} examples{found}"]
     if unusable:
         unknown = sum((each.unknown_labels for each in sources), Counter[str]())
         names = format_names([f"{name:.60} ({count:,})" for name, count in unknown.most_common()])
