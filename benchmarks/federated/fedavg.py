@@ -9,9 +9,6 @@ import torch
 from benchmarks.federated.learner import Learner, Tensors
 from benchmarks.federated.trainer import Trainer, set_weights, trainable
 
-# Shoal's default.
-LOCAL_STEPS = 5
-
 
 def fedavg(
     learner: Learner,
@@ -33,10 +30,11 @@ def fedavg(
     except ImportError as error:
         raise SystemExit(f"FedAvg needs Flower ({error}); see --help") from None
 
-    examples_per_round = len(clients) * LOCAL_STEPS * learner.batch
+    steps = learner.local_steps
+    examples_per_round = len(clients) * steps * learner.batch
     rounds = math.ceil(learner.epochs * sum(map(len, clients)) / examples_per_round)
     trainers = [
-        Trainer(learner, model, data, rate=rate, seed=seed + index, steps=rounds * LOCAL_STEPS)
+        Trainer(learner, model, data, rate=rate, seed=seed + index, steps=rounds * steps)
         for index, data in enumerate(clients)
     ]
 
@@ -58,7 +56,7 @@ def fedavg(
         weights, replies = deserialised(shared), list[Any]()
         for trainer, data in zip(trainers, clients, strict=True):
             set_weights(model, weights)
-            trainer.train(LOCAL_STEPS)
+            trainer.train(steps)
             reply = FitRes(Status(Code.OK, ""), serialised(), len(data), {})
             replies.append((None, reply))
             sent += sum(map(len, (*shared.tensors, *reply.parameters.tensors)))

@@ -11,6 +11,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 from benchmarks.federated.datasets import Example
+from shoal.gossip.rule.mesh_parameters import USUAL_STEPS
 from shoal.training.optim.normalised_steps import NormalisedSteps
 
 Tensors = dict[str, torch.Tensor]
@@ -29,6 +30,8 @@ class Learner(ABC):
     epochs: int
     batch: int
     labels: Sequence[str] = ()
+    # The steps of a FedAvg round, which are those that Shoal chooses.
+    local_steps: int = USUAL_STEPS
 
     metric: ClassVar[str] = "accuracy"
     # The ending of a member's data file.

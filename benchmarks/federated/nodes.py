@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 
 from benchmarks.federated.experiment import Experiment
-from benchmarks.federated.fedavg import LOCAL_STEPS
 from benchmarks.federated.pretrained import Encoder
 from benchmarks.federated.processes import Process
 from benchmarks.federated.results import Result
@@ -188,7 +187,7 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         # Differential privacy ends training when its budget is spent. Otherwise the rounds are
         # limited to the baselines' number of epochs.
         steps = learner.epochs * len(experiment.data.train) / (MEMBERS * learner.batch)
-        rounds = math.ceil(steps / (genesis.parameters.local_steps or LOCAL_STEPS))
+        rounds = math.ceil(steps / (genesis.parameters.local_steps or learner.local_steps))
         limit = [] if is_private else [f"--set=train.max_rounds={rounds}"]
         mesh.wait_until_idle([mesh.node(node, "run", node, *limit) for node in mesh.nodes])
         return

@@ -81,7 +81,7 @@ PAIRS = Workload(
     "Banking77 (3,000 sentence pairs), MiniLM",
     "banking77",
     partial(datasets.banking77_pairs, size=3000, spare=700),
-    PairClassifier(MINILM, epochs=3, batch=16),
+    PairClassifier(MINILM, epochs=3, batch=16, local_steps=1),
     first_rate=1e-3,
     hardest_split=DIRICHLET,
 )
@@ -99,7 +99,7 @@ MENTIONS = Workload(
     "NCBI-disease (3,000 sentences, two labels), MiniLM",
     "ncbi-disease",
     partial(datasets.ncbi_mentions, size=3000, spare=700),
-    TextClassifier(MINILM, epochs=3, batch=16),
+    TextClassifier(MINILM, epochs=3, batch=16, local_steps=1),
     first_rate=3e-4,
     hardest_split=DIRICHLET,
 )

@@ -77,8 +77,9 @@ def describe_sparse(mesh: MeshParameters, members: int, parameters: int) -> str:
     rounds = mesh.worked_out(members)
     kept = rounds.kept_per_chunk(members)
     sent = parameters * budget_for(kept, members)
+    steps = f"{rounds.local_steps} steps" if rounds.local_steps > 1 else "step"
     return (
-        f"{kept} of every 4096 values are sent every {rounds.local_steps} steps; each of {members} "
+        f"{kept} of every 4096 values are sent every {steps}; each of {members} "
         f"members sends about {sent / 1e6:.2g} MB per round"
         + ("" if mesh.muon_scale else "; all parameters use AdamW")
     )

@@ -23,6 +23,7 @@ from shoal.training.settings import Defaults
 # deltas are off. Rounds are longer because each one needs consensus.
 SECURE_PARAMETERS = {"trust": False, "normalise_steps": False}
 SECURE_STEPS, SECURE_STALENESS = 10, 2
+ROUND_LENGTH = ("local_steps", "rounds_per_checkpoint")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,6 +103,9 @@ def mesh_parameters(
     is_pretrained: bool,
 ) -> MeshParameters:
     """Return the user's parameters on top of the workload's defaults."""
+    # The user's budget or privacy mode decides the length of a round, rather than the workload.
+    if request.budget or request.privacy or {"budget", "local_steps"} & request.mesh.keys():
+        defaults = {name: value for name, value in defaults.items() if name not in ROUND_LENGTH}
     values, privacy = {**defaults, **request.mesh}, request.privacy
     check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
     # Fine-tuning ends unless the user set a round limit or a schedule. With DP-SGD the budget ends

@@ -1,9 +1,11 @@
 """Default hyperparameters of a built-in task, from the size of its data and of its model."""
 
+from collections import Counter
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Literal, NamedTuple
 
+from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
 
@@ -41,6 +43,11 @@ T5_FACTOR, T5_WIDTH = 7.0, 512
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
 # The outer learning rate of classifiers after its warm-up.
 CLASSIFIER_GAIN = 2.0
+# Members with this share of one label each, but not the same label, mostly undo each other's
+# updates. Their rounds are shortened until each member has MEMBER_STEPS of them.
+DOMINANT_SHARE = 0.8
+# Checkpoints stay as many steps apart as with rounds of the usual length.
+CHECKPOINT_STEPS = USUAL_STEPS * MeshParameters().rounds_per_checkpoint
 # For a run without an end. The default warm-up counts tokens, not examples.
 WARMUP_EXAMPLES = 128
 
@@ -87,6 +94,9 @@ def task_recipe(
         "trust": not task.labels,
         "warmup_tokens": WARMUP_EXAMPLES,
     }
+    steps = max(1, epochs * examples // (len(members) * batch * MEMBER_STEPS))
+    if trains == "top" and task.labels and steps < USUAL_STEPS and _are_opposed(members):
+        mesh |= {"local_steps": steps, "rounds_per_checkpoint": CHECKPOINT_STEPS // steps}
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
 
@@ -94,6 +104,15 @@ def task_recipe(
 def output_factor(feature_norm: float, learning_rate: float) -> float:
     """Return the norm of the steps of an output layer, as a multiple of the learning rate."""
     return float(f"{OUTPUT_STEP / max(1.0, feature_norm) / learning_rate:.2g}")
+
+
+def _are_opposed(members: Sequence[Sequence[Example]]) -> bool:
+    """Whether different labels dominate different members, in data with one label per example."""
+    dominant = set[str]()
+    for examples in members:
+        counts = Counter(each.target for each in examples if isinstance(each.target, str))
+        dominant |= {label for label, n in counts.items() if n >= DOMINANT_SHARE * len(examples)}
+    return len(dominant) > 1
 
 
 def _is_t5(task: BuiltinTask) -> bool:

@@ -8,7 +8,7 @@ import pytest
 
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.commands.main import main
-from shoal.node.creation.plan import Measurements, plan_mesh
+from shoal.node.creation.plan import Measurements, mesh_parameters, plan_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
@@ -51,6 +51,23 @@ def test_a_plan_follows_from_the_request_and_the_measurements_alone(tmp_path):
     }
     assert plan_mesh(request, measured) == plan and measured == MEASURED
     assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ({}, (1, 40)),
+        ({"mesh.rounds_per_checkpoint": 20}, (1, 20)),
+        ({"mesh.local_steps": 20}, (20, 8)),
+        ({"mesh.budget": 0.5}, (0, 8)),
+        ({"privacy.mode": "none", "privacy.aggregation": "masked"}, (10, 1)),
+    ],
+)
+def test_the_users_settings_replace_a_workloads_short_rounds(tmp_path, flags, expected):
+    request = MeshRequest(tmp_path, nodes=4, flags=flags)
+    short = {"local_steps": 1, "rounds_per_checkpoint": 40}
+    mesh = mesh_parameters(request, MEASURED.config, short, True)
+    assert (mesh.local_steps, mesh.rounds_per_checkpoint) == expected
 
 
 def test_a_single_node_advertises_the_measured_address(tmp_path):

@@ -236,6 +236,24 @@ def test_the_batch_size_follows_the_amount_and_length_of_the_data(examples, char
 
 
 @pytest.mark.parametrize(
+    ("members", "times", "trains", "expected"),
+    [
+        (["aaaab", "bbbbb"], 200, "top", (1, 40)),
+        (["aaaab", "bbbbb"], 1000, "top", (2, 20)),
+        (["aaaab", "bbbbb"], 4000, "top", (None, None)),
+        (["aaaab", "bbbbb"], 200, "adapters", (None, None)),
+        (["aaaab", "aaaaa"], 200, "top", (None, None)),
+        (["aaabb", "bbbbb"], 200, "top", (None, None)),
+    ],
+)
+def test_members_with_opposite_labels_get_short_rounds(members, times, trains, expected):
+    task = TextClassifier({"id2label": {"0": "a", "1": "b"}}, None)
+    data = [[Example("x", label, None) for label in labels * times] for labels in members]
+    mesh = task_recipe(task, data, width=384, trains=trains).mesh
+    assert (mesh.get("local_steps"), mesh.get("rounds_per_checkpoint")) == expected
+
+
+@pytest.mark.parametrize(
     ("model_type", "width", "trains", "rate"),
     [
         ("t5", 512, "all", 7e-4),
