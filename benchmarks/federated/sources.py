@@ -132,7 +132,8 @@ def _downloaded(source: Source) -> Files:
 
 
 def _from_debian(source: Source) -> Files:
-    packages, files = [f"{each}={source.commit}" for each in source.repository.split()], {}
+    packages = [f"{each}={source.commit}" for each in source.repository.split()]
+    files: Files = {}
     with tempfile.TemporaryDirectory() as folder:
         try:
             subprocess.run(["apt-get", "-qq", "download", *packages], cwd=folder, check=True)
