@@ -18,6 +18,7 @@ from benchmarks.federated.pretrained import Encoder
 from benchmarks.federated.processes import Process
 from benchmarks.federated.results import Result
 from benchmarks.federated.rows import MEMBERS, Row
+from shoal.gossip.rule.mesh_parameters import USUAL_STEPS
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, chosen_checkpoint
@@ -187,7 +188,7 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         # Differential privacy ends training when its budget is spent. Otherwise the rounds are
         # limited to the baselines' number of epochs.
         steps = learner.epochs * len(experiment.data.train) / (MEMBERS * learner.batch)
-        rounds = math.ceil(steps / (genesis.parameters.local_steps or learner.local_steps))
+        rounds = math.ceil(steps / (genesis.parameters.local_steps or USUAL_STEPS))
         limit = [] if is_private else [f"--set=train.max_rounds={rounds}"]
         mesh.wait_until_idle([mesh.node(node, "run", node, *limit) for node in mesh.nodes])
         return

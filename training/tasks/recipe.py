@@ -1,4 +1,4 @@
-"""Default hyperparameters of a built-in task, from the size of its data and of its model."""
+"""Default hyperparameters of a built-in task, from its data and the size of its model."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -43,8 +43,8 @@ T5_FACTOR, T5_WIDTH = 7.0, 512
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
 # The outer learning rate of classifiers after its warm-up.
 CLASSIFIER_GAIN = 2.0
-# Members with this share of one label each, but not the same label, mostly undo each other's
-# updates. Their rounds are shortened until each member has MEMBER_STEPS of them.
+# A label dominates a member if it has this share of the examples. Members with different dominant
+# labels undo each other's updates, so they get shorter rounds: about MEMBER_STEPS per member.
 DOMINANT_SHARE = 0.8
 # Checkpoints stay as many steps apart as with rounds of the usual length.
 CHECKPOINT_STEPS = USUAL_STEPS * MeshParameters().rounds_per_checkpoint
@@ -95,7 +95,8 @@ def task_recipe(
         "warmup_tokens": WARMUP_EXAMPLES,
     }
     steps = max(1, epochs * examples // (len(members) * batch * MEMBER_STEPS))
-    if trains == "top" and task.labels and steps < USUAL_STEPS and _are_opposed(members):
+    may_shorten = trains == "top" and task.labels and steps < USUAL_STEPS
+    if may_shorten and _dominant_labels_differ(members):
         mesh |= {"local_steps": steps, "rounds_per_checkpoint": CHECKPOINT_STEPS // steps}
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
@@ -106,7 +107,7 @@ def output_factor(feature_norm: float, learning_rate: float) -> float:
     return float(f"{OUTPUT_STEP / max(1.0, feature_norm) / learning_rate:.2g}")
 
 
-def _are_opposed(members: Sequence[Sequence[Example]]) -> bool:
+def _dominant_labels_differ(members: Sequence[Sequence[Example]]) -> bool:
     """Whether different labels dominate different members, in data with one label per example."""
     dominant = set[str]()
     for examples in members:
