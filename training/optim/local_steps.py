@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+import torch.distributed as dist
 
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.loss_scaling import LossScaler
@@ -18,6 +19,10 @@ from shoal.training.task import Cursor
 GRADIENT_NORM_MAX = 1.0
 # Separates the random numbers for masks from those for batches.
 MASK_STREAM = 1
+# A batch with only one label mostly pulls all predictions towards that label, and AdamW takes a
+# full step however small its gradient is. Members that are already right would so outweigh one that
+# is wrong. Below this loss, the step of such a batch therefore shrinks in proportion.
+ONE_LABEL_LOSS = 0.3
 
 
 class Sampler(NamedTuple):
@@ -26,6 +31,8 @@ class Sampler(NamedTuple):
     draw: Callable[[Cursor], Any]
     step_tokens: int
     parts: int = 1
+    # Whether all examples of a batch have the same label; see ONE_LABEL_LOSS.
+    has_one_label: Callable[[Any], bool] = lambda batch: False
 
 
 def in_sequence(start: Callable[[tuple[int, int]], Iterator[Any]]) -> Callable[[Cursor], Any]:
@@ -67,7 +74,7 @@ class LocalTrainer:
         self.loss = model.loss
         self.scaler = LossScaler(model)
         self._steps_done = 0
-        self._late = False
+        self._late = self._has_one_label = False
 
     def step(self, *, round: int, step: int, tokens: int) -> torch.Tensor:
         """Run step `step` of round `round`, after the whole mesh has trained on `tokens` tokens.
@@ -78,7 +85,8 @@ class LocalTrainer:
         if self._steps_done == 0:
             self._late = tokens > 0
         loss = self._add_gradient(round=round, step=step)
-        self.optimiser.step(self._learning_rate(tokens))
+        damping = min(1.0, _mean_of_ranks(loss) / ONE_LABEL_LOSS) if self._has_one_label else 1.0
+        self.optimiser.step(damping * self._learning_rate(tokens))
         self._model.gradient.zero_()
         self._steps_done += 1
         return loss
@@ -86,6 +94,7 @@ class LocalTrainer:
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Accumulate one step's gradient in the model and return the batch's loss."""
         batch, parts = self.sampler.draw(Cursor(self._seed, round, step)), self.sampler.parts
+        self._has_one_label = self.sampler.has_one_label(batch)
 
         def backward(scale: float) -> torch.Tensor:
             total = torch.zeros((), device=self._model.device)
@@ -105,3 +114,11 @@ class LocalTrainer:
         late_steps = self.schedule.late_warmup_steps
         share = (self._steps_done + 1) / late_steps if self._late else 1.0
         return self.schedule.at(tokens) * min(1.0, share)
+
+
+def _mean_of_ranks(loss: torch.Tensor) -> float:
+    """Return the loss of the whole batch, of which each of a node's processes has a share."""
+    if not dist.is_initialized():
+        return float(loss)
+    dist.all_reduce(total := loss.clone())
+    return float(total) / dist.get_world_size()

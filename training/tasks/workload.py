@@ -229,7 +229,14 @@ class BuiltinWorkload(Workload):
             indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
             return [examples[index] for index in indices]
 
-        return Feed(data, Sampler(draw, size))
+        # A trained output layer has its own remedy for label skew.
+        is_damped = is_by_epochs(self.task.config) and not self._trains_output(model.module)
+
+        def has_one_label(batch: list[Example]) -> bool:
+            is_label = bool(self.task.labels) and isinstance(batch[0].target, str)
+            return is_damped and is_label and len({each.target for each in batch}) == 1 < len(batch)
+
+        return Feed(data, Sampler(draw, size, has_one_label=has_one_label))
 
     def adjust_optimiser(self, model: BuiltinModel, optimiser: Optimiser) -> None:
         config, module = self.task.config, model.module

@@ -285,3 +285,22 @@ def test_the_steps_of_t5_are_in_proportion_to_each_tensor(tmp_path, name, is_rel
 def test_a_batch_size_from_another_member_is_bounded(claimed):
     workload = workload_of(WorkloadSettings(model={BUILTIN_TASK: SORT, BATCH: claimed}))
     assert node_defaults(workload, [], 1, ends=True).settings["batch"] == TextClassifier.batch
+
+
+@pytest.mark.parametrize(
+    ("name", "task", "options", "is_damped"),
+    [
+        ("bert", SORT, (), True),
+        ("bert", SORT, ("--lora",), True),
+        ("vit", SEE, (), False),
+        ("distilbert", TAG, (), False),
+        ("t5", WRITE, (), False),
+    ],
+)
+def test_only_a_fixed_output_layer_damps_one_label(tmp_path, name, task, options, is_damped):
+    member = Member(tmp_path, name, task, *options)
+    has_one_label, first = member.session.trainer.sampler.has_one_label, member.batch[0]
+    other = next(each for each in member.session.data.train if each.target != first.target)
+    assert has_one_label([first, first]) == is_damped
+    assert not has_one_label([first, other])
+    assert not has_one_label([first]), "with a batch size of 1, every step would shrink"
