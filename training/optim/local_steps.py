@@ -20,8 +20,8 @@ GRADIENT_NORM_MAX = 1.0
 # Separates the random numbers for masks from those for batches.
 MASK_STREAM = 1
 # A batch with only one label mostly pulls all predictions towards that label, and AdamW takes a
-# full step however small its gradient is. Members that are already right would so outweigh one that
-# is wrong. Below this loss, the step of such a batch therefore shrinks in proportion.
+# full step however small its gradient is. Members with a low loss would then outweigh a member with
+# a high one. Below this loss, the learning rate of such a batch is proportional to its loss.
 ONE_LABEL_LOSS = 0.3
 
 
@@ -31,8 +31,8 @@ class Sampler(NamedTuple):
     draw: Callable[[Cursor], Any]
     step_tokens: int
     parts: int = 1
-    # Whether all examples of a batch have the same label; see ONE_LABEL_LOSS.
-    has_one_label: Callable[[Any], bool] = lambda batch: False
+    # Whether a batch's learning rate is scaled by its loss; see ONE_LABEL_LOSS.
+    is_damped: Callable[[Any], bool] = lambda batch: False
 
 
 def in_sequence(start: Callable[[tuple[int, int]], Iterator[Any]]) -> Callable[[Cursor], Any]:
@@ -74,7 +74,7 @@ class LocalTrainer:
         self.loss = model.loss
         self.scaler = LossScaler(model)
         self._steps_done = 0
-        self._late = self._has_one_label = False
+        self._late = self._is_damped = False
 
     def step(self, *, round: int, step: int, tokens: int) -> torch.Tensor:
         """Run step `step` of round `round`, after the whole mesh has trained on `tokens` tokens.
@@ -85,7 +85,7 @@ class LocalTrainer:
         if self._steps_done == 0:
             self._late = tokens > 0
         loss = self._add_gradient(round=round, step=step)
-        damping = min(1.0, _mean_of_ranks(loss) / ONE_LABEL_LOSS) if self._has_one_label else 1.0
+        damping = min(1.0, _mean_of_ranks(loss) / ONE_LABEL_LOSS) if self._is_damped else 1.0
         self.optimiser.step(damping * self._learning_rate(tokens))
         self._model.gradient.zero_()
         self._steps_done += 1
@@ -94,7 +94,7 @@ class LocalTrainer:
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Accumulate one step's gradient in the model and return the batch's loss."""
         batch, parts = self.sampler.draw(Cursor(self._seed, round, step)), self.sampler.parts
-        self._has_one_label = self.sampler.has_one_label(batch)
+        self._is_damped = self.sampler.is_damped(batch)
 
         def backward(scale: float) -> torch.Tensor:
             total = torch.zeros((), device=self._model.device)

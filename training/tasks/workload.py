@@ -230,13 +230,15 @@ class BuiltinWorkload(Workload):
             return [examples[index] for index in indices]
 
         # A trained output layer has its own remedy for label skew.
-        is_damped = is_by_epochs(self.task.config) and not self._trains_output(model.module)
+        may_damp = is_by_epochs(self.task.config) and not self._trains_output(model.module)
 
-        def has_one_label(batch: list[Example]) -> bool:
-            is_label = bool(self.task.labels) and isinstance(batch[0].target, str)
-            return is_damped and is_label and len({each.target for each in batch}) == 1 < len(batch)
+        def is_damped(batch: list[Example]) -> bool:
+            label = batch[0].target
+            if not (may_damp and self.task.labels and isinstance(label, str)):
+                return False
+            return len(batch) > 1 and all(each.target == label for each in batch)
 
-        return Feed(data, Sampler(draw, size, has_one_label=has_one_label))
+        return Feed(data, Sampler(draw, size, is_damped=is_damped))
 
     def adjust_optimiser(self, model: BuiltinModel, optimiser: Optimiser) -> None:
         config, module = self.task.config, model.module

@@ -124,12 +124,12 @@ def test_activations_that_are_computed_again_give_the_same_gradient() -> None:
 
 
 @pytest.mark.parametrize(
-    ("has_one_label", "loss", "rate"),
+    ("is_damped", "loss", "rate"),
     [(True, ONE_LABEL_LOSS / 4, 0.25), (True, 2 * ONE_LABEL_LOSS, 1.0), (False, 0.0, 1.0)],
 )
-def test_a_batch_with_one_label_takes_a_step_in_proportion_to_a_low_loss(has_one_label, loss, rate):
+def test_a_batch_with_one_label_takes_a_step_in_proportion_to_a_low_loss(is_damped, loss, rate):
     _, trainer = make_trainer(1.0)
-    trainer.sampler = trainer.sampler._replace(has_one_label=lambda batch: has_one_label)
+    trainer.sampler = trainer.sampler._replace(is_damped=lambda batch: is_damped)
     trainer.loss = lambda *_: torch.tensor(loss, requires_grad=True)
     trainer.step(round=1, step=0, tokens=0)
     assert trainer.optimiser.adamw.param_groups[0]["lr"] == pytest.approx(rate)

@@ -299,8 +299,8 @@ def test_a_batch_size_from_another_member_is_bounded(claimed):
 )
 def test_only_a_fixed_output_layer_damps_one_label(tmp_path, name, task, options, is_damped):
     member = Member(tmp_path, name, task, *options)
-    has_one_label, first = member.session.trainer.sampler.has_one_label, member.batch[0]
+    damps, first = member.session.trainer.sampler.is_damped, member.batch[0]
     other = next(each for each in member.session.data.train if each.target != first.target)
-    assert has_one_label([first, first]) == is_damped
-    assert not has_one_label([first, other])
-    assert not has_one_label([first]), "with a batch size of 1, every step would shrink"
+    assert damps([first, first]) == is_damped
+    assert not damps([first, other])
+    assert not damps([first]), "with a batch size of 1, every step would shrink"
