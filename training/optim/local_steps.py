@@ -85,8 +85,8 @@ class LocalTrainer:
         if self._steps_done == 0:
             self._late = tokens > 0
         loss = self._add_gradient(round=round, step=step)
-        damping = min(1.0, _mean_of_ranks(loss) / ONE_LABEL_LOSS) if self._is_damped else 1.0
-        self.optimiser.step(damping * self._learning_rate(tokens))
+        factor = damping(_mean_of_ranks(loss)) if self._is_damped else 1.0
+        self.optimiser.step(factor * self._learning_rate(tokens))
         self._model.gradient.zero_()
         self._steps_done += 1
         return loss
@@ -116,9 +116,14 @@ class LocalTrainer:
         return self.schedule.at(tokens) * min(1.0, share)
 
 
+def damping(loss: float) -> float:
+    """Return the factor for the learning rate of a batch with one label; see ONE_LABEL_LOSS."""
+    return min(1.0, loss / ONE_LABEL_LOSS)
+
+
 def _mean_of_ranks(loss: torch.Tensor) -> float:
     """Return the loss of the whole batch, of which each of a node's processes has a share."""
-    if not dist.is_initialized():
+    if not (dist.is_available() and dist.is_initialized()):
         return float(loss)
     dist.all_reduce(total := loss.clone())
     return float(total) / dist.get_world_size()

@@ -121,6 +121,15 @@ def test_processes_that_hold_a_part_of_the_base_each_do_what_one_does(tmp_path) 
         worker.close()
 
 
+def outputs_of_two_ranks(program, folder):
+    command = [PYTHON, "-c", program]
+    ranks = [
+        subprocess.Popen([*command, str(rank), folder / "meeting"], stdout=subprocess.PIPE)
+        for rank in range(2)
+    ]
+    return [rank.communicate()[0] for rank in ranks]
+
+
 def test_a_part_of_a_base_is_all_that_a_process_keeps(tmp_path) -> None:
     program = """
 import sys, torch
@@ -134,14 +143,25 @@ whole = sum(each.numel() for each in module.parameters())
 shard_base(module, torch.device("cpu"))
 print(whole, sum(each.to_local().numel() for each in module.parameters()))
 """
-    command = [PYTHON, "-c", program]
-    ranks = [
-        subprocess.Popen([*command, str(rank), tmp_path / "meeting"], stdout=subprocess.PIPE)
-        for rank in range(2)
-    ]
-    for rank in ranks:
-        whole, here = map(int, rank.communicate()[0].split())
+    for output in outputs_of_two_ranks(program, tmp_path):
+        whole, here = map(int, output.split())
         assert here == whole / 2
+
+
+def test_all_processes_damp_a_step_by_the_loss_of_the_whole_batch(tmp_path):
+    program = """
+import sys, torch
+from shoal.training.optim.group import connect
+from shoal.training.optim.local_steps import ONE_LABEL_LOSS
+from tests.training.optim.test_local_steps import make_trainer
+connect("cpu", rank=(rank := int(sys.argv[1])), processes=2, rendezvous=sys.argv[2])
+_, trainer = make_trainer(1.0)
+trainer.sampler = trainer.sampler._replace(is_damped=lambda batch: True)
+trainer.loss = lambda *_: torch.tensor(rank * ONE_LABEL_LOSS, requires_grad=True)
+trainer.step(round=1, step=0, tokens=0)
+print(trainer.optimiser.adamw.param_groups[0]["lr"])
+"""
+    assert [*map(float, outputs_of_two_ranks(program, tmp_path))] == pytest.approx([0.5, 0.5])
 
 
 LORA = {**ADAPTERS, "base": "tiny", "base_files": {"model.safetensors": "0" * 64}}
