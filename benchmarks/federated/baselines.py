@@ -33,6 +33,8 @@ SERVER_RATES = (1.0, 2.0)
 # The pooled run saves its weights so many times if a milestone has to be found.
 PARTS = 24
 TUNING_SEED = 0
+# FedAvg with Shoal's smaller steps for batches with one label.
+DAMPED = "damped-fedavg"
 
 
 def search(
@@ -80,11 +82,17 @@ class Baselines:
         return self._result(best, split, seed) | {"rate": rate, "cached": self._is_cached}
 
     def fedavg(self, split: str, seed: int) -> Result:
-        """Train with FedAvg. The server's learning rate is tuned after the clients'."""
+        """Train with FedAvg. The clients' learning rate is tuned first, then the server's.
+
+        The rows with one-step rounds, whose members have mostly one label, then also try damping.
+        """
         rate = self._tuned("fedavg")
         server_rate = min(SERVER_RATES, key=partial(self._trial, "fedavg", rate))
-        file = self._fedavg(split, rate, server_rate, seed)
-        settings = {"rate": rate, "server_rate": server_rate, "cached": self._is_cached}
+        variants = ("fedavg", DAMPED) if self._learner.local_steps == 1 else ("fedavg",)
+        variant = min(variants, key=lambda each: self._trial(each, rate, server_rate))
+        file = self._fedavg(variant, split, rate, server_rate, seed)
+        settings = {"rate": rate, "server_rate": server_rate, "damped": variant == DAMPED}
+        settings |= {"cached": self._is_cached}
         return self._result(file, split, seed) | settings
 
     def _tuned(self, method: str) -> float:
@@ -95,10 +103,11 @@ class Baselines:
     def _trial(self, method: str, rate: float, server_rate: float = 1.0) -> tuple[float, float]:
         """The badness of a run on the validation data, which is measured only once."""
         key = {"trial": method, "workload": self._workload.name, "rate": rate}
-        key |= {"server_rate": server_rate} if method == "fedavg" else {}
+        key |= {"server_rate": server_rate} if method != "pooled" else {}
         if not self._results.find(**key):
-            if method == "fedavg":
-                file = self._fedavg(self._workload.hardest_split, rate, server_rate, TUNING_SEED)
+            if method != "pooled":
+                split = self._workload.hardest_split
+                file = self._fedavg(method, split, rate, server_rate, TUNING_SEED)
             elif self._is_cached:
                 file = self._pooled_cached(rate, TUNING_SEED)
             else:
@@ -149,15 +158,17 @@ class Baselines:
 
         return train
 
-    def _fedavg(self, split: str, rate: float, server_rate: float, seed: int) -> Path:
-        clients = self._members(split, seed)
-
-        def train(model: Any) -> int:
-            return fedavg(
-                self._learner, model, clients, rate=rate, server_rate=server_rate, seed=seed
-            )
-
-        return self._trained(f"fedavg-{split}-{server_rate:g}", rate, seed, train)
+    def _fedavg(self, variant: str, split: str, rate: float, server_rate: float, seed: int) -> Path:
+        train = partial(
+            fedavg,
+            self._learner,
+            clients=self._members(split, seed),
+            rate=rate,
+            server_rate=server_rate,
+            seed=seed,
+            is_damped=variant == DAMPED,
+        )
+        return self._trained(f"{variant}-{split}-{server_rate:g}", rate, seed, train)
 
     def _trained(self, name: str, rate: float, seed: int, train: Callable[[Any], int]) -> Path:
         """Return the file with the weights of a run in this process. `train` returns bytes sent."""

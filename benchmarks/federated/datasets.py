@@ -18,6 +18,7 @@ T = TypeVar("T")
 # Shoal's nodes hold out this share of their examples, so the baselines do as well.
 HELD_OUT_SHARE = 0.1
 MEDQUAD_INSTRUCTION, MEDQUAD_WORDS = "Answer briefly.", 24
+MEDQUAD_TOPICS = ("information", "treatment", "research", "outlook")
 MTS_INSTRUCTION, MTS_WORDS = "Name the section of the clinical note.", 20
 NCBI_WORDS = 40
 # The mean of fewer ratings is mostly noise.
@@ -118,6 +119,18 @@ def medquad_passages(folder: Path, size: int, spare: int, test: int) -> Data:
     """Like `medquad`, with the plain question as the input."""
     data = medquad(folder, size, spare, test)
     return _changed(data, lambda each: each._replace(input=each.input[-1]["content"]))
+
+
+def medquad_topics(folder: Path, size: int, spare: int, test: int) -> Data:
+    """Single sentences of answers, with their question's type if it is one of the most frequent.
+
+    All sentences of a web page stay on one side of the division."""
+    pages = shuffled(sorted(folder.glob("*/*.xml")))
+    owned, validation, unseen = (
+        shuffled([sentence for page in share for sentence in _topics(page)])
+        for share in (pages[0::2], pages[1::4], pages[3::4])
+    )
+    return divided(owned[:size], validation[:spare], unseen[:test])
 
 
 def mts_dialog(folder: Path, size: int, spare: int) -> Data:
@@ -255,6 +268,14 @@ def _answers(page: Path) -> Iterator[Example]:
         if question and answer:
             prompt = _prompt(MEDQUAD_INSTRUCTION, question)
             yield Example(prompt, _start(answer, MEDQUAD_WORDS), page.parent.name)
+
+
+def _topics(page: Path) -> Iterator[Example]:
+    for pair in ElementTree.parse(page).iter("QAPair"):
+        topic = next(pair.iter("Question")).get("qtype")
+        if topic in MEDQUAD_TOPICS:
+            sentences = re.split(r"(?<=[.?!])\s+", pair.findtext("Answer", "").strip())
+            yield from (Example(_start(s, MEDQUAD_WORDS), topic, topic) for s in sentences if s)
 
 
 def _prompt(instruction: str, text: str) -> list[dict[str, str]]:

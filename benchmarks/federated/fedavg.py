@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ def fedavg(
     rate: float,
     server_rate: float,
     seed: int,
+    is_damped: bool = False,
 ) -> int:
     """Train the model for the learner's epochs; returns the bytes sent to and from the server.
 
@@ -33,10 +35,8 @@ def fedavg(
     steps = learner.local_steps
     examples_per_round = len(clients) * steps * learner.batch
     rounds = math.ceil(learner.epochs * sum(map(len, clients)) / examples_per_round)
-    trainers = [
-        Trainer(learner, model, data, rate=rate, seed=seed + index, steps=rounds * steps)
-        for index, data in enumerate(clients)
-    ]
+    client = partial(Trainer, learner, model, rate=rate, steps=rounds * steps, is_damped=is_damped)
+    trainers = [client(data, seed=seed + index) for index, data in enumerate(clients)]
 
     def serialised() -> Any:
         return ndarrays_to_parameters([each.detach().numpy() for each in trainable(model).values()])

@@ -103,6 +103,14 @@ MENTIONS = Workload(
     first_rate=3e-4,
     hardest_split=DIRICHLET,
 )
+TOPICS = Workload(
+    "topics",
+    "MedQuAD (2,000 sentences, four topics), MiniLM",
+    "medquad",
+    partial(datasets.medquad_topics, size=2000, spare=800, test=2000),
+    TextClassifier(MINILM, epochs=3, batch=16, local_steps=1),
+    first_rate=1e-3,
+)
 MEDQUAD = Workload(
     "medquad",
     "MedQuAD (600 shortened answers, `--epochs 3`), SmolLM2 with LoRA",
@@ -208,6 +216,7 @@ ROWS = {
         Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
         Row("ncbi", "IID", NCBI, IID),
         Row("mentions", "Dirichlet 0.1", MENTIONS, DIRICHLET),
+        Row("topics", "one label per member", TOPICS, BY_GROUP),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from benchmarks.federated.learner import Learner, Tensors, chunks, collate, length
+from shoal.training.optim.local_steps import damping
 from shoal.training.optim.optimiser import relative_groups, set_learning_rate
 
 WARMUP_SHARE = 0.05
@@ -29,7 +30,10 @@ class Trainer:
         rate: float,
         seed: int,
         steps: int | None = None,
+        is_damped: bool = False,
     ) -> None:
+        """With `is_damped`, batches with one label take Shoal's smaller steps."""
+        self._is_damped = is_damped
         self.steps = steps or learner.epochs * math.ceil(len(encoded) / learner.batch)
         self._learner, self._model, self._rate, self._done = learner, model, rate, 0
         self._batches = batches(encoded, learner.batch, random.Random(seed))
@@ -53,8 +57,12 @@ class Trainer:
             warmup = (self._done + 1) / (WARMUP_SHARE * self.steps)
             decay = (1 - self._done / self.steps) / (1 - WARMUP_SHARE)
             rate = self._rate * min(warmup, decay, 1.0)
+            batch = next(self._batches)
+            loss = self._learner.loss(self._model, batch)
+            if self._is_damped and len(batch["labels"]) > len(batch["labels"].unique()) == 1:
+                rate *= damping(loss.item())
             set_learning_rate(self._optimizer, rate)
-            self._learner.loss(self._model, next(self._batches)).backward()  # type: ignore[no-untyped-call]
+            loss.backward()  # type: ignore[no-untyped-call]
             torch.nn.utils.clip_grad_norm_(self._parameters, GRADIENT_NORM_MAX)
             if self._output is not None:
                 self._output.step(rate)

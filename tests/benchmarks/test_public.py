@@ -8,7 +8,8 @@ import subprocess
 import sys
 import tarfile
 import time
-from itertools import islice
+from dataclasses import replace
+from itertools import islice, product
 
 import numpy as np
 import pytest
@@ -19,7 +20,7 @@ from PIL import Image
 from benchmarks import public
 from benchmarks.federated import datasets, example_tasks, pooled, processes, sources
 from benchmarks.federated.activations import cached, skip_frozen_layers
-from benchmarks.federated.baselines import RATES, SERVER_RATES, Baselines, search
+from benchmarks.federated.baselines import DAMPED, RATES, SERVER_RATES, Baselines, search
 from benchmarks.federated.datasets import Example, divided
 from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.learner import IGNORED
@@ -34,6 +35,7 @@ from benchmarks.federated.results import Results, key_of
 from benchmarks.federated.rows import Row, Workload
 from benchmarks.federated.table import table
 from benchmarks.federated.trainer import Trainer, batches
+from shoal.training.optim.local_steps import ONE_LABEL_LOSS
 from testing.processes import SHOAL
 from tests.training.tasks.tiny import PHRASES, THINGS, pretrained
 
@@ -95,6 +97,22 @@ def test_questions_of_one_page_stay_on_one_side(tmp_path):
     assert [*map(len, data)] == [18, 2, 8, 10]
     pages = [{each.target for each in part} for part in (data.owned, data.spare, data.test)]
     assert sum(map(len, pages)) == len(set().union(*pages))
+
+
+def test_sentences_have_their_questions_topic_and_stay_with_their_page(tmp_path):
+    (tmp_path / "site").mkdir()
+    for page in range(8):
+        answer = f"<Answer>{page} is 1.5 mg. {page} helps!</Answer>"
+        pairs = (
+            f'<QAPair><Question qtype="{topic}">Why?</Question>{answer}</QAPair>'
+            for topic in ("outlook", "rare")
+        )
+        (tmp_path / "site" / f"{page}.xml").write_text(f"<Document>{''.join(pairs)}</Document>")
+    data = datasets.medquad_topics(tmp_path, size=100, spare=100, test=100)
+    parts = (data.owned, data.spare, data.test)
+    assert [len({each.input[0] for each in part}) for part in parts] == [4, 2, 2]
+    found = {(each.input[2:], each.target) for part in parts for each in part}
+    assert found == {("is 1.5 mg.", "outlook"), ("helps!", "outlook")}
 
 
 @pytest.mark.parametrize("best", [RATES[0], 1e-4, 1e-3, 1e-2, RATES[-1]])
@@ -203,6 +221,30 @@ def test_fedavg_uses_the_server_rate_that_validates_best(experiment, tmp_path):
     assert len({each["validation_loss"] for each in trials}) == len(SERVER_RATES)
     best = min(trials, key=lambda each: (-each["validation"], each["validation_loss"]))
     assert result["server_rate"] == best["server_rate"]
+
+
+@pytest.mark.parametrize(("labels", "factor"), [([0, 0], 0.25), ([0, 1], 1.0), ([0], 1.0)])
+def test_a_damped_baseline_takes_small_steps_on_one_label(experiment, monkeypatch, labels, factor):
+    def loss(_, model, batch):
+        return 0 * model.classifier.bias.sum() + ONE_LABEL_LOSS / 4
+
+    monkeypatch.setattr(TextClassifier, "loss", loss)
+    learner, encoded = experiment.learner, [{"labels": torch.tensor(each)} for each in labels]
+    trainer = Trainer(learner, learner.build(), encoded, rate=1.0, seed=0, is_damped=True)
+    trainer.train(1)
+    assert trainer._optimizer.param_groups[0]["lr"] == pytest.approx(factor)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_fedavg_with_one_step_rounds_is_damped_if_that_validates_better(experiment, tmp_path):
+    pytest.importorskip("flwr", reason="Flower is not installed")
+    experiment.learner = replace(experiment.learner, local_steps=1, epochs=1)
+    results = Results(tmp_path / "results.jsonl")
+    for rate, server_rate in product(RATES, SERVER_RATES):
+        trial = {"workload": "things", "rate": rate, "server_rate": server_rate}
+        for name, value in (("pooled", 0.5), ("fedavg", 0.5), (DAMPED, 0.6)):
+            results.add(trial | {"trial": name, "validation": value, "validation_loss": 1.0})
+    assert Baselines(experiment, results).fedavg("label", 0)["damped"]
 
 
 def test_the_heart_example_reads_what_the_benchmark_writes(tmp_path):
