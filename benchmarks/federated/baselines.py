@@ -40,13 +40,19 @@ DAMPED = "damped-fedavg"
 def search(
     first: float, badness: Callable[[float], tuple[float, ...]], rates: Sequence[float] = RATES
 ) -> float:
-    """Walk along `rates` until both neighbours of the best rate have been tried; returns it."""
-    best = rates.index(first)
-    tried = {best: badness(first)}
-    while untried := [i for i in (best - 1, best + 1) if 0 <= i < len(rates) and i not in tried]:
-        tried[untried[0]] = badness(rates[untried[0]])
+    """Walk along `rates` until both neighbours of the best rate have been tried; returns it.
+
+    The walk also crosses ties in the first item of `badness`, since a model that always predicts
+    the most frequent label has the same accuracy at many rates.
+    """
+    tried = {rates.index(first): badness(first)}
+    while True:
         best = min(tried, key=tried.__getitem__)
-    return rates[best]
+        tied = [index for index, value in tried.items() if value[0] == tried[best][0]]
+        neighbours = {index + side for index in tied for side in (-1, 1)}
+        if not (untried := neighbours.intersection(range(len(rates))) - tried.keys()):
+            return rates[best]
+        tried[min(untried)] = badness(rates[min(untried)])
 
 
 class Baselines:
@@ -84,12 +90,16 @@ class Baselines:
     def fedavg(self, split: str, seed: int) -> Result:
         """Train with FedAvg. The clients' learning rate is tuned first, then the server's.
 
-        The rows with one-step rounds, whose members have mostly one label, then also try damping.
+        The rows with one-step rounds, whose members have mostly one label, then tune the clients'
+        rate again with damping, and use the better variant.
         """
         rate = self._tuned("fedavg")
         server_rate = min(SERVER_RATES, key=partial(self._trial, "fedavg", rate))
-        variants = ("fedavg", DAMPED) if self._learner.local_steps == 1 else ("fedavg",)
-        variant = min(variants, key=lambda each: self._trial(each, rate, server_rate))
+        variants = [("fedavg", rate)]
+        if self._learner.local_steps == 1:
+            trial = partial(self._trial, DAMPED, server_rate=server_rate)
+            variants.append((DAMPED, search(rate, trial, self._workload.rates or RATES)))
+        variant, rate = min(variants, key=lambda each: self._trial(*each, server_rate))
         file = self._fedavg(variant, split, rate, server_rate, seed)
         settings = {"rate": rate, "server_rate": server_rate, "damped": variant == DAMPED}
         settings |= {"cached": self._is_cached}

@@ -127,6 +127,11 @@ def test_the_search_stops_when_the_best_rate_is_bracketed(best):
     assert len(set(tried)) == len(tried) <= abs(RATES.index(best) - RATES.index(1e-3)) + 3
 
 
+def test_the_search_crosses_rates_with_the_same_metric():
+    # The loss alone would end the search at 1e-4.
+    assert search(1e-4, lambda rate: (rate != 3e-3, abs(rate - 1e-4))) == 3e-3
+
+
 def test_an_epoch_has_every_example_once_in_batches_of_like_length():
     encoded = [{"input_ids": torch.full((1 + n % 5,), n + 1)} for n in range(40)]
     epoch = [each["input_ids"] for each in islice(batches(encoded, 4, random.Random(0)), 10)]
