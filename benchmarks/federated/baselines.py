@@ -95,11 +95,12 @@ class Baselines:
         """
         rate = self._tuned("fedavg")
         server_rate = min(SERVER_RATES, key=partial(self._trial, "fedavg", rate))
-        variants = [("fedavg", rate)]
+        rates = {"fedavg": rate}
         if self._learner.local_steps == 1:
             trial = partial(self._trial, DAMPED, server_rate=server_rate)
-            variants.append((DAMPED, search(rate, trial, self._workload.rates or RATES)))
-        variant, rate = min(variants, key=lambda each: self._trial(*each, server_rate))
+            rates[DAMPED] = search(rate, trial, self._workload.rates or RATES)
+        variant = min(rates, key=lambda each: self._trial(each, rates[each], server_rate))
+        rate = rates[variant]
         file = self._fedavg(variant, split, rate, server_rate, seed)
         settings = {"rate": rate, "server_rate": server_rate, "damped": variant == DAMPED}
         settings |= {"cached": self._is_cached}
