@@ -108,8 +108,7 @@ def medquad(folder: Path, size: int, spare: int, test: int) -> Data:
     All questions of a web page stay on one side of the division."""
     parts: list[list[Example]] = [[], [], []]
     for site in sorted(folder.iterdir()):
-        pages = shuffled(sorted(site.glob("*.xml")))
-        shares = (pages[0::2], pages[1::4], pages[3::4])
+        shares = _split_pages(site, "*.xml")
         for part, share, count in zip(parts, shares, (size, spare, test), strict=True):
             part += shuffled([pair for page in share for pair in _answers(page)])[:count]
     return divided(*parts)
@@ -125,10 +124,9 @@ def medquad_topics(folder: Path, size: int, spare: int, test: int) -> Data:
     """Single sentences of answers, with their question's type if it is one of the most frequent.
 
     All sentences of a web page stay on one side of the division."""
-    pages = shuffled(sorted(folder.glob("*/*.xml")))
     owned, validation, unseen = (
         shuffled([sentence for page in share for sentence in _topics(page)])
-        for share in (pages[0::2], pages[1::4], pages[3::4])
+        for share in _split_pages(folder, "*/*.xml")
     )
     return divided(owned[:size], validation[:spare], unseen[:test])
 
@@ -260,6 +258,12 @@ def _sentences(path: Path) -> Iterator[Example]:
         if lines := [line.split("\t") for line in block.splitlines() if line]:
             words, tags = ([*column] for column in zip(*lines, strict=True))
             yield Example(words, tags, "no entity" if {*tags} == {"O"} else "entity")
+
+
+def _split_pages(folder: Path, pattern: str) -> list[list[Path]]:
+    """Half of the pages for the members, and a quarter each for validation and testing."""
+    pages = shuffled(sorted(folder.glob(pattern)))
+    return [pages[0::2], pages[1::4], pages[3::4]]
 
 
 def _answers(page: Path) -> Iterator[Example]:

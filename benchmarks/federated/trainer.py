@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from benchmarks.federated.learner import Learner, Tensors, chunks, collate, length
-from shoal.training.optim.local_steps import damping
+from shoal.training.optim.local_steps import damping, has_one_label
 from shoal.training.optim.optimiser import relative_groups, set_learning_rate
 
 WARMUP_SHARE = 0.05
@@ -59,7 +59,7 @@ class Trainer:
             rate = self._rate * min(warmup, decay, 1.0)
             batch = next(self._batches)
             loss = self._learner.loss(self._model, batch)
-            if self._is_damped and _has_one_label(batch):
+            if self._is_damped and has_one_label(batch["labels"].tolist()):
                 rate *= damping(loss.item())
             set_learning_rate(self._optimizer, rate)
             loss.backward()  # type: ignore[no-untyped-call]
@@ -69,11 +69,6 @@ class Trainer:
             self._optimizer.step()
             self._optimizer.zero_grad()
             self._done += 1
-
-
-def _has_one_label(batch: Tensors) -> bool:
-    labels = batch["labels"].tolist()
-    return len(labels) > 1 and len({*labels}) == 1
 
 
 def batches(encoded: Sequence[Tensors], size: int, generator: random.Random) -> Iterator[Tensors]:

@@ -3,7 +3,7 @@
 For tasks, every count of tokens is a count of examples.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -114,6 +114,11 @@ class LocalTrainer:
         late_steps = self.schedule.late_warmup_steps
         share = (self._steps_done + 1) / late_steps if self._late else 1.0
         return self.schedule.at(tokens) * min(1.0, share)
+
+
+def has_one_label(labels: Sequence[object]) -> bool:
+    """Whether a batch has several examples, all with the same label."""
+    return len(labels) > 1 and all(each == labels[0] for each in labels)
 
 
 def damping(loss: float) -> float:

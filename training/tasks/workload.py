@@ -26,7 +26,7 @@ from shoal.training.models.config import (
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.inspection import evaluating, input_of, layers_of
 from shoal.training.models.weights_file import load_weights
-from shoal.training.optim.local_steps import Sampler, in_sequence
+from shoal.training.optim.local_steps import Sampler, has_one_label, in_sequence
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
@@ -233,10 +233,9 @@ class BuiltinWorkload(Workload):
         may_damp = is_by_epochs(self.task.config) and not self._trains_output(model.module)
 
         def is_damped(batch: list[Example]) -> bool:
-            label = batch[0].target
-            if not (may_damp and self.task.labels and isinstance(label, str)):
+            if not (may_damp and self.task.labels and isinstance(batch[0].target, str)):
                 return False
-            return len(batch) > 1 and all(each.target == label for each in batch)
+            return has_one_label([each.target for each in batch])
 
         return Feed(data, Sampler(draw, size, is_damped=is_damped))
 
