@@ -3,7 +3,8 @@
     keys    "K" | plan u8 | mask key[32] | seed fingerprint[32]
             | n u8 | n * (sealed shares[82] | fingerprints of both[2 * 16])
             | m u8 | m * (place u8 | share[33])
-    update  "U" | width u8 | T * magnitude u32le | P values of `width` bits
+    update  "U" | width u8 | T * magnitude u32le | dataset size u32le, only in a weighted mesh
+            | P values of `width` bits
 
 A member sends its keys right after each checkpoint, and its update once it has trained. The
 unencrypted shares unmask the sum of the previous round.
@@ -95,10 +96,10 @@ class Update:
 Message: TypeAlias = Keys | Update
 
 
-def frame_bytes_max(schema: ModelSchema) -> int:
+def frame_bytes_max(schema: ModelSchema, *, is_weighted: bool = False) -> int:
     """The size of the largest frame in a mesh with secure aggregation."""
     values = packed_bytes(schema.layout.total, width_for(GROUP_MAX))
-    return max(KEYS_BYTES_MAX, 2 + 4 * len(schema.tensors) + values)
+    return max(KEYS_BYTES_MAX, _levels_offset(schema, is_weighted) + values)
 
 
 def is_update(frame: bytes) -> bool:
@@ -106,10 +107,10 @@ def is_update(frame: bytes) -> bool:
     return frame[:1] == _UPDATE
 
 
-def parse_message(frame: bytes, schema: ModelSchema) -> Message:
+def parse_message(frame: bytes, schema: ModelSchema, *, is_weighted: bool = False) -> Message:
     """Decode an untrusted frame; raises DeltaError("bad-frame")."""
     if is_update(frame):
-        return _parse_update(frame, schema)
+        return _parse_update(frame, schema, is_weighted)
     if frame[:1] == _KEYS:
         return _parse_keys(frame)
     raise DeltaError(
@@ -117,9 +118,13 @@ def parse_message(frame: bytes, schema: ModelSchema) -> Message:
     )
 
 
-def _parse_update(frame: bytes, schema: ModelSchema) -> Update:
+def _levels_offset(schema: ModelSchema, is_weighted: bool) -> int:
+    return 2 + 4 * (len(schema.tensors) + is_weighted)
+
+
+def _parse_update(frame: bytes, schema: ModelSchema, is_weighted: bool) -> Update:
     width, parameters = frame[1] if len(frame) > 1 else 0, schema.layout.total
-    start = 2 + 4 * len(schema.tensors)
+    start = _levels_offset(schema, is_weighted)
     if not 1 <= width <= width_for(GROUP_MAX):
         raise DeltaError(
             "bad-frame", f"the masked update uses {width} bits per value, which is not supported"

@@ -19,7 +19,8 @@ Magnitudes = NDArray[np.uint32]
 class QuantizedUpdate(NamedTuple):
     """One member's update for a round, or the sum of several, masked or not.
 
-    levels: uint8 [P], where 3 means the largest decrease of a parameter; magnitudes: uint32 [T].
+    levels: uint8 [P], where 3 means the largest decrease of a parameter; magnitudes: uint32 [T],
+    followed by the dataset size in a weighted mesh.
     """
 
     levels: Levels

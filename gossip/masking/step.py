@@ -8,6 +8,9 @@ Each member subtracts the value of its own levels from its residual, whatever th
 h minimises the error of four levels for a normally distributed value (Max, 1960). The gain of 1.6
 equals that of unmasked deltas that all change the same positions (delta_terms.py). Everything here
 is computed in integers or element by element in fp64, so all members get the same anchor.
+
+In a weighted mesh, the members' dataset sizes are masked and summed with the magnitudes. Each
+member then scales its updates by its size relative to their mean, which gives FedAvg's weights.
 """
 
 import math
@@ -20,11 +23,13 @@ from numpy.typing import NDArray
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
+from shoal.gossip.masking.messages import GROUP_MAX
 from shoal.gossip.masking.ring import LEVEL_MAX, Levels, QuantizedUpdate
 from shoal.gossip.masking.round import Sum
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
 from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms
+from shoal.gossip.weighting.weights import CAP_MEMBERS
 
 # Magnitudes are sent in units of the anchor's integers, with this many extra bits.
 MORE_BITS = 4
@@ -32,22 +37,33 @@ MORE_BITS = 4
 HALF_LEVEL = 0.625
 # Keeps the sum of a group's magnitudes below 2^32.
 MAGNITUDE_MAX = (1 << 26) - 1
+# Does the same for dataset sizes.
+SIZE_MAX = (1 << 32) // GROUP_MAX - 1
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Step:
     """The change that a round makes to the anchor.
 
-    members: the n members in the sum; votes: int32 [P], 2 S - 3 n; magnitudes: h m_t.
+    members: the n members in the sum; votes: int32 [P], 2 S - 3 n; magnitudes: h m_t;
+    mean_size: of their datasets, or 0 unless the mesh is weighted.
     """
 
     members: frozenset[bytes]
     votes: NDArray[np.int32]
     magnitudes: tuple[float, ...]
+    mean_size: float = 0.0
+
+    def weight_of(self, size: int) -> float:
+        """The factor for the updates of a member of this size, with the cap of plain deltas."""
+        return min(CAP_MEMBERS, min(size, SIZE_MAX) / self.mean_size) if self.mean_size else 1.0
 
 
-def quantize(error: Array, schema: ModelSchema) -> QuantizedUpdate:
-    """Quantize a member's residual, float32 [P], before it is masked."""
+def quantize(error: Array, schema: ModelSchema, size: int | None = None) -> QuantizedUpdate:
+    """Quantize a member's residual, float32 [P], before it is masked.
+
+    size: of the member's dataset, in a weighted mesh.
+    """
     magnitudes = []
     levels = np.empty(len(error), dtype=np.uint8)
     for start, tensor in zip(schema.layout.offsets.tolist(), schema.tensors, strict=False):
@@ -60,7 +76,8 @@ def quantize(error: Array, schema: ModelSchema) -> QuantizedUpdate:
         )
         units = math.ldexp(mean, tensor.fraction_bits + MORE_BITS)
         magnitudes.append(min(MAGNITUDE_MAX, round(units)) if math.isfinite(units) else 0)
-    return QuantizedUpdate(levels, np.array(magnitudes, dtype=np.uint32))
+    sizes = [] if size is None else [min(size, SIZE_MAX)]
+    return QuantizedUpdate(levels, np.array(magnitudes + sizes, dtype=np.uint32))
 
 
 def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -> Step:
@@ -76,11 +93,12 @@ def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -
         - LEVEL_MAX * count
     )
     totals = np.stack([each.quantized.magnitudes for each in sums]).sum(axis=0, dtype=np.uint64)
+    totals, sizes = np.split(totals, [len(schema.tensors)])
     magnitudes = tuple(
         HALF_LEVEL * min(limit, math.ldexp(int(total) / count, -tensor.fraction_bits - MORE_BITS))
         for total, limit, tensor in zip(totals, limits, schema.tensors, strict=True)
     )
-    return Step(members, votes.astype(np.int32), magnitudes)
+    return Step(members, votes.astype(np.int32), magnitudes, int(sizes.sum()) / count)
 
 
 def apply(anchor: Anchor, step: Step) -> None:

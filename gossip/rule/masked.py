@@ -43,8 +43,9 @@ class MaskedRule:
 
     is_sparse = False
 
-    def __init__(self, schema: ModelSchema, verify: Verify) -> None:
-        self.schema, self._verify = schema, verify
+    def __init__(self, schema: ModelSchema, verify: Verify, *, is_weighted: bool = False) -> None:
+        """is_weighted: whether members scale their updates by dataset size (masking/step.py)."""
+        self.schema, self._verify, self.is_weighted = schema, verify, is_weighted
         self._read: dict[bytes, Message] = {}
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -53,7 +54,7 @@ class MaskedRule:
         return replace(terms, clip=(limit,) * len(self.schema.tensors))
 
     def frame_bytes_max(self, kept_per_chunk: int = CHUNK) -> int:
-        return frame_bytes_max(self.schema)
+        return frame_bytes_max(self.schema, is_weighted=self.is_weighted)
 
     def cut_bytes(self, terms: DeltaTerms, count: int) -> float:
         width = width_for(min(len(terms.members), GROUP_MAX))
@@ -68,7 +69,11 @@ class MaskedRule:
     def check(self, delta: Delta, base: DeltaIndex) -> Callable[[], Opened]:
         base.examine(delta.header)
         delta.require_signature(self._verify)
-        return lambda: (delta.header, parse_message(delta.frame, self.schema))
+        return lambda: (delta.header, self.parse(delta.frame))
+
+    def parse(self, frame: bytes) -> Message:
+        """Decode an untrusted frame of this mesh; raises DeltaError."""
+        return parse_message(frame, self.schema, is_weighted=self.is_weighted)
 
     def terms_after(self, base: DeltaIndex, cut: Deltas, roster: Roster) -> DeltaTerms:
         return terms_after(
@@ -93,7 +98,7 @@ class MaskedRule:
         """The groups of the round that the next cut unmasks, and of the round that has begun."""
         known = self._read
         self._read = read = {
-            delta.header.id: known.get(delta.header.id) or parse_message(delta.frame, self.schema)
+            delta.header.id: known.get(delta.header.id) or self.parse(delta.frame)
             for cut in earlier.values()
             for delta in cut
         }

@@ -6,6 +6,7 @@ residual is quantized and sent after the first round that follows a checkpoint, 
 once the sum that contains it is known.
 """
 
+from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -85,10 +86,15 @@ class Sender(Protocol):
         """The key message that a member sends after each checkpoint, whether it trains or not."""
 
 
-def sender_of(tally: Tally, member: Masker, made: int) -> Sender:
-    """Create the sender for a tally's rule. made: the number of this member's deltas so far."""
+def sender_of(
+    tally: Tally, member: Masker, made: int, size: Callable[[], int] = lambda: 1
+) -> Sender:
+    """Create the sender for a tally's rule.
+
+    made: the number of this member's deltas so far; size: returns its dataset size, once it trains.
+    """
     if isinstance(tally, MaskedTally):
-        return MaskedSender(tally, member, made)
+        return MaskedSender(tally, member, made, size)
     return ClearSender(tally, member.me)
 
 
@@ -138,8 +144,12 @@ class MaskedSender:
     # Until a sum is unmasked, the live anchor does not include this member's update.
     starts_each_round = False
 
-    def __init__(self, tally: MaskedTally, member: Masker, made: int) -> None:
-        self._tally, self.member = tally, member
+    def __init__(
+        self, tally: MaskedTally, member: Masker, made: int, size: Callable[[], int]
+    ) -> None:
+        self._tally, self.member, self._size = tally, member, size
+        # Stays 1 until a sum that contains this member's size has been unmasked.
+        self._weight = 1.0
         self.residual, self.local_update = Residual(_zeros(tally), 1.0), _zeros(tally)
         # In earlier runs, every second delta was an update.
         self.keys_made, self._keys_height = made - made // 2, -1
@@ -148,7 +158,7 @@ class MaskedSender:
         self._steps = self._tokens = 0
 
     def absorb(self, delta: Array, steps: int, tokens: int) -> None:
-        self.residual.absorb(delta)
+        self.residual.absorb(delta if self._weight == 1 else self._weight * delta)
         self.local_update += delta
         self._steps, self._tokens = self._steps + steps, self._tokens + tokens
 
@@ -165,7 +175,8 @@ class MaskedSender:
     def next_delta(self, terms: DeltaTerms) -> Draft | None:
         if (begun := self._open_round(terms)) is None:
             return None
-        quantized = sums.quantize(self.residual.error, self._tally.live.schema.trainable)
+        size = self._size() if self._tally.rule.is_weighted else None
+        quantized = sums.quantize(self.residual.error, self._tally.live.schema.trainable, size)
         self._sent_levels[begun.height] = quantized.levels
         for old in sorted(self._sent_levels)[:-SENT_LEVELS_KEPT]:
             del self._sent_levels[old]
@@ -179,11 +190,13 @@ class MaskedSender:
         levels, schema = self._sent_levels.get(change.height), self._tally.live.schema.trainable
         if levels is not None and self.member.me in change.step.members:
             sums.take_out(self.residual.error, levels, change.step, schema, change.sign)
+            self._weight = change.step.weight_of(self._size())
         return True
 
     def start(self, share: float, out: Array) -> None:
         self.local_update.fill(0)
-        self._tally.live.write_start(out, self.residual.error, share)
+        # A large member's weight must not move its own start further than its steps would.
+        self._tally.live.write_start(out, self.residual.error, share / max(1.0, self._weight))
 
     def owes_keys(self) -> bool:
         terms = self._tally.terms

@@ -92,6 +92,8 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
         # A finite run needs the mean size. Two significant digits do not reveal exact counts.
         mean = max(1, round(float(f"{sum(sizes) / len(sizes):.2g}")))
         sizes = [mean if parameters.ends else SHARD_TOKENS] * request.nodes
+        if parameters.ends and "weighted" not in request.privacy_table:
+            privacy = replace(privacy, weighted=not privacy.has_budget)
     nodes = [_plan_node(request, measured, index, size) for index, size in enumerate(sizes)]
     return MeshPlan(request.directory, nodes, parameters, privacy, measured, spending)
 

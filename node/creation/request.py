@@ -1,7 +1,7 @@
 """What a user asks for when creating a mesh."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -63,7 +63,7 @@ class MeshRequest:
         """The privacy settings with their defaults, or None."""
         if not (table := self.privacy_table):
             return None
-        known = ["secure_aggregation", *Privacy().to_json()]
+        known = ["secure_aggregation", *asdict(Privacy())]
         check_names(f"{self.origin}: [privacy] ", table, known)
         if self.mesh.get("evict_harmful"):
             raise UserError(

@@ -73,7 +73,7 @@ from shoal.node.storage.database import Database
 from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.telemetry.run_events import Rows
-from shoal.training.privacy.settings import SHARED_DATA_CONFLICT
+from shoal.training.privacy.settings import SHARED_DATA_CONFLICT, coarse
 
 log = structlog.get_logger()
 
@@ -124,7 +124,13 @@ class Node:
         secrets = masking.Masker(
             identity.node_id, draw=os.urandom, shared_with=identity.shared_with
         )
-        sender = sender_of(model.tally, secrets, stored.facts.sequence)
+        sender = sender_of(
+            model.tally,
+            secrets,
+            stored.facts.sequence,
+            # Rounded, because two sums that differ by one member reveal its size.
+            lambda: coarse(self.state.shard_tokens),
+        )
         self.publisher = Publisher(identity, model, sender, stored.facts, self._worker.certain)
         self._submissions = Submissions(stored.replica, stored.mesh, self.driver.submit)
         self._spot_checks = SpotChecks(

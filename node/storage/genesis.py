@@ -50,7 +50,8 @@ FORMAT_PRIVATE = 4
 FORMAT_TUNING = 5
 # Adds built-in tasks other than language modelling.
 FORMAT_KINDS = 6
-# Adds training in shuffled epochs, frozen tensors that are left out of deltas, and new data rules.
+# Adds training in shuffled epochs, frozen tensors that are left out of deltas, new data rules, and
+# weighted secure aggregation.
 FORMAT_EPOCHS = 7
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
@@ -124,7 +125,7 @@ class Genesis:
                 "genesis-privacy",
                 "secure aggregation requires trust = false and a staleness of at least 2",
             )
-        return MaskedRule(self.schema.trainable, verify)
+        return MaskedRule(self.schema.trainable, verify, is_weighted=self.privacy.weighted)
 
     @property
     def adapter_config(self) -> bytes | None:
@@ -252,7 +253,8 @@ def _format(
 ) -> int:
     """The oldest format that can represent the mesh, so that older versions can join if
     possible."""
-    if schema.frozen or is_by_epochs(model) or not has_legacy_data_rules(model):
+    is_weighted = privacy is not None and privacy.weighted
+    if schema.frozen or is_by_epochs(model) or not has_legacy_data_rules(model) or is_weighted:
         return FORMAT_EPOCHS
     if describe(model).predicts:
         return FORMAT_KINDS

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.privacy.settings import Privacy
+from shoal.training.privacy.settings import Privacy, coarse
 from testing.mesh import RunningNode, found_mesh, running, until
 from tests.node.settings.test_mesh_parameters_story import joined
 
@@ -48,6 +48,23 @@ def test_a_newcomer_gets_into_the_sums_and_an_audit_follows_them(tmp_path) -> No
     audit = audit_checkpoint(checkpoint)
     assert audit.reproduced, audit.problems
     assert len(audit.shares) == 5 and {round(each.percent) for each in audit.shares} == {20}
+
+
+def test_a_weighted_sum_reveals_the_mean_rounded_size_and_passes_an_audit(tmp_path) -> None:
+    async def story() -> int:
+        directories = found_mesh(tmp_path, nodes=3, privacy=replace(MASKED, weighted=True), **MESH)
+        async with running(directories, rounds=0, retention__keep_whole=100) as nodes:
+            steps = []
+            nodes[0].model.on_anchor_change.append(lambda summed: steps.append(summed.step))
+            await until(lambda: len(steps) >= 3, nodes)
+            sizes = [coarse(each.node.state.shard_tokens) for each in nodes]
+            assert steps[0].mean_size == sum(sizes) / 3
+            height = nodes[0].height
+            await until(lambda: height in nodes[0].rebuilt(), nodes)
+            return height
+
+    audit = audit_checkpoint(tmp_path / "node0" / "checkpoints" / str(asyncio.run(story())))
+    assert audit.reproduced, audit.problems
 
 
 def test_wrong_shares_close_a_sum_and_not_the_mesh(tmp_path, monkeypatch) -> None:

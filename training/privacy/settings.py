@@ -13,8 +13,7 @@ from shoal.training.errors import TrainingError
 EXAMPLES, NONE = "examples", "none"
 CLEAR, MASKED = "clear", "masked"
 CHOICES = {"mode": (EXAMPLES, NONE), "aggregation": (CLEAR, MASKED)}
-# The data size that every member reports, because the real size depends on its records. All members
-# therefore have the same weight.
+# The data size that every member announces, because the real size depends on its records.
 SHARD_TOKENS = 1 << 20
 SHARED_DATA_CONFLICT = (
     "?split=members cannot be combined with [privacy], because members then do not disclose the "
@@ -53,6 +52,8 @@ class Privacy:
     """expected batch size of a DP-SGD step, in records"""
     steps: int = 1000
     """number of steps that each member can train before its privacy budget is spent"""
+    weighted: bool = False
+    """weight members by dataset size under secure aggregation; fixed-length runs default to true"""
 
     @classmethod
     def from_json(cls, content: object) -> Self:
@@ -74,6 +75,13 @@ class Privacy:
             raise TrainingError(
                 'mode "none" without secure aggregation protects nothing; set '
                 "privacy.secure_aggregation = true, or remove [privacy]"
+            )
+        if not isinstance(privacy.weighted, bool):
+            raise TrainingError(f"weighted must be true or false, not {privacy.weighted!r:.60}")
+        if privacy.weighted and privacy.has_budget:
+            raise TrainingError(
+                "weighted cannot be combined with differential privacy, whose guarantee does not "
+                'cover dataset sizes; remove it, or set privacy.mode = "none"'
             )
         for name, (low, high) in RANGES.items():
             value = getattr(privacy, name)
@@ -109,7 +117,11 @@ class Privacy:
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
-        return asdict(self)
+        content = asdict(self)
+        if not self.weighted:
+            # Older versions refuse names that they do not know.
+            del content["weighted"]
+        return content
 
 
 def coarse(count: int) -> int:

@@ -9,7 +9,9 @@ import torch
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import make_delta
+from shoal.gossip.errors import DeltaError
 from shoal.gossip.masking.member import Masker
+from shoal.gossip.masking.messages import is_update
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.clear import ClearRule
@@ -32,16 +34,18 @@ def common_secret(*both):
 class Mesh:
     """Four members that hear each other at once."""
 
-    def __init__(self, kind):
+    def __init__(self, kind, sizes=(1, 1, 1, 1), targets=(TARGET,) * 4):
+        self.targets = dict(zip(IDS, targets, strict=True))
         self.rule = kind(SCHEMA, lambda *signed: True)
         self.settled = SettledState.genesis(self.rule.first_terms(ROSTER), staleness=2)
         self.committed, self.cuts, self.deltas = Anchor.zeros(SCHEMA), {}, {}
         self.tallies, self.senders = {}, {}
-        for me in IDS:
+        for me, size in zip(IDS, sizes, strict=True):
             tally = self.rule.tally(me, DeltaIndex(MESH, self.settled), self.committed.copy())
             draw = random.Random(me).randbytes
             member = Masker(me, draw=draw, shared_with=partial(common_secret, me))
-            self.tallies[me], self.senders[me] = tally, sender_of(tally, member, 0)
+            self.tallies[me] = tally
+            self.senders[me] = sender_of(tally, member, 0, partial(int, size))
 
     def publish(self, me, draft):
         if draft is None:
@@ -62,7 +66,7 @@ class Mesh:
     def train(self):
         for me, sender in self.senders.items():
             sender.start(0.3, (start := torch.empty_like(TARGET)).numpy())
-            sender.absorb(0.2 * (start - TARGET).numpy(), 5, 100)
+            sender.absorb(0.2 * (start - self.targets[me]).numpy(), 5, 100)
             self.publish(me, sender.next_delta(self.settled.terms(self.settled.height)))
 
     def earlier(self):
@@ -100,6 +104,37 @@ def test_all_learn_one_model(kind):
     mesh = Mesh(kind)
     mesh.run(12)
     assert (mesh.committed.to_weights() - TARGET).norm() < 0.2 * TARGET.norm()
+
+
+@pytest.mark.parametrize(
+    ("is_weighted", "sizes", "share"),
+    [
+        (False, (600, 200, 100, 100), 0.25),
+        (True, (600, 200, 100, 100), 0.6),
+        (True, (3, 9, 9, 9), 0.1),
+        (True, (10**12,) * 4, 0.25),
+        # The first member's weight is capped at 3, and the others have 0.2 each.
+        (True, (850, 50, 50, 50), 3 / 3.6),
+    ],
+)
+def test_secure_aggregation_weights_members_by_size(is_weighted, sizes, share):
+    # Only the first member pulls the model away from zero, so it ends at that member's share.
+    targets = (TARGET, *[torch.zeros_like(TARGET)] * 3)
+    mesh = Mesh(partial(MaskedRule, is_weighted=is_weighted), sizes, targets)
+    mesh.run(30)
+    reached = mesh.committed.to_weights() @ TARGET / TARGET.square().sum()
+    # The largest residual moves its member's start towards the target, which weakens its pull.
+    assert reached == pytest.approx(share, rel=0.12, abs=0.02)
+
+
+def test_dataset_sizes_are_masked_and_only_a_weighted_mesh_accepts_them():
+    mesh = Mesh(partial(MaskedRule, is_weighted=True), sizes=(600, 200, 100, 100))
+    mesh.run(2)
+    frames = [each.frame for each in mesh.deltas.values() if is_update(each.frame)]
+    assert len(frames) == 4 and max(map(len, frames)) <= mesh.rule.frame_bytes_max()
+    assert min(mesh.rule.parse(frame).quantized.magnitudes[-1] for frame in frames) > 1000
+    with pytest.raises(DeltaError, match="do not match"):
+        Mesh(MaskedRule).rule.parse(frames[0])
 
 
 def test_a_delta_that_no_cut_takes_is_back_in_its_residual():

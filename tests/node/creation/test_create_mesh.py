@@ -361,7 +361,7 @@ def test_secure_aggregation_is_stored_as_masked_and_a_flag_overrides_a_preset(
     make(tmp_path / "mesh", preset=preset, flags=flags)
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.privacy == Privacy(mode="none", aggregation="masked")
-    assert "secure_aggregation" not in genesis.privacy.to_json()
+    assert not {"secure_aggregation", "weighted"} & genesis.privacy.to_json().keys()
 
 
 @pytest.mark.parametrize(
@@ -373,6 +373,8 @@ def test_secure_aggregation_is_stored_as_masked_and_a_flag_overrides_a_preset(
         ({"privacy.aggregation": "hidden"}, 'aggregation must be "clear" or "masked"'),
         ({"privacy.secure_aggregation": False}, "contradicts privacy.aggregation"),
         ({"privacy.secure_aggregation": "yes"}, "must be true or false, not 'yes'"),
+        ({"privacy.weighted": "yes"}, "weighted must be true or false"),
+        ({"privacy.weighted": True, "privacy.mode": "examples"}, "does not cover dataset sizes"),
         ({"privacy.secure_agregation": True}, "did you mean secure_aggregation"),
     ],
 )

@@ -12,6 +12,7 @@ from shoal.node.creation.plan import Measurements, mesh_parameters, plan_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
+from shoal.training.models.config import BY_EPOCHS
 from shoal.training.settings import Defaults
 from tests.training.tasks.tiny import examples, init
 
@@ -68,6 +69,18 @@ def test_the_users_settings_replace_a_workloads_short_rounds(tmp_path, flags, ex
     short = {"local_steps": 1, "rounds_per_checkpoint": 40}
     mesh = mesh_parameters(request, MEASURED.config, short, True)
     assert (mesh.local_steps, mesh.rounds_per_checkpoint) == expected
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_weighted"),
+    [({}, True), ({"privacy.weighted": False}, False), ({"train.max_rounds": 9}, False)],
+)
+def test_secure_aggregation_is_weighted_in_a_run_of_fixed_length(tmp_path, flags, is_weighted):
+    flags = {"privacy.mode": "none", "privacy.secure_aggregation": True, **flags}
+    measured = replace(MEASURED, config=MEASURED.config | {BY_EPOCHS: True})
+    plan = plan_mesh(MeshRequest(tmp_path, nodes=2, flags=flags), measured)
+    assert plan.privacy.weighted == is_weighted
+    assert not {1234, 5000} & {node.size for node in plan.nodes}
 
 
 def test_a_single_node_advertises_the_measured_address(tmp_path):
