@@ -103,7 +103,7 @@ class Privacy:
         """The mesh's privacy guarantees, as a sentence."""
         sums = "members see only sums of three or more updates" if self.masked_sums else ""
         if not self.has_budget:
-            return sums
+            return f"{sums}, and of their rounded dataset sizes" if self.weighted else sums
         budget = (
             f"each record has differential privacy with epsilon {self.epsilon:g} (delta "
             f"{self.delta:g}); the budget covers {self.steps:,} steps of {self.lot} records each"

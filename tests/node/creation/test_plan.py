@@ -79,7 +79,7 @@ def test_secure_aggregation_is_weighted_in_a_run_of_fixed_length(tmp_path, flags
     flags = {"privacy.mode": "none", "privacy.secure_aggregation": True, **flags}
     measured = replace(MEASURED, config=MEASURED.config | {BY_EPOCHS: True})
     plan = plan_mesh(MeshRequest(tmp_path, nodes=2, flags=flags), measured)
-    assert plan.privacy.weighted == is_weighted
+    assert plan.privacy.weighted == is_weighted == ("dataset sizes" in plan.privacy.guarantee)
     assert not {1234, 5000} & {node.size for node in plan.nodes}
 
 
