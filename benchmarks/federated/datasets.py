@@ -186,12 +186,13 @@ def movie_ratings(folder: Path, size: int) -> Data:
     return _changed(data, lambda each: each._replace(target=(each.target - mean) / deviation))
 
 
-def clothing(folder: Path) -> Data:
-    """Photos in ten classes. The publisher's small validation set serves as training data."""
+def clothing(folder: Path, classes: Sequence[str] = ()) -> Data:
+    """Photos in `classes` or all ten. The publisher's validation set serves as training data."""
     train, test = (
         [
             Example(str(path), path.parent.name, path.parent.name)
             for path in sorted(folder.resolve().glob(f"{name}/*/*.jpg"))
+            if not classes or path.parent.name in classes
         ]
         for name in ("validation", "test")
     )

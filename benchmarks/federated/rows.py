@@ -183,6 +183,12 @@ CLOTHING_RESNET = CLOTHING._replace(
     title="Clothing (341 photos), ResNet-18",
     learner=ImageClassifier("microsoft/resnet-18", epochs=8, batch=8),
 )
+TOPS = CLOTHING._replace(
+    name="tops",
+    title="Clothing (183 photos of tops), ResNet-18",
+    read=partial(datasets.clothing, classes=("t-shirt", "longsleeve", "shirt", "outwear")),
+    learner=ImageClassifier("microsoft/resnet-18", epochs=10, batch=8, local_steps=1),
+)
 HEART = Workload(
     "heart",
     "Heart disease, logistic regression",
@@ -229,5 +235,6 @@ ROWS = {
         Row("clothing", "disjoint labels", CLOTHING, BY_GROUP),
         Row("clothing-late", "disjoint labels, three join late", CLOTHING, BY_GROUP, (), True),
         Row("clothing-resnet", "disjoint labels", CLOTHING_RESNET, BY_GROUP),
+        Row("tops", "one label per member", TOPS, BY_GROUP),
     )
 }

@@ -95,7 +95,7 @@ def task_recipe(
         "warmup_tokens": WARMUP_EXAMPLES,
     }
     steps = max(1, epochs * examples // (len(members) * batch * MEMBER_STEPS))
-    may_shorten = trains == "top" and task.labels and steps < USUAL_STEPS
+    may_shorten = trains in ("top", "top and output") and task.labels and steps < USUAL_STEPS
     if may_shorten and _dominant_labels_differ(members):
         mesh |= {"local_steps": steps, "rounds_per_checkpoint": CHECKPOINT_STEPS // steps}
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)

@@ -229,8 +229,7 @@ class BuiltinWorkload(Workload):
             indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
             return [examples[index] for index in indices]
 
-        # A trained output layer has its own remedy for label skew.
-        may_damp = is_by_epochs(self.task.config) and not self._trains_output(model.module)
+        may_damp = is_by_epochs(self.task.config)
 
         def is_damped(batch: list[Example]) -> bool:
             if not (may_damp and self.task.labels and isinstance(batch[0].target, str)):

@@ -241,6 +241,7 @@ def test_the_batch_size_follows_the_amount_and_length_of_the_data(examples, char
         (["aaaab", "bbbbb"], 200, "top", (1, 40)),
         (["aaaab", "bbbbb"], 1000, "top", (2, 20)),
         (["aaaab", "bbbbb"], 4000, "top", (None, None)),
+        (["aaaab", "bbbbb"], 200, "top and output", (1, 40)),
         (["aaaab", "bbbbb"], 200, "adapters", (None, None)),
         (["aaaab", "aaaaa"], 200, "top", (None, None)),
         (["aaabb", "bbbbb"], 200, "top", (None, None)),
@@ -292,12 +293,14 @@ def test_a_batch_size_from_another_member_is_bounded(claimed):
     [
         ("bert", SORT, (), True),
         ("bert", SORT, ("--lora",), True),
-        ("vit", SEE, (), False),
+        ("vit", SEE, (), True),
         ("distilbert", TAG, (), False),
         ("t5", WRITE, (), False),
     ],
 )
-def test_only_a_fixed_output_layer_damps_one_label(tmp_path, name, task, options, is_damped):
+def test_only_classifiers_of_whole_examples_damp_one_label(
+    tmp_path, name, task, options, is_damped
+):
     member = Member(tmp_path, name, task, *options)
     damps, first = member.session.trainer.sampler.is_damped, member.batch[0]
     other = next(each for each in member.session.data.train if each.target != first.target)
