@@ -90,6 +90,10 @@ class Masker:
             revealed=self._revealed_shares(opened) if opened is not None else {},
         )
 
+    def secret_seed(self) -> int:
+        """A seed for random numbers that the other members cannot predict."""
+        return int.from_bytes(self._draw(KEY_BYTES), "big")
+
     def is_able(self, begun: Round) -> bool:
         """Whether this member can take part in a round, and has not done so yet."""
         place = begun.group.index(self.me) if self.me in begun.group else -1

@@ -8,9 +8,6 @@ Each member subtracts the value of its own levels from its residual, whatever th
 h minimises the error of four levels for a normally distributed value (Max, 1960). The gain of 1.6
 equals that of unmasked deltas that all change the same positions (delta_terms.py). Everything here
 is computed in integers or element by element in fp64, so all members get the same anchor.
-
-In a weighted mesh, the members' dataset sizes are masked and summed with the magnitudes. Each
-member then scales its updates by its size relative to their mean, which gives FedAvg's weights.
 """
 
 import math
@@ -23,13 +20,11 @@ from numpy.typing import NDArray
 from shoal.compression.vectors import Array
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import COUNTER_MAX
-from shoal.gossip.masking.messages import GROUP_MAX
-from shoal.gossip.masking.ring import LEVEL_MAX, Levels, QuantizedUpdate
+from shoal.gossip.masking.ring import LEVEL_MAX, Levels, Magnitudes, QuantizedUpdate
 from shoal.gossip.masking.round import Sum
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE
 from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms
-from shoal.gossip.weighting.weights import CAP_MEMBERS
 
 # Magnitudes are sent in units of the anchor's integers, with this many extra bits.
 MORE_BITS = 4
@@ -37,8 +32,6 @@ MORE_BITS = 4
 HALF_LEVEL = 0.625
 # Keeps the sum of a group's magnitudes below 2^32.
 MAGNITUDE_MAX = (1 << 26) - 1
-# Does the same for dataset sizes.
-SIZE_MAX = (1 << 32) // GROUP_MAX - 1
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,7 +39,7 @@ class Step:
     """The change that a round makes to the anchor.
 
     members: the n members in the sum; votes: int32 [P], 2 S - 3 n; magnitudes: h m_t;
-    mean_size: of their datasets, or 0 unless the mesh is weighted.
+    mean_size: of their datasets, or 0 unless the mesh is weighted (weighting.py).
     """
 
     members: frozenset[bytes]
@@ -54,30 +47,41 @@ class Step:
     magnitudes: tuple[float, ...]
     mean_size: float = 0.0
 
-    def weight_of(self, size: int) -> float:
-        """The factor for the updates of a member of this size, with the cap of plain deltas."""
-        return min(CAP_MEMBERS, min(size, SIZE_MAX) / self.mean_size) if self.mean_size else 1.0
+
+def quantize(error: Array, schema: ModelSchema) -> QuantizedUpdate:
+    """Quantize a member's residual, float32 [P], before it is masked."""
+    parts = by_tensor(error, schema)
+    means = [*map(mean_magnitude, parts)]
+    levels = np.concatenate([*map(nearest_levels, parts, means)])
+    return QuantizedUpdate(levels, encode_magnitudes(means, schema))
 
 
-def quantize(error: Array, schema: ModelSchema, size: int | None = None) -> QuantizedUpdate:
-    """Quantize a member's residual, float32 [P], before it is masked.
+def by_tensor(vector: Array, schema: ModelSchema) -> list[Array]:
+    """Views of a vector, one for each tensor."""
+    return np.split(vector, schema.layout.offsets[1 : len(schema.tensors)])
 
-    size: of the member's dataset, in a weighted mesh.
-    """
-    magnitudes = []
-    levels = np.empty(len(error), dtype=np.uint8)
-    for start, tensor in zip(schema.layout.offsets.tolist(), schema.tensors, strict=False):
-        part = error[start : start + tensor.size]
-        mean = float(np.abs(part).mean(dtype=np.float64))
-        border = 2 * HALF_LEVEL * mean
-        # There is no level for 0, so an all-zero tensor alternates between the two nearest levels.
-        levels[start : start + tensor.size] = (
-            np.digitize(part, (-border, 0.0, border)) if mean else 1 + np.arange(tensor.size) % 2
-        )
-        units = math.ldexp(mean, tensor.fraction_bits + MORE_BITS)
-        magnitudes.append(min(MAGNITUDE_MAX, round(units)) if math.isfinite(units) else 0)
-    sizes = [] if size is None else [min(size, SIZE_MAX)]
-    return QuantizedUpdate(levels, np.array(magnitudes + sizes, dtype=np.uint32))
+
+def mean_magnitude(part: Array) -> float:
+    """The mean absolute value."""
+    return float(np.abs(part).mean(dtype=np.float64))
+
+
+def nearest_levels(part: Array, mean: float) -> Levels:
+    """Round each value to the nearest level, if `mean` becomes m_t."""
+    border = 2 * HALF_LEVEL * mean
+    # There is no level for 0, so an all-zero tensor alternates between the two nearest levels.
+    levels = np.digitize(part, (-border, 0.0, border)) if mean else 1 + np.arange(len(part)) % 2
+    return levels.astype(np.uint8)
+
+
+def encode_magnitudes(means: Sequence[float], schema: ModelSchema) -> Magnitudes:
+    """Convert one magnitude per tensor to the integers that are masked."""
+    units = (
+        math.ldexp(mean, tensor.fraction_bits + MORE_BITS)
+        for mean, tensor in zip(means, schema.tensors, strict=True)
+    )
+    bounded = [min(MAGNITUDE_MAX, round(each)) if math.isfinite(each) else 0 for each in units]
+    return np.array(bounded, dtype=np.uint32)
 
 
 def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -> Step:

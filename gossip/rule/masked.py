@@ -44,7 +44,7 @@ class MaskedRule:
     is_sparse = False
 
     def __init__(self, schema: ModelSchema, verify: Verify, *, is_weighted: bool = False) -> None:
-        """is_weighted: whether members scale their updates by dataset size (masking/step.py)."""
+        """is_weighted: whether members count by dataset size (masking/weighting.py)."""
         self.schema, self._verify, self.is_weighted = schema, verify, is_weighted
         self._read: dict[bytes, Message] = {}
 

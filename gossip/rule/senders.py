@@ -22,6 +22,7 @@ from shoal.gossip.masking.member import Masker
 from shoal.gossip.masking.messages import RoundIntent
 from shoal.gossip.masking.ring import Levels
 from shoal.gossip.masking.round import Round
+from shoal.gossip.masking.weighting import Weighting
 from shoal.gossip.rule.masked import MaskedTally
 from shoal.gossip.rule.rule import Change, Expired, Summed, Tally
 from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales
@@ -147,15 +148,20 @@ class MaskedSender:
     def __init__(
         self, tally: MaskedTally, member: Masker, made: int, size: Callable[[], int]
     ) -> None:
-        self._tally, self.member, self._size = tally, member, size
-        # Stays 1 until a sum that contains this member's size has been unmasked.
-        self._weight = 1.0
+        self._tally, self.member = tally, member
+        self._weighting: Weighting | None = None
+        if tally.rule.is_weighted:
+            self._weighting = Weighting(size, np.random.default_rng(member.secret_seed()))
         self.residual, self.local_update = Residual(_zeros(tally), 1.0), _zeros(tally)
         # In earlier runs, every second delta was an update.
         self.keys_made, self._keys_height = made - made // 2, -1
         # By the height of the round.
         self._sent_levels: dict[int, Levels] = {}
         self._steps = self._tokens = 0
+
+    @property
+    def _weight(self) -> float:
+        return self._weighting.weight if self._weighting else 1.0
 
     def absorb(self, delta: Array, steps: int, tokens: int) -> None:
         self.residual.absorb(delta if self._weight == 1 else self._weight * delta)
@@ -175,8 +181,8 @@ class MaskedSender:
     def next_delta(self, terms: DeltaTerms) -> Draft | None:
         if (begun := self._open_round(terms)) is None:
             return None
-        size = self._size() if self._tally.rule.is_weighted else None
-        quantized = sums.quantize(self.residual.error, self._tally.live.schema.trainable, size)
+        quantize = self._weighting.quantize if self._weighting else sums.quantize
+        quantized = quantize(self.residual.error, self._tally.live.schema.trainable)
         self._sent_levels[begun.height] = quantized.levels
         for old in sorted(self._sent_levels)[:-SENT_LEVELS_KEPT]:
             del self._sent_levels[old]
@@ -190,7 +196,8 @@ class MaskedSender:
         levels, schema = self._sent_levels.get(change.height), self._tally.live.schema.trainable
         if levels is not None and self.member.me in change.step.members:
             sums.take_out(self.residual.error, levels, change.step, schema, change.sign)
-            self._weight = change.step.weight_of(self._size())
+            if self._weighting:
+                self._weighting.on_sum(change.step)
         return True
 
     def start(self, share: float, out: Array) -> None:

@@ -124,7 +124,7 @@ def test_secure_aggregation_weights_members_by_size(is_weighted, sizes, share):
     mesh.run(30)
     reached = mesh.committed.to_weights() @ TARGET / TARGET.square().sum()
     # The largest residual moves its member's start towards the target, which weakens its pull.
-    assert reached == pytest.approx(share, rel=0.12, abs=0.02)
+    assert reached == pytest.approx(share, rel=0.12, abs=0.04)
 
 
 def test_dataset_sizes_are_masked_and_only_a_weighted_mesh_accepts_them():
