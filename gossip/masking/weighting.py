@@ -36,15 +36,19 @@ class Weighting:
 
     def __init__(self, size: Callable[[], int], random: np.random.Generator) -> None:
         """size: returns the member's dataset size, once it trains."""
-        self._size, self._random = lambda: min(size(), SIZE_MAX), random
+        self._full_size, self._random = size, random
         self.weight = 1.0
         self._half_levels: tuple[float, ...] = ()
+
+    @property
+    def _size(self) -> int:
+        return min(self._full_size(), SIZE_MAX)
 
     def on_sum(self, step: Step) -> None:
         """Follow a sum that contains this member's update."""
         self._half_levels = step.magnitudes
         # A Byzantine member can make the sizes add up to 0.
-        self.weight = min(CAP_MEMBERS, self._size() / max(1.0, step.mean_size))
+        self.weight = min(CAP_MEMBERS, self._size / max(1.0, step.mean_size))
 
     def quantize(self, error: Array, schema: ModelSchema) -> QuantizedUpdate:
         """Quantize the residual, float32 [P], and append the dataset size to its magnitudes."""
@@ -53,7 +57,7 @@ class Weighting:
         levels = map(self._levels, parts, means, self._half_levels or [0.0] * len(parts))
         # The weighted mean makes the levels wide enough for the largest members.
         magnitudes = encode_magnitudes([self.weight * mean for mean in means], schema)
-        size = np.uint32(self._size())
+        size = np.uint32(self._size)
         return QuantizedUpdate(np.concatenate([*levels]), np.append(magnitudes, size))
 
     def _levels(self, part: Array, mean: float, half_level: float) -> Levels:
