@@ -8,6 +8,8 @@ Each member subtracts the value of its own levels from its residual, whatever th
 h minimises the error of four levels for a normally distributed value (Max, 1960). The gain of 1.6
 equals that of unmasked deltas that all change the same positions (delta_terms.py). Everything here
 is computed in integers or element by element in fp64, so all members get the same anchor.
+
+In a weighted mesh, m_t is a weighted mean, and members choose their levels as in weighting.py.
 """
 
 import math
