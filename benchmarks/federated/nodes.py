@@ -178,7 +178,8 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     initial, ports = 1 if row.joins_late else MEMBERS, free_ports(MEMBERS)
     # A mesh needs its labels named if not all data is there yet, or if the data is private.
     is_private = any("privacy.epsilon" in each for each in options)
-    labels = ["--labels", ",".join(learner.labels)] if row.joins_late or is_private else []
+    needs_labels = learner.labels and (row.joins_late or is_private)
+    labels = ["--labels", ",".join(learner.labels)] if needs_labels else []
     mesh.command(
         "init", first.parent, "--nodes", initial, "--host", "127.0.0.1", "--port", ports[0],
         "--data", data, *learner.init_options(), *labels, *options,
@@ -200,14 +201,18 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     invitation = mesh.command("invite", first, "--role", "validator", "--uses", MEMBERS - 1)
     token = next(word for word in invitation.split() if word.startswith("shoal1."))
     own_settings = [each for each in options if each.startswith("--set=train.")]
-    joiners = [
-        mesh.node(
+
+    def join(index: int, *words: str) -> Process:
+        node = mesh.nodes[index]
+        return mesh.node(
             node, "join", "--token", token, "--dir", node, "--data", data.format(index=index),
-            "--listen", f"127.0.0.1:{ports[index]}", "--until-done", *own_settings,
-        )
-        for index, node in enumerate(mesh.nodes[1:], start=1)
-    ]  # fmt: skip
-    mesh.finish(joiners)
+            "--listen", f"127.0.0.1:{ports[index]}", *words, *own_settings,
+        )  # fmt: skip
+
+    last = MEMBERS - 1 if row.in_turn else 1
+    for index in range(1, last):
+        mesh.wait_until_idle([host, join(index)])
+    mesh.finish([join(index, "--until-done") for index in range(last, MEMBERS)])
 
 
 def _scored(experiment: Experiment, checkpoint: Path) -> np.ndarray:

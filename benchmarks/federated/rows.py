@@ -49,7 +49,7 @@ class Workload(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A line of the table. `settings` and `joins_late` affect only Shoal."""
+    """A line of the table. `settings`, `joins_late` and `in_turn` affect only Shoal."""
 
     name: str
     title: str
@@ -57,6 +57,8 @@ class Row(NamedTuple):
     split: str
     settings: tuple[str, ...] = ()
     joins_late: bool = False
+    # Each late member joins only after the run with the previous one has ended.
+    in_turn: bool = False
 
 
 BANKING77 = Workload(
@@ -206,6 +208,7 @@ MOVIES = Workload(
     first_rate=3e-3,
 )
 
+_IN_TURN = "three join in turn"
 _SECURE = ("privacy.mode=none", "privacy.aggregation=masked")
 ROWS = {
     row.name: row
@@ -214,16 +217,20 @@ ROWS = {
         Row("banking77-dirichlet", "Dirichlet 0.1", BANKING77, DIRICHLET),
         Row("banking77-label", "disjoint labels", BANKING77, BY_GROUP),
         Row("banking77-late", "disjoint labels, three join late", BANKING77, BY_GROUP, (), True),
+        Row("banking77-turns", f"disjoint labels, {_IN_TURN}", BANKING77, BY_GROUP, (), True, True),
         Row(
             "banking77-secure", "disjoint labels, secure aggregation", BANKING77, BY_GROUP, _SECURE
         ),
         Row("banking77-dp", "IID, Shoal with epsilon 8", BANKING77, IID, ("privacy.epsilon=8",)),
         Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
         Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
+        Row("pairs-late", "Dirichlet 0.1, three join late", PAIRS, DIRICHLET, (), True),
         Row("ncbi", "IID", NCBI, IID),
         Row("mentions", "Dirichlet 0.1", MENTIONS, DIRICHLET),
         Row("topics", "one label per member", TOPICS, BY_GROUP),
+        Row("topics-late", "one label per member, three join late", TOPICS, BY_GROUP, (), True),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
+        Row("medquad-turns", f"by source site, {_IN_TURN}", MEDQUAD, BY_GROUP, (), True, True),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),
         Row("retrieval", "by source site", RETRIEVAL, BY_GROUP),
