@@ -582,6 +582,7 @@ class MeshParameters(_message.Message):
     EVICT_HARMFUL_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
+    SHORT_ROUNDS_FIELD_NUMBER: _builtins.int
     local_steps: _builtins.int
     """0: derived from the budget"""
     rounds_per_checkpoint: _builtins.int
@@ -605,6 +606,8 @@ class MeshParameters(_message.Message):
     """the run ends after `epochs`"""
     epochs: _builtins.float
     """passes over all data; 0: chosen from the data size"""
+    short_rounds: _builtins.bool
+    """rounds get shorter if members' dominant labels differ"""
     def __init__(
         self,
         *,
@@ -625,10 +628,11 @@ class MeshParameters(_message.Message):
         evict_harmful: _builtins.bool = ...,
         ends: _builtins.bool = ...,
         epochs: _builtins.float = ...,
+        short_rounds: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rounds", b"short_rounds", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -694,6 +698,7 @@ class Training(_message.Message):
     TREND_FIELD_NUMBER: _builtins.int
     UNIT_FIELD_NUMBER: _builtins.int
     FALLBACKS_FIELD_NUMBER: _builtins.int
+    DOMINANT_LABEL_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """starting, training, finished, failed: MESSAGE"""
     device: _builtins.str
@@ -723,6 +728,8 @@ class Training(_message.Message):
     """a user program does the training, and may report no metrics"""
     unit: _builtins.str
     """what all fields named "tokens" count: tokens or examples"""
+    dominant_label: _builtins.str
+    """the label of most examples here; only with short_rounds"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
         """this node's newest metrics other than the loss; at most 16"""
@@ -758,10 +765,11 @@ class Training(_message.Message):
         trend: Global___Trend | None = ...,
         unit: _builtins.str = ...,
         fallbacks: _abc.Iterable[_builtins.str] | None = ...,
+        dominant_label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["trend", b"trend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ The genesis has the first values; an epoch's record may change them (parameters_
 length of a round and the size of a delta follow from the budget and the number of members.
 """
 
+from collections.abc import Container
 from dataclasses import dataclass, field, fields, replace
 from functools import cache
 from typing import Any, NamedTuple
@@ -109,6 +110,11 @@ class MeshParameters:
     """end the run after `epochs` passes over all members' data, and resume it when data is added"""
     epochs: float = _declare(0.0, Declared(0.0, 1000.0, "d", since=4))
     """passes over the training data before the run ends; 0: chosen from the amount of data"""
+    short_rounds: bool = _declare(
+        False,
+        Declared(False, True, since=5, fixed="any local_steps above 0 already turns it off"),
+    )
+    """with local_steps = 0, shorten a classifier's rounds if members have different main labels"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.
@@ -146,8 +152,12 @@ class MeshParameters:
     def version(self) -> int:
         """The oldest encoding that can represent these values, so that older members can take
         part."""
+        return self.version_of(DECLARED)
+
+    def version_of(self, names: Container[str]) -> int:
+        """The oldest encoding that can represent the values of these parameters."""
         changed = (f.name for f in fields(self) if getattr(self, f.name) != f.default)
-        return max((DECLARED[name].since for name in changed), default=FIRST_VERSION)
+        return max((DECLARED[n].since for n in changed if n in names), default=FIRST_VERSION)
 
     def problems(self) -> list[str]:
         """Return one short phrase per invalid value."""

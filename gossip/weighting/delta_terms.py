@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
 from struct import Struct, error, pack, unpack_from
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -46,6 +47,7 @@ __all__ = [
     "Contribution",
     "DeltaTerms",
     "MemberShare",
+    "Stage",
     "clip_scales",
     "contribution_of",
     "first_terms",
@@ -57,11 +59,23 @@ MEMBERS_MAX = 1024
 # height, tokens, alpha, kept per chunk, members, tensors, steps
 FIXED = Struct(">QQdHHHI")
 MEMBER = Struct(">32sdH")
-# 59,426 bytes, below the limit of 64 KiB in a checkpoint record.
-TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8
+STAGE = Struct(">QQQ")
+# 59,450 bytes, below the limit of 64 KiB in a checkpoint record.
+TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + STAGE.size
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
 # alone makes it (docs/adr/0025).
 GAIN = 1.6
+
+
+class Stage(NamedTuple):
+    """The part of a finite run that began when data was added (rule/run_plan.py).
+
+    start: the tokens that had been trained on; old_size, size: all members' data before and now.
+    """
+
+    start: int = 0
+    old_size: int = 0
+    size: int = 0
 
 
 @dataclass(frozen=True)
@@ -71,7 +85,8 @@ class DeltaTerms:
     weights: (member, weight) in ascending order of ids; trust: each member's trust in permille,
     already included in its weight; clip: the largest norm of each tensor of a message, infinity if
     there is no limit yet; tokens: the total committed so far; steps: the usual number of steps of
-    a delta, 0 if deltas are not normalised by their steps.
+    a delta, 0 if deltas are not normalised by their steps; stage: None until the size of the
+    members' data changes.
     """
 
     height: int
@@ -82,6 +97,7 @@ class DeltaTerms:
     tokens: int
     trust: tuple[int, ...]
     steps: int = 0
+    stage: Stage | None = None
 
     def __post_init__(self) -> None:
         ids = [member for member, _ in self.weights]
@@ -110,7 +126,8 @@ class DeltaTerms:
                 "the outer learning rate or the top-k density in the aggregation parameters is "
                 "out of range",
             )
-        if not 0 <= self.height <= COUNTER_MAX or not 0 <= self.tokens <= COUNTER_MAX:
+        counters = (self.height, self.tokens, *(self.stage or ()))
+        if not all(0 <= each <= COUNTER_MAX for each in counters):
             raise GossipError(
                 "bad-parameters",
                 "the checkpoint height or token count in the aggregation parameters is out of "
@@ -174,6 +191,7 @@ class DeltaTerms:
                     for (member, weight), trust in zip(self.weights, self.trust, strict=True)
                 ),
                 pack(f">{len(self.clip)}d", *self.clip),
+                STAGE.pack(*self.stage) if self.stage else b"",
             )
         )
 
@@ -189,11 +207,13 @@ class DeltaTerms:
             clip_start = FIXED.size + members * MEMBER.size
             listed = list(MEMBER.iter_unpack(data[FIXED.size : clip_start]))
             clip = unpack_from(f">{tensors}d", data, clip_start)
+            rest = data[clip_start + 8 * tensors :]
+            stage = Stage(*STAGE.unpack(rest)) if rest else None
         except error as problem:
             raise GossipError("bad-parameters", str(problem)) from None
         weights = tuple((member, weight) for member, weight, _ in listed)
         trust = tuple(each for _, _, each in listed)
-        terms = cls(height, alpha, weights, clip, kept, tokens, trust, steps)
+        terms = cls(height, alpha, weights, clip, kept, tokens, trust, steps, stage)
         # Catches trailing bytes, a short member list, and -0.0 instead of 0.0.
         if terms.to_bytes() != data:
             raise GossipError(

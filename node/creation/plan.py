@@ -23,7 +23,7 @@ from shoal.training.settings import Defaults
 # deltas are off. Rounds are longer because each one needs consensus.
 SECURE_PARAMETERS = {"trust": False, "normalise_steps": False}
 SECURE_STEPS, SECURE_STALENESS = 10, 2
-ROUND_LENGTH = ("local_steps", "rounds_per_checkpoint")
+ROUND_LENGTH = ("local_steps", "rounds_per_checkpoint", "short_rounds")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,10 +110,12 @@ def mesh_parameters(
         defaults = {name: value for name, value in defaults.items() if name not in ROUND_LENGTH}
     values, privacy = {**defaults, **request.mesh}, request.privacy
     check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
-    # Fine-tuning ends unless the user set a round limit or a schedule. With DP-SGD the budget ends
-    # it instead, and with secure aggregation only training in shuffled epochs can end.
+    # Fine-tuning ends. That of a language model, which has no default for epochs, does not if the
+    # user set a round limit or a schedule. With DP-SGD the budget ends it instead, and with secure
+    # aggregation only training in shuffled epochs can end.
     is_open_ended = "schedule_tokens" in values or request.train.max_rounds
-    ends = bool(values.get("epochs") or (is_pretrained and not is_open_ended))
+    has_epochs = "epochs" in defaults or values.get("epochs")
+    ends = bool(has_epochs or (is_pretrained and not is_open_ended))
     may_end = privacy is None or (not privacy.has_budget and is_by_epochs(config))
     values.setdefault("ends", ends and may_end)
     if privacy is not None and privacy.masked_sums:

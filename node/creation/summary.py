@@ -9,9 +9,8 @@ from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.creation.create import CreatedMesh
 from shoal.node.creation.link_budget import describe_dense, describe_sparse
 from shoal.node.creation.plan import MeshPlan
-from shoal.node.settings.run_length import usual_epochs
 from shoal.node.settings.toml_file import toml_value
-from shoal.training.models.config import is_by_epochs
+from shoal.node.storage.genesis import run_plan
 
 
 def summary_facts(created: CreatedMesh) -> dict[str, Any]:
@@ -85,7 +84,7 @@ def _assignments(values: Mapping[str, object]) -> str:
 def _end(plan: MeshPlan) -> str:
     if not plan.parameters.ends:
         return ""
-    size, shuffled = sum(node.size for node in plan.nodes), is_by_epochs(plan.measured.config)
-    epochs = plan.parameters.epochs or usual_epochs(size, shuffled=shuffled)
+    sizes = [node.size for node in plan.nodes]
+    epochs = run_plan(plan.measured.config, sizes).epochs(plan.parameters, sum(sizes))
     amount = "1 epoch" if epochs == 1 else f"{epochs:.3g} epochs"
     return f"after {amount} over all members' data; --epochs changes that, and 0 means no end"

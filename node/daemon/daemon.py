@@ -54,7 +54,6 @@ from shoal.node.replication.damage import find_newest
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import Settings, TrainSettings, keep_settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
-from shoal.node.settings.run_length import run_tokens
 from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
@@ -145,7 +144,7 @@ async def open_node(settings: Settings) -> Opened:
             settled=settled,
             database=database,
             read_anchor=partial(read_anchor, directory, genesis.schema),
-            initial_tokens=_initial_tokens(genesis),
+            run_plan=genesis.run_plan,
             inline_bytes=INLINE_BYTES,
         )
         spent = json.loads(await database.get_meta(SPENT) or b"{}")
@@ -171,13 +170,6 @@ async def open_node(settings: Settings) -> Opened:
         await database.close()
         raise
     return Opened(node, genesis, model, database, spent)
-
-
-def _initial_tokens(genesis: Genesis) -> int:
-    """Return the argument of this name for `run_length.run_tokens`."""
-    if not is_by_epochs(genesis.model_config):
-        return 0
-    return sum(member.shard_tokens for member in genesis.initial_members)
 
 
 def _replay_share(train: TrainSettings, genesis: Genesis) -> float:
@@ -290,7 +282,7 @@ def worker_configuration(
         **workload_values(genesis, train, settings.node.directory),
         "data": local_data(train.data) if genesis.workload.reads_data else train.data,
         "fit_batch": mesh.ends and "batch" not in train.model_fields_set,
-        "run_tokens": run_tokens(mesh, sizes, _initial_tokens(genesis)) // len(sizes),
+        "run_tokens": genesis.run_plan.span(mesh, sizes).end // len(sizes),
         "rehearsal": _replay_share(train, genesis),
         "learning_rate": mesh.learning_rate,
         "muon_scale": mesh.muon_scale,

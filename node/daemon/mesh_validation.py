@@ -326,6 +326,8 @@ class MeshValidation:
         except UnreachableError:
             return None
         state.names[peer], self._peers[peer] = clean(reply.node), PeerProgress.of(reply)
+        if reply.training.dominant_label in state.genesis.workload.labels:
+            state.dominant_labels[peer] = reply.training.dominant_label
         try:
             self.scores.add_reported(peer, reply.scores)
         except PeerError as error:

@@ -332,6 +332,9 @@ class Node:
         await trainer.started()
         self.state.device = str(trainer.ready["device"])
         self.state.trainer = trainer
+        if self._genesis.parameters.short_rounds and self._genesis.privacy is None:
+            label = str(trainer.ready.get("dominant_label", ""))
+            self.state.dominant_labels[self.state.node_id] = label
         rounds = RoundLoop(
             publisher=self.publisher,
             trainer=trainer,
@@ -340,9 +343,10 @@ class Node:
             tell=self.rows.tell,
             privacy=self._genesis.budget,
             remember=self._database.put_meta,
-            length=self.state.run_tokens,
+            span=self.state.run_span,
             begun=partial(self._evaluate_initial_model, trainer),
             shards=self.state.shards,
+            dominant_labels=self.state.labels_of_members,
         )
         try:
             await rounds.run()

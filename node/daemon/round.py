@@ -13,7 +13,7 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,7 +24,9 @@ from shoal.compression.select import NonFiniteError
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.rule.rule import Change, Expired
+from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
+from shoal.gossip.rule.short_rounds import short_steps
 from shoal.gossip.weighting.first_epoch import FirstEpoch
 from shoal.gossip.weighting.pace import Pace
 from shoal.node.daemon.local_weights import LocalWeights
@@ -71,15 +73,16 @@ class RoundLoop:
         tell: Callable[[Row], None],
         privacy: Privacy | None,
         remember: Callable[[str, bytes], Awaitable[None]],
-        length: Callable[[], int],
+        span: Callable[[], Span],
         begun: Callable[[], Awaitable[None]],
         shards: Callable[[], Mapping[bytes, int]] = dict,
+        dominant_labels: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """Set up the loop.
 
-        `remember` writes a named value durably. `length` returns the run's length in tokens of the
-        whole mesh, or 0 if it is open-ended. `begun` is called before the first round, once the
-        training process has the mesh's weights. `shards` returns the size of each member's data.
+        `remember` writes a named value durably. `span` returns the current stage of the run.
+        `begun` is called before the first round, once the training process has the mesh's weights.
+        `shards` returns the size of each member's data, and `dominant_labels` their main labels.
         """
         self._publisher, self._sender = publisher, publisher.sender
         self._me = publisher.identity.node_id
@@ -91,9 +94,9 @@ class RoundLoop:
         self._tell = tell
         self._privacy = privacy
         self._spent = PrivacySpent(publisher, remember)
-        self._length = length
+        self._span = span
         self._begun = begun
-        self._shards = shards
+        self._shards, self._dominant_labels = shards, dominant_labels
         # A round's number determines which data it reads, so a restarted node continues there.
         self._ordered = publisher.facts.sequence
         # The newest round whose delta is included in the anchor and the residual.
@@ -194,6 +197,10 @@ class RoundLoop:
             log.warning("round.expired", rounds=[change.header.sequence])
         if self._residual.on_change(change):
             self._loop.call_soon_threadsafe(self._peer_updates.set)
+
+    def _length(self) -> int:
+        """Return the run's length in tokens of the whole mesh, or 0 if it is open-ended."""
+        return self._span().end
 
     @property
     def _rounds_published(self) -> int:
@@ -339,11 +346,22 @@ class RoundLoop:
                 return
             self._order_round()
 
+    def _adapt_round_length(self, tokens: int) -> None:
+        """Shorten the rounds, or restore them, for a stage of this many tokens."""
+        mesh, steps = self._model.mesh(), 0
+        if tokens and mesh.short_rounds and not mesh.local_steps:
+            steps = short_steps(self._dominant_labels(), tokens // self._step_tokens_of_all)
+        if steps and not self._model.short_steps:
+            log.info("rounds.shortened", steps=steps, why="members hold mostly different labels")
+        self._model.short_steps = steps
+
     def _order_round(self) -> None:
+        start, length = self._span()
         tokens_done = self._tokens_soon
         self._ordered += 1
         self._in_flight += 1
-        mesh, length = self._model.mesh_now, self._length()
+        self._adapt_round_length(length - start)
+        mesh = self._model.mesh_now
         steps = self._pace.steps(mesh.local_steps)
         if length and not (self._is_synchronous or self._trainer.ready.get("is_program")):
             # Steps after the end of the run would have a learning rate of 0.
@@ -352,9 +370,9 @@ class RoundLoop:
         self._trainer.order_round(
             self._ordered,
             steps=steps,
-            tokens_done=tokens_done,
+            tokens_done=max(0, tokens_done - start),
             step_tokens=self._step_tokens_of_all,
-            schedule=schedule(mesh, length),
+            schedule=schedule(mesh, length - start),
         )
 
     def _record_round(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:

@@ -9,6 +9,7 @@ deltas. A lock serialises adding deltas and committing cuts.
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 import structlog
@@ -24,6 +25,8 @@ from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.relay.topology import is_large
 from shoal.gossip.rule.mesh_parameters import MeshParameters, most_kept_per_chunk
 from shoal.gossip.rule.rule import Change, Cut, Earlier, Outcome, Roster, Rule
+from shoal.gossip.rule.run_plan import RunPlan
+from shoal.gossip.rule.short_rounds import shortened
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
@@ -75,7 +78,7 @@ class SharedModel:
         settled: SettledState,
         database: Database,
         read_anchor: Callable[[int], Anchor],
-        initial_tokens: int = 0,
+        run_plan: RunPlan = RunPlan(),  # noqa: B008 - it is immutable
         inline_bytes: int = 0,
     ) -> None:
         """Take ownership of `committed`, which becomes the live anchor and is changed in place.
@@ -87,8 +90,9 @@ class SharedModel:
         self.mesh_id = mesh_id
         self.mesh = mesh
         self.rule = rule
-        # For the length of the run; see settings/run_length.py.
-        self.initial_tokens = initial_tokens
+        self.run_plan = run_plan
+        # The length of this node's rounds if it has shortened them (gossip/rule/short_rounds.py).
+        self.short_steps = 0
         self.index = DeltaIndex(mesh_id, settled)
         self.tally = rule.tally(me, self.index, committed)
         self._database = database
@@ -150,8 +154,9 @@ class SharedModel:
 
     @property
     def mesh_now(self) -> MeshParameters:
-        """The mesh parameters for the current number of members."""
-        return self.mesh().worked_out(len(self.terms.members))
+        """The mesh parameters for the current members."""
+        mesh = self.mesh().worked_out(len(self.terms.members))
+        return shortened(mesh, self.short_steps) if self.short_steps else mesh
 
     @property
     def frame_bytes_max(self) -> int:
@@ -324,7 +329,7 @@ class SharedModel:
         terms = (
             basis
             if isinstance(basis, DeltaTerms)
-            else await self._run_on_cut_thread(lambda: rule.terms_after(base, deltas, basis))
+            else await self._run_on_cut_thread(lambda: self._terms_after(base, deltas, basis))
         )
         async with self._lock:
             self._require_current(base)
@@ -338,6 +343,11 @@ class SharedModel:
         return await self._run_on_cut_thread(
             lambda: rule.apply_cut(base, committed(), deltas, terms, earlier)
         )
+
+    def _terms_after(self, base: DeltaIndex, cut: Sequence[Delta], roster: Roster) -> DeltaTerms:
+        shards = [size for _, size, _ in roster.members]
+        stage = self.run_plan.stage_after(roster.mesh, shards, base.terms(base.height))
+        return replace(self.rule.terms_after(base, cut, roster), stage=stage)
 
     async def _earlier(self, newest: int) -> Earlier:
         """Return the earlier cuts that the rule needs; raises MissingDeltas or DeltaError."""

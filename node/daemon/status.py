@@ -19,6 +19,7 @@ from shoal.consensus.quorum import quorum
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.signals import Signal, scaled
@@ -28,7 +29,7 @@ from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.identity.key_backup import backup_warnings
-from shoal.node.member.cut_trigger import run_tokens
+from shoal.node.member.cut_trigger import run_span
 from shoal.node.member.liveness import why
 from shoal.node.member.member import Member
 from shoal.node.membership.membership import why_out
@@ -109,6 +110,8 @@ class NodeState:
     warnings: list[str] = field(default_factory=list)
     # The names of the members that have been neighbours.
     names: dict[bytes, str] = field(default_factory=dict)
+    # What this node and the peers that it has asked report (gossip/rule/short_rounds.py).
+    dominant_labels: dict[bytes, str] = field(default_factory=dict)
     checkpoints: dict[int, CheckpointFacts] = field(default_factory=dict)
     # In event loop time; 0 if nothing was committed since this node started.
     committed_at: float = 0.0
@@ -128,14 +131,23 @@ class NodeState:
         """The linked peers that this node gossips with, sorted. Their number is bounded."""
         return sorted(self.member.neighbours)
 
+    def run_span(self) -> Span:
+        """Return where the current stage of the run begins, and where the run ends."""
+        return run_span(self.model, self.member.replica)
+
     def run_tokens(self) -> int:
         """Return the length of the run in tokens of the whole mesh, or 0 if it has no end."""
-        return run_tokens(self.model, self.member.replica)
+        return self.run_span().end
 
     def shards(self) -> dict[bytes, int]:
         """Return the size of each member's training data, in the mesh's unit."""
         members = self.member.replica.ledger.members
         return {member: known.shard_tokens for member, known in members.items()}
+
+    def labels_of_members(self) -> list[str]:
+        """Return the known dominant labels of the current members."""
+        members = self.member.replica.ledger.members
+        return [label for member, label in self.dominant_labels.items() if member in members]
 
     @property
     def unit(self) -> Literal["tokens", "examples"]:
@@ -278,6 +290,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         metrics=[inspect_pb2.Metric(name=n, value=value) for n, value in facts.metrics.items()],
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
         fallbacks=state.trainer.fallbacks if state.trainer is not None else (),
+        dominant_label=state.dominant_labels.get(state.node_id, ""),
     )
 
 
@@ -303,7 +316,6 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
             soon_s = seconds_to_checkpoint(
                 length, seconds_per_token, learned=tokens - model.terms.tokens, waited_s=waited_s
             )
-    data_size = sum(state.shards().values())
     return inspect_pb2.Run(
         tokens=min(tokens, length),
         length=length,
@@ -312,7 +324,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         seconds_left=left_s,
         checkpoint_seconds=soon_s,
         loss_before=facts.evaluations.get(0, 0.0),
-        epochs=model.mesh_now.epochs or length / data_size,
+        epochs=model.run_plan.epochs(model.mesh_now, sum(state.shards().values())),
     )
 
 

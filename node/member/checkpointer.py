@@ -137,7 +137,9 @@ class Checkpointer:
         if self._model.height != wish.height - 1:
             return None
         mesh, members = roster.mesh, max(1, len(roster.members))
-        rounds = CUT_ROUNDS * mesh.worked_out(members).rounds_per_checkpoint
+        # A node that has shortened its rounds waits for more of them.
+        awaited = self._model.mesh_now.rounds_per_checkpoint
+        rounds = CUT_ROUNDS * max(awaited, mesh.worked_out(members).rounds_per_checkpoint)
         cut = self._model.tally.cut(rounds * members)
         try:
             outcome = yield from AddUp(cut, roster)

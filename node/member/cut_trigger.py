@@ -9,6 +9,7 @@ from collections.abc import Callable
 from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.topology import is_large
+from shoal.gossip.rule.run_plan import Span
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.liveness import Liveness
 from shoal.node.member.procedures import Procedure, Procedures
@@ -27,10 +28,15 @@ QUIET_S = 4.0
 PAUSE_PER_MEMBER_S, PAUSE_MAX_S = 0.5, 60.0
 
 
+def run_span(model: Model, replica: Replica) -> Span:
+    """Return where the current stage of the run begins, and where the run ends."""
+    shards = [each.shard_tokens for each in replica.ledger.members.values()]
+    return model.run_plan.span(model.mesh(), shards, model.terms)
+
+
 def run_tokens(model: Model, replica: Replica) -> int:
     """The total number of tokens after which the run ends; 0 means never."""
-    shards = [each.shard_tokens for each in replica.ledger.members.values()]
-    return run_length.run_tokens(model.mesh(), shards, model.initial_tokens)
+    return run_span(model, replica).end
 
 
 def _pause(run: Procedures, me: bytes, model: Model, replica: Replica) -> Procedure[None]:

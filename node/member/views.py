@@ -6,6 +6,7 @@ from typing import Protocol
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Rule, Tally
+from shoal.gossip.rule.run_plan import RunPlan
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 
@@ -18,7 +19,7 @@ class Model(Protocol):
     rule: Rule
     index: DeltaIndex
     tally: Tally
-    initial_tokens: int
+    run_plan: RunPlan
 
     @property
     def schema(self) -> ModelSchema: ...

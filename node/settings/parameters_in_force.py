@@ -22,7 +22,7 @@ from shoal.node.common.errors import PeerError
 
 log = structlog.get_logger()
 
-VERSIONS = sorted({each.since for each in DECLARED.values()})
+VERSIONS = sorted({DECLARED[name].since for name in CHANGEABLE})
 
 
 def _layout(version: int) -> tuple[list[str], Struct]:
@@ -34,8 +34,8 @@ def _layout(version: int) -> tuple[list[str], Struct]:
 def encode(mesh: MeshParameters) -> bytes:
     """Encode the changeable parameters for an epoch's record; they must be in range."""
     assert not mesh.problems(), "parameters out of range"
-    names, layout = _layout(mesh.version)
-    return layout.pack(mesh.version, *(getattr(mesh, name) for name in names))
+    names, layout = _layout(version := mesh.version_of(CHANGEABLE))
+    return layout.pack(version, *(getattr(mesh, name) for name in names))
 
 
 def decode(data: bytes, genesis: MeshParameters) -> MeshParameters:

@@ -1,23 +1,10 @@
-"""The length and learning rate schedule of a finite run, in tokens of the whole mesh. No I/O.
+"""The checkpoints and the learning rate schedule of a finite run. No I/O.
 
-A small dataset gets more epochs than a large one. A fact that occurs once in a hundred
-conversations must be seen about a dozen times, whereas a large dataset contains much repetition.
+Lengths are in tokens of the whole mesh, and come from gossip/rule/run_plan.py.
 """
-
-import math
-from collections.abc import Sequence
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 
-# Without shuffled epochs, a dataset of at least TEXT_TOKENS gets this many epochs. A smaller one
-# gets more, by the square root of the ratio.
-EPOCHS = 2.5
-TEXT_TOKENS = 500_000
-EPOCHS_MAX = 24.0
-# In shuffled epochs (training/lm/shuffled_epochs.py), a run has this many epochs, or as many more
-# as it takes to reach RUN_TOKENS, up to the maximum.
-SHUFFLED_EPOCHS, SHUFFLED_EPOCHS_MAX = 3.0, 16.0
-RUN_TOKENS = 120_000
 WARMUP_SHARE = 0.05
 # The warm-up of a member that joins late is short, since the whole run may have only a hundred
 # steps.
@@ -28,36 +15,6 @@ CHECKPOINTS = 8
 CHECKPOINT_S = 150.0
 # The last checkpoint waits this long after a delta, in case more are on their way.
 LAST_QUIET_S = 3.0
-
-
-def usual_epochs(text_tokens: int, *, shuffled: bool = False) -> float:
-    """Return the default number of epochs for this much training data."""
-    tokens = max(1, text_tokens)
-    if shuffled:
-        return min(SHUFFLED_EPOCHS_MAX, max(SHUFFLED_EPOCHS, RUN_TOKENS / tokens))
-    return min(EPOCHS_MAX, EPOCHS * max(1.0, math.sqrt(TEXT_TOKENS / tokens)))
-
-
-def run_tokens(mesh: MeshParameters, shards: Sequence[int], initial_tokens: int = 0) -> int:
-    """Return the number of tokens after which the run ends, or 0 if it has no end.
-
-    shards: the size of each member's training data. initial_tokens: the initial members' total in a
-    mesh that trains in shuffled epochs, and 0 in any other mesh.
-    """
-    if not mesh.ends:
-        return 0
-
-    def epochs(tokens: int) -> float:
-        return mesh.epochs or usual_epochs(tokens, shuffled=initial_tokens > 0)
-
-    total = sum(shards)
-    length = epochs(total) * total
-    if 0 < initial_tokens < total:
-        # The initial members may have finished before the others joined. All members train at once,
-        # so a pass through the new data takes as many tokens from each of them.
-        added = min(total, len(shards) * (total - initial_tokens))
-        length = max(length, epochs(initial_tokens) * initial_tokens + epochs(total) * added)
-    return math.ceil(length)
 
 
 def why_due(length: int, *, committed: int, tokens: int, waited_s: float, quiet_s: float) -> str:

@@ -10,7 +10,7 @@ Not recomputed: the members' next weights, which need the member list of that ti
 import math
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -141,7 +141,9 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
     if not problems:
         members = [(member, 1, 1000) for member, _ in certified.weights]
         roster = Roster(_in_force(directory, genesis), members, certified.weights)
-        problems += _differences(record, outcome, rule.terms_after(base, cut, roster))
+        # Like the weights, the stage depends on the sizes that members had declared at that time.
+        terms = replace(rule.terms_after(base, cut, roster), stage=certified.stage)
+        problems += _differences(record, outcome, terms)
     parts = rule.parts(base, cut, outcome)
     total = sum(part.norm for part in parts.values()) or math.inf
     counts = Counter(delta.header.sender for delta in cut)

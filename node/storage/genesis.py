@@ -22,6 +22,7 @@ from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import DECLARED, FIRST_VERSION, MeshParameters
 from shoal.gossip.rule.rule import Roster, Rule
+from shoal.gossip.rule.run_plan import RunPlan
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting import sample
 from shoal.gossip.weighting.delta_terms import DeltaTerms
@@ -50,8 +51,8 @@ FORMAT_PRIVATE = 4
 FORMAT_TUNING = 5
 # Adds built-in tasks other than language modelling.
 FORMAT_KINDS = 6
-# Adds training in shuffled epochs, frozen tensors that are left out of deltas, new data rules, and
-# weighted secure aggregation.
+# Adds training in shuffled epochs, frozen tensors that are left out of deltas, new data rules,
+# weighted secure aggregation, stages of a run, and rounds that shorten with label skew.
 FORMAT_EPOCHS = 7
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
@@ -128,6 +129,12 @@ class Genesis:
         return MaskedRule(self.schema.trainable, verify, is_weighted=self.privacy.weighted)
 
     @property
+    def run_plan(self) -> RunPlan:
+        """The rule for the length of the run."""
+        sizes = [member.shard_tokens for member in self.initial_members]
+        return run_plan(self.model_config, sizes)
+
+    @property
     def adapter_config(self) -> bytes | None:
         """The adapter_config.json that peft needs; None for a mesh without adapters."""
         if self.lora is None:
@@ -174,6 +181,13 @@ class Genesis:
             raise PeerError(
                 "genesis-tokenizer", "the tokenizer files do not match the hashes in genesis.json"
             )
+
+
+def run_plan(model_config: Mapping[str, Any], sizes: Collection[int]) -> RunPlan:
+    """Return the rule for the length of a run, given the sizes of the initial members' data."""
+    if not is_by_epochs(model_config):
+        return RunPlan()
+    return RunPlan(sum(sizes), counts_examples=describe(model_config).unit == "examples")
 
 
 def anchor_from_bytes(schema: ModelSchema, data: bytes | bytearray | memoryview) -> Anchor:
@@ -253,8 +267,8 @@ def _format(
 ) -> int:
     """The oldest format that can represent the mesh, so that older versions can join if
     possible."""
-    is_weighted = privacy is not None and privacy.weighted
-    if schema.frozen or is_by_epochs(model) or not has_legacy_data_rules(model) or is_weighted:
+    has_new_setting = parameters.short_rounds or (privacy is not None and privacy.weighted)
+    if schema.frozen or is_by_epochs(model) or not has_legacy_data_rules(model) or has_new_setting:
         return FORMAT_EPOCHS
     if describe(model).predicts:
         return FORMAT_KINDS

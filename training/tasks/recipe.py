@@ -1,18 +1,17 @@
 """Default hyperparameters of a built-in task, from its data and the size of its model."""
 
-from collections import Counter
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Literal, NamedTuple
 
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.run_plan import task_epochs
+from shoal.gossip.rule.short_rounds import dominant_label, short_steps, shortened
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
 
 Trains = Literal["all", "top", "top and output", "adapters", "output"]
 
-# A run has enough epochs to train on EXAMPLES examples, within these bounds.
-EXAMPLES, EPOCHS_MIN, EPOCHS_MAX = 2560, 3, 10
 # Members train in parallel, so each takes fewer steps than pooled training would. The batch is
 # made small enough for this many steps.
 MEMBER_STEPS = 200
@@ -43,11 +42,6 @@ T5_FACTOR, T5_WIDTH = 7.0, 512
 BUDGET, ADAPTERS_BUDGET = 2.0, 8.0
 # The outer learning rate of classifiers after its warm-up.
 CLASSIFIER_GAIN = 2.0
-# A label dominates a member if it has this share of the examples. Members with different dominant
-# labels undo each other's updates, so they get shorter rounds: about MEMBER_STEPS per member.
-DOMINANT_SHARE = 0.8
-# Checkpoints stay as many steps apart as with rounds of the usual length.
-CHECKPOINT_STEPS = USUAL_STEPS * MeshParameters().rounds_per_checkpoint
 # For a run without an end. The default warm-up counts tokens, not examples.
 WARMUP_EXAMPLES = 128
 
@@ -69,7 +63,7 @@ def task_recipe(
     """`members` has each initial member's examples. `width` is the hidden size, if any."""
     examples = sum(map(len, members))
     characters = sum(len(each.inputs) for each in chain(*members) if isinstance(each.inputs, str))
-    epochs = round(min(max(EXAMPLES / examples, EPOCHS_MIN), EPOCHS_MAX))
+    epochs = task_epochs(examples)
     fitting = round(epochs * examples / (len(members) * MEMBER_STEPS))
     least, limit = task.batch_range
     affordable = max(task.batch, BATCH_CHARACTERS * examples // max(1, characters))
@@ -88,16 +82,15 @@ def task_recipe(
         "muon_scale": 0.0,
         "learning_rate": float(f"{rate:.2g}"),
         "budget": ADAPTERS_BUDGET if trains == "adapters" else BUDGET,
-        "epochs": float(epochs),
+        # The number follows from the data of all members, including those that join later.
+        "epochs": 0.0,
         # Honest members with different labels pull in opposite directions. Trust scores would mute
         # one of them, and the model would forget its labels.
         "trust": not task.labels,
         "warmup_tokens": WARMUP_EXAMPLES,
     }
-    steps = max(1, epochs * examples // (len(members) * batch * MEMBER_STEPS))
-    may_shorten = trains in ("top", "top and output") and task.labels and steps < USUAL_STEPS
-    if may_shorten and _dominant_labels_differ(members):
-        mesh |= {"local_steps": steps, "rounds_per_checkpoint": CHECKPOINT_STEPS // steps}
+    if trains in ("top", "top and output") and task.labels:
+        mesh |= _round_length(members, epochs * examples // (len(members) * batch))
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
 
@@ -107,13 +100,13 @@ def output_factor(feature_norm: float, learning_rate: float) -> float:
     return float(f"{OUTPUT_STEP / max(1.0, feature_norm) / learning_rate:.2g}")
 
 
-def _dominant_labels_differ(members: Sequence[Sequence[Example]]) -> bool:
-    """Whether different labels dominate different members, in data with one label per example."""
-    dominant = set[str]()
-    for examples in members:
-        counts = Counter(each.target for each in examples if isinstance(each.target, str))
-        dominant |= {label for label, n in counts.items() if n >= DOMINANT_SHARE * len(examples)}
-    return len(dominant) > 1
+def _round_length(members: Sequence[Sequence[Example]], member_steps: int) -> dict[str, Any]:
+    """Return a classifier's parameters for short rounds, from the start or once they are needed."""
+    labels = (dominant_label([each.target for each in examples]) for examples in members)
+    if not (steps := short_steps(labels, member_steps)):
+        return {"short_rounds": True}
+    rounds = shortened(MeshParameters(), steps).rounds_per_checkpoint
+    return {"local_steps": steps, "rounds_per_checkpoint": rounds}
 
 
 def _is_t5(task: BuiltinTask) -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from shoal.gossip.rule.short_rounds import dominant_label
 from shoal.training.data.documents import ReadProgress
 from shoal.training.data.examples import Example
 from shoal.training.errors import TrainingError, fall_back, task_errors
@@ -236,7 +237,8 @@ class BuiltinWorkload(Workload):
                 return False
             return has_one_label([each.target for each in batch])
 
-        return Feed(data, Sampler(draw, size, is_damped=is_damped))
+        label = dominant_label([each.target for each in examples]) if self.task.labels else ""
+        return Feed(data, Sampler(draw, size, is_damped=is_damped), {"dominant_label": label})
 
     def adjust_optimiser(self, model: BuiltinModel, optimiser: Optimiser) -> None:
         config, module = self.task.config, model.module

@@ -5,12 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.common.errors import UserError
 from shoal.node.creation.summary import summary_lines
 from shoal.node.daemon import daemon
 from shoal.node.settings.node_settings import load_settings
-from shoal.node.settings.run_length import run_tokens
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.lm.build import count_parameters
 from shoal.training.lm.plan import rate_share, tuning_defaults
@@ -173,16 +171,5 @@ def test_a_mesh_from_before_shuffled_epochs_keeps_replay_and_its_run_length(tmp_
 
     assert (replay(old, {}), replay(new, {})) == (0.2, 0.0)
     assert replay(old, {"train.rehearsal": 0}) == 0 and replay(new, {"train.rehearsal": 0.3}) == 0.3
-    assert run_tokens(new.parameters, [125_000]) == 5 * 125_000
-    assert run_tokens(new.parameters, [125_000], 125_000) == 3 * 125_000
-
-
-def test_data_of_a_late_member_gets_its_epochs_after_the_first_run():
-    mesh = MeshParameters(ends=True, epochs=2)
-    first = run_tokens(mesh, [1000], 1000)
-    assert first == 2000
-    # All members train at the same speed, so each gets an equal part of what is added.
-    for late in ([1000], [1000] * 3, [10]):
-        added = run_tokens(mesh, [1000, *late], 1000) - first
-        assert added / (1 + len(late)) == 2 * late[0]
-    assert run_tokens(mesh, [1000] * 4, 4000) == 8000
+    assert old.run_plan.span(new.parameters, [125_000]).end == 5 * 125_000
+    assert new.run_plan.span(new.parameters, [125_000]).end == 3 * 125_000

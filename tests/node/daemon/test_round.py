@@ -12,6 +12,7 @@ import pytest
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import ClearSender
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.daemon.publisher import Publisher
@@ -77,7 +78,7 @@ def make_loop(place: Path, model: Any, trainer: Any, **options: Any) -> RoundLoo
         tell=lambda row: None,
         privacy=None,
         remember=lambda name, value: asyncio.sleep(0),
-        **{"length": lambda: 0, "begun": lambda: asyncio.sleep(0), **options},
+        **{"span": Span, "begun": lambda: asyncio.sleep(0), **options},
     )
 
 
@@ -86,6 +87,8 @@ def make_model() -> Model:
     return Model(
         schema=schema,
         live=Anchor(schema, np.zeros(SIZE, np.int32)),
+        mesh=MeshParameters,
+        short_steps=0,
         mesh_now=MeshParameters().worked_out(2),
         terms=SimpleNamespace(members=()),
         tokens=0,
@@ -160,7 +163,7 @@ def test_a_finite_run_waits_for_a_member_in_its_first_epoch(tmp_path, monkeypatc
     model.height, model.wait_for_change = 0, another_delta
 
     async def run():
-        options = {"length": lambda: 1000 * has_end, "shards": lambda: {member(1): 500}}
+        options = {"span": lambda: Span(0, 1000 * has_end), "shards": lambda: {member(1): 500}}
         await make_loop(tmp_path, model, trainer, **options).run()
 
     asyncio.run(run())
@@ -178,7 +181,45 @@ def test_the_last_round_ends_with_the_run(tmp_path, length, is_program, expected
     trainer.ended.set()
 
     async def run():
-        await make_loop(tmp_path, model, trainer, length=lambda: length).run()
+        await make_loop(tmp_path, model, trainer, span=lambda: Span(0, length)).run()
 
     asyncio.run(run())
     assert steps == expected
+
+
+def test_a_new_stage_restarts_the_learning_rate_schedule(tmp_path):
+    model, trainer, orders = make_model(), Trainer(in_last_step=False), []
+    trainer.order_round = lambda number, **order: orders.append(order)
+    trainer.ended.set()
+    model.tokens = 5010
+
+    async def run():
+        await make_loop(tmp_path, model, trainer, span=lambda: Span(5000, 7000)).run()
+
+    asyncio.run(run())
+    assert (orders[0]["tokens_done"], orders[0]["schedule"]["schedule_tokens"]) == (10, 2000)
+
+
+@pytest.mark.parametrize(
+    ("mesh", "labels", "span", "expected"),
+    [
+        ({"short_rounds": True}, "ab", Span(0, 200), 1),
+        ({"short_rounds": True}, "ab", Span(9000, 9400), 2),
+        ({"short_rounds": True}, "ab", Span(0, 1000), 0),
+        ({"short_rounds": True}, "ab", Span(), 0),
+        ({"short_rounds": True}, ["a", "a", ""], Span(0, 200), 0),
+        ({"short_rounds": True, "local_steps": 5}, "ab", Span(0, 200), 0),
+        ({}, "ab", Span(0, 200), 0),
+    ],
+)
+def test_rounds_shorten_when_dominant_labels_differ(tmp_path, mesh, labels, span, expected):
+    model, trainer = make_model(), Trainer(in_last_step=False)
+    model.mesh, model.short_steps = lambda: MeshParameters(**mesh), 3
+    trainer.ended.set()
+
+    async def run():
+        options = {"span": lambda: span, "dominant_labels": lambda: labels}
+        await make_loop(tmp_path, model, trainer, **options).run()
+
+    asyncio.run(run())
+    assert model.short_steps == expected

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from shoal.gossip.rule.run_plan import RunPlan
 from shoal.node.daemon import status
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.settings.run_length import CHECKPOINT_S
@@ -21,7 +22,7 @@ def test_the_time_limit_of_a_checkpoint_counts_from_the_first_delta(waited_s, be
         state.trainer = Mock(ready={"step_tokens": 1}, steps_done=2)
         state.facts = Mock(state="training", sequence=4, began_tokens=0, began_at=now - 320)
         state.facts.evaluations, state.facts.preparing_seconds = {}, 100
-        state.model = Mock(tokens=20, has_committed=lambda _: False)
+        state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
         state.model.terms = Mock(tokens=15, members=[b"me"])
         state.model.mesh_now = Mock(local_steps=5, epochs=10)
         return status._run(state).checkpoint_seconds

@@ -1,0 +1,93 @@
+"""Where a finite run begins and ends, in tokens or examples that the whole mesh has trained on.
+
+A small dataset gets more epochs than a large one. A fact that occurs once in a hundred
+conversations must be seen about a dozen times, whereas a large dataset contains much repetition.
+
+Data that arrives later starts a new stage of the run, with a learning rate schedule of its own.
+Checkpoints certify the stage, so these rules and their constants are part of the protocol.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from shoal.gossip.delta import COUNTER_MAX
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.weighting.delta_terms import DeltaTerms, Stage
+
+# Without shuffled epochs, a dataset of at least TEXT_TOKENS gets this many epochs. A smaller one
+# gets more, by the square root of the ratio.
+EPOCHS = 2.5
+TEXT_TOKENS = 500_000
+EPOCHS_MAX = 24.0
+# In shuffled epochs, a run has this many epochs. A language model gets as many more as it takes to
+# reach RUN_TOKENS, and a built-in task to reach RUN_EXAMPLES, up to their maximums.
+SHUFFLED_EPOCHS = 3.0
+RUN_TOKENS, SHUFFLED_EPOCHS_MAX = 120_000, 16.0
+RUN_EXAMPLES, TASK_EPOCHS_MAX = 2560, 10
+
+
+def task_epochs(examples: int) -> int:
+    """Return the default number of epochs of a built-in task."""
+    return round(min(max(RUN_EXAMPLES / max(1, examples), SHUFFLED_EPOCHS), TASK_EPOCHS_MAX))
+
+
+class Span(NamedTuple):
+    """The mesh's total tokens at which the current stage begins, and at which the run ends."""
+
+    start: int = 0
+    # 0 if the run has no end.
+    end: int = 0
+
+
+class RunPlan(NamedTuple):
+    """The facts of a genesis that the length of its run depends on.
+
+    In the methods, `shards` has the size of each member's training data.
+    """
+
+    # The initial members' data if the mesh trains in shuffled epochs. Other runs have one stage.
+    initial_size: int = 0
+    counts_examples: bool = False
+
+    def epochs(self, mesh: MeshParameters, size: int) -> float:
+        """Return the number of epochs over this much data."""
+        if mesh.epochs:
+            return mesh.epochs
+        size = max(1, size)
+        if not self.initial_size:
+            return min(EPOCHS_MAX, EPOCHS * max(1.0, math.sqrt(TEXT_TOKENS / size)))
+        if self.counts_examples:
+            return task_epochs(size)
+        return min(SHUFFLED_EPOCHS_MAX, max(SHUFFLED_EPOCHS, RUN_TOKENS / size))
+
+    def span(
+        self, mesh: MeshParameters, shards: Sequence[int], terms: DeltaTerms | None = None
+    ) -> Span:
+        """Return the span after the checkpoint with these terms, or else at the genesis."""
+        if not mesh.ends:
+            return Span()
+        stage = (terms and self.stage_after(mesh, shards, terms)) or Stage()
+        return Span(stage.start, self._end(mesh, shards, stage))
+
+    def stage_after(
+        self, mesh: MeshParameters, shards: Sequence[int], terms: DeltaTerms
+    ) -> Stage | None:
+        """Return the stage for the next checkpoint; None while the data has its initial size."""
+        stage = terms.stage or Stage(size=self.initial_size)
+        size = min(sum(shards), COUNTER_MAX)
+        if not (mesh.ends and self.initial_size) or size == stage.size:
+            return terms.stage
+        continued = stage._replace(size=size)
+        if size < stage.size:
+            return continued
+        # A stage in progress continues if enough of it is left for the new data.
+        new = Stage(start=terms.tokens, old_size=stage.size, size=size)
+        return max(continued, new, key=lambda each: self._end(mesh, shards, each))
+
+    def _end(self, mesh: MeshParameters, shards: Sequence[int], stage: Stage) -> int:
+        size = sum(shards)
+        # All members train at once, so a pass through the new data takes as long for each of them.
+        added = min(size, len(shards) * max(0, size - stage.old_size))
+        epochs = self.epochs(mesh, size)
+        return math.ceil(max(epochs * size, stage.start + epochs * added))

@@ -1,0 +1,38 @@
+"""Shorter rounds for classifiers whose members hold mostly one label, but not the same one.
+
+Such members undo much of each other's progress within a few steps. A new mesh gets short rounds if
+its initial members' data is like that. Otherwise each member decides when it learns of the others'
+labels, which needs no agreement, because a delta may have any number of steps.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+
+# A label dominates a member's data if it has this share of the examples.
+DOMINANT_SHARE = 0.8
+# Rounds shrink only until a member has about this many, which bounds the additional traffic.
+MEMBER_ROUNDS = 200
+
+
+def dominant_label(targets: Sequence[object]) -> str:
+    """Return the label that most examples have as their only one, or "" if there is none."""
+    counts = Counter(each for each in targets if isinstance(each, str))
+    return next((label for label, n in counts.items() if n >= DOMINANT_SHARE * len(targets)), "")
+
+
+def short_steps(dominant_labels: Iterable[str], member_steps: int) -> int:
+    """Return the steps of a short round, or 0 if rounds keep their length.
+
+    `member_steps` is the number of steps that each member takes in the run.
+    """
+    steps = max(1, member_steps // MEMBER_ROUNDS)
+    return steps if steps < USUAL_STEPS and len({*dominant_labels} - {""}) > 1 else 0
+
+
+def shortened(mesh: MeshParameters, steps: int) -> MeshParameters:
+    """Return the parameters for rounds of this length, with as many steps between checkpoints."""
+    rounds = mesh.rounds_per_checkpoint * (mesh.local_steps or USUAL_STEPS) // steps
+    return replace(mesh, local_steps=steps, rounds_per_checkpoint=rounds)

@@ -1,0 +1,120 @@
+"""The length of a finite run as members join and leave."""
+
+from dataclasses import replace
+
+import pytest
+
+from shoal.gossip.delta import COUNTER_MAX
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.run_plan import RunPlan, Span
+from shoal.gossip.weighting.delta_terms import DeltaTerms
+from tests.gossip.builders import member
+
+TWO_EPOCHS, AUTOMATIC = MeshParameters(ends=True, epochs=2), MeshParameters(ends=True)
+
+
+class Run:
+    """A mesh that commits a checkpoint after each change."""
+
+    def __init__(self, mesh, shards, *, counts_examples=False):
+        self.mesh, self.shards = mesh, shards
+        self.plan = RunPlan(sum(shards), counts_examples)
+        self.terms = DeltaTerms(0, 1.0, ((member(1), 1.0),), (1.0,), 4096, 0, (1000,))
+
+    @property
+    def span(self):
+        return self.plan.span(self.mesh, self.shards, self.terms)
+
+    def train(self, share=1.0):
+        start, end = self.span
+        self.terms = replace(self.terms, tokens=round(start + share * (end - start)))
+
+    def change(self, shards):
+        self.shards = shards
+        expected, stage = self.span, self.plan.stage_after(self.mesh, shards, self.terms)
+        self.terms = DeltaTerms.from_bytes(replace(self.terms, stage=stage).to_bytes())
+        assert self.span == expected, "the checkpoint must not move the run's end"
+
+    def join(self, *shards):
+        self.change([*self.shards, *shards])
+
+
+@pytest.mark.parametrize("late", [[1000], [1000] * 3, [10]])
+def test_late_data_gets_its_epochs_after_the_first_run(late):
+    run = Run(TWO_EPOCHS, [1000])
+    assert run.span == (0, 2000)
+    run.train()
+    run.join(*late)
+    # All members train at the same speed, so each gets an equal part of what is added.
+    assert run.span == (2000, 2000 + 2 * late[0] * (1 + len(late)))
+
+
+@pytest.mark.parametrize(("size", "counts_examples"), [(5000, False), (200, True), (2500, True)])
+def test_members_that_join_in_turn_each_get_a_whole_run(size, counts_examples):
+    run = Run(AUTOMATIC, [size], counts_examples=counts_examples)
+    for members in range(2, 8):
+        run.train()
+        run.join(size)
+        together = Run(AUTOMATIC, [size] * members, counts_examples=counts_examples).span.end
+        assert run.span == (run.terms.tokens, run.terms.tokens + together)
+
+
+def test_members_that_join_at_about_the_same_time_share_one_stage():
+    run = Run(TWO_EPOCHS, [1000])
+    run.train()
+    for _ in range(3):
+        run.join(1000)
+    assert run.span == (2000, 10_000)
+
+
+def test_a_small_member_neither_restarts_nor_shortens_a_stage_in_progress():
+    run = Run(TWO_EPOCHS, [1000])
+    run.train()
+    run.join(1000)
+    run.train(0.5)
+    run.join(10)
+    assert run.span == (2000, 2000 + 2 * 2010)
+
+
+def test_a_member_that_replaces_another_starts_a_stage():
+    run = Run(TWO_EPOCHS, [1000, 1000])
+    run.train()
+    run.change([1000])
+    assert run.span.end <= run.terms.tokens
+    run.join(1000)
+    assert run.span == (4000, 8000)
+
+
+def test_data_that_is_only_shared_out_does_not_resume_a_run():
+    run = Run(TWO_EPOCHS, [1000])
+    run.train()
+    run.join(500)
+    run.change([500, 500])
+    assert run.span.end == run.terms.tokens
+
+
+def test_more_epochs_extend_the_current_stage():
+    run = Run(TWO_EPOCHS, [1000])
+    run.train()
+    run.join(1000)
+    run.mesh = replace(run.mesh, epochs=5)
+    assert run.span == (2000, 12_000)
+
+
+def test_the_epochs_of_a_task_follow_the_data_of_all_members():
+    plan = RunPlan(100, counts_examples=True)
+    assert [plan.epochs(AUTOMATIC, size) for size in (100, 640, 100_000)] == [10, 4, 3]
+
+
+def test_a_mesh_without_shuffled_epochs_or_without_an_end_has_no_stages():
+    terms = replace(Run(TWO_EPOCHS, [1000]).terms, tokens=2000)
+    assert RunPlan().stage_after(TWO_EPOCHS, [1000, 1000], terms) is None
+    assert RunPlan().span(TWO_EPOCHS, [1000, 1000], terms) == (0, 4000)
+    assert RunPlan(1000).stage_after(MeshParameters(), [1000, 1000], terms) is None
+    assert RunPlan(1000).span(MeshParameters(), [1000, 1000], terms) == Span()
+
+
+def test_huge_declared_sizes_still_fit_a_checkpoint():
+    run = Run(TWO_EPOCHS, [1000])
+    run.join(2**64 - 1, 2**64 - 1)
+    assert run.terms.stage.size == COUNTER_MAX
