@@ -349,6 +349,7 @@ class Validation(_message.Message):
     IS_PRIVATE_FIELD_NUMBER: _builtins.int
     LOSS_DROP_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
+    ABSENT_MEMBERS_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     full: _builtins.bool
     """scored on all validation data, not on the small sample"""
@@ -367,6 +368,8 @@ class Validation(_message.Message):
     """Empty during training. After the last checkpoint: "scoring" this node's data, "collecting" the
     scores of connected members, "collected", and "exchanged" once every member has collected.
     """
+    absent_members: _builtins.int
+    """Members with data that are offline at the end of the run, and did not score its last checkpoint."""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]: ...
     @_builtins.property
@@ -387,10 +390,11 @@ class Validation(_message.Message):
         is_private: _builtins.bool = ...,
         loss_drop: _builtins.float = ...,
         stage: _builtins.str = ...,
+        absent_members: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_member", b"by_member", "count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "is_private", b"is_private", "loss_drop", b"loss_drop", "members", b"members", "mesh_members", b"mesh_members", "metrics", b"metrics", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_members", b"absent_members", "by_member", b"by_member", "count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "is_private", b"is_private", "loss_drop", b"loss_drop", "members", b"members", "mesh_members", b"mesh_members", "metrics", b"metrics", "stage", b"stage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

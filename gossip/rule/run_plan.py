@@ -82,7 +82,7 @@ class RunPlan(NamedTuple):
         if size < stage.size:
             return continued
         # A stage in progress continues if enough of it is left for the new data.
-        new = Stage(start=terms.tokens, old_size=stage.size, size=size)
+        new = Stage(terms.height, start=terms.tokens, old_size=stage.size, size=size)
         return max(continued, new, key=lambda each: self._end(mesh, shards, each))
 
     def _end(self, mesh: MeshParameters, shards: Sequence[int], stage: Stage) -> int:

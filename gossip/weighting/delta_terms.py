@@ -59,8 +59,8 @@ MEMBERS_MAX = 1024
 # height, tokens, alpha, kept per chunk, members, tensors, steps
 FIXED = Struct(">QQdHHHI")
 MEMBER = Struct(">32sdH")
-STAGE = Struct(">QQQ")
-# 59,450 bytes, below the limit of 64 KiB in a checkpoint record.
+STAGE = Struct(">QQQQ")
+# 59,458 bytes, below the limit of 64 KiB in a checkpoint record.
 TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + STAGE.size
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
 # alone makes it (docs/adr/0025).
@@ -70,9 +70,11 @@ GAIN = 1.6
 class Stage(NamedTuple):
     """The part of a finite run that began when data was added (rule/run_plan.py).
 
-    start: the tokens that had been trained on; old_size, size: all members' data before and now.
+    height, start: the last checkpoint before it, and the tokens that it was trained on; old_size,
+    size: all members' data before it, and now.
     """
 
+    height: int = 0
     start: int = 0
     old_size: int = 0
     size: int = 0

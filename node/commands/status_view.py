@@ -20,8 +20,8 @@ from shoal.node.telemetry.status_client import (
     StatusReply,
 )
 from shoal.node.telemetry.validation_text import (
+    advice_to_continue,
     member_rows,
-    undertrained_advice,
     unit_of,
     validation_state,
 )
@@ -42,7 +42,7 @@ def status_view(reply: StatusReply) -> RenderableType:
     state = Text(printable(sentence), style=_STYLES[tone])
     parts: list[RenderableType] = [_headline(reply), state]
     parts += [Text(printable(warning), style="bold red") for warning in reply.warnings]
-    if advice := undertrained_advice(reply):
+    if advice := advice_to_continue(reply):
         parts.append(Text(advice, style="yellow"))
     for part in (
         _facts(reply),

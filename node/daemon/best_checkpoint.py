@@ -88,12 +88,18 @@ class BestCheckpoint:
         directory: Path,
         remember: Callable[[str, bytes], Awaitable[None]],
         measures_all: Callable[[], bool],
+        stage_height: Callable[[], int] = int,
     ) -> None:
-        """`measures_all` returns whether the run's last checkpoint is sure to be evaluated."""
+        """Create it.
+
+        Args:
+            measures_all: Returns whether the run's last checkpoint is sure to be evaluated.
+            stage_height: Returns the last checkpoint before data was added, or 0.
+        """
         self._me = me.hex()
         self._directory = directory
         self._remember = remember
-        self._measures_all = measures_all
+        self._measures_all, self._stage_height = measures_all, stage_height
         self._lock = asyncio.Lock()
         self.losses: Losses = {}
         self._sizes: dict[str, int] = {}
@@ -168,6 +174,9 @@ class BestCheckpoint:
     def _best_of(self, candidates: Collection[int]) -> int | None:
         # Height 0 is the initial model, which is no checkpoint.
         losses = {height: each for height, each in self.losses.items() if height}
+        # Losses from before data was added were measured on other validation data.
+        recent = {height: each for height, each in losses.items() if height > self._stage_height()}
+        losses = recent if recent.keys() & candidates else losses
         return best_of(losses, candidates, tolerance(self._sizes.values()))
 
     def _choose(self) -> None:

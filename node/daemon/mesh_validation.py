@@ -342,16 +342,28 @@ class MeshValidation:
             pause_s = min(self._state.scaled(2) * pause_s, ASK_MAX_S)
             self._pauses[peer] = pause_s, asyncio.get_running_loop().time() + pause_s
 
+    def _absent(self, last: int) -> int:
+        """Return how many members with data seem to have missed the end of the run."""
+        if not (last and self._shares):
+            return 0
+        shards, scored = self._state.shards(), self._state.best.losses.get(last, {})
+        dead = self._state.member.liveness.dead
+        return sum(bool(shards.get(each)) and each.hex() not in scored for each in dead)
+
     def _summarise(self) -> None:
         state, last = self._state, self._last_height()
         members, stage = state.member.replica.ledger.members, self._stage(last)
         newest, best = state.model.height, state.best.height or 0
-        inputs = (self.scores.version, newest, best, stage, len(members))
+        absent = self._absent(last)
+        inputs = (self.scores.version, newest, best, stage, len(members), absent)
         if inputs == self._summarised:
             return
         self._summarised = inputs
         summary = inspect_pb2.Validation(
-            stage=stage, mesh_members=len(members), is_private=not self._shares
+            stage=stage,
+            mesh_members=len(members),
+            is_private=not self._shares,
+            absent_members=absent,
         )
         groups = self.scores.by_checkpoint(members)
         if shown := shown_checkpoint(groups, newest=newest, best=best, has_ended=bool(last)):

@@ -22,6 +22,7 @@ from shoal.gossip.delta import DeltaReference
 from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
 from shoal.gossip.rule.senders import sender_of
+from shoal.gossip.weighting.delta_terms import Stage
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import LoopLag, Meters
@@ -195,6 +196,7 @@ class Node:
             directory=settings.node.directory,
             remember=self._database.put_meta,
             measures_all=lambda: self.state.run_tokens() > 0 and not settings.train.program,
+            stage_height=lambda: (self._model.terms.stage or Stage()).height,
         )
         return NodeState(
             settings=settings,
@@ -306,6 +308,8 @@ class Node:
                         raise UserError(SHARED_DATA_CONFLICT)
                     group.create_task(share_text(self.state, trainer))
                 group.create_task(self._train(trainer))
+            # Data that was added before a restart resumes such a run. A program's size is nominal.
+            has_stages = self._genesis.has_stages and not self._settings.train.program
             membership = Membership(
                 settings=self._settings,
                 identity=self._identity,
@@ -319,7 +323,7 @@ class Node:
                     if self._genesis.privacy
                     else self.state.shard_tokens
                 ),
-                shares_text=trainer is not None and trainer.shares_text,
+                size_may_change=trainer is not None and (trainer.shares_text or has_stages),
                 submit=self.driver.submit,
                 certain=self._worker.certain,
                 changes=Watch(

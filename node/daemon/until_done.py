@@ -15,8 +15,8 @@ from shoal.node.telemetry.validation_text import (
     COLLECTING,
     EXCHANGED,
     SCORING,
+    advice_to_continue,
     member_rows,
-    undertrained_advice,
     validation_state,
 )
 
@@ -95,7 +95,7 @@ def run_summary(
         yield printable(f"    before:    {each.before}")
         yield printable(f"    now:       {each.now}")
         yield printable(f"    reference: {each.wanted}")
-    if advice := undertrained_advice(reply, directory):
+    if advice := advice_to_continue(reply, directory):
         yield advice
     model = directory / (BEST if reply.best_height else "checkpoints")
     yield f"The model is in {model}, and its model card in {directory / CARD}."

@@ -101,12 +101,12 @@ class Membership:
         replica: Replica,
         height: Callable[[], int],
         shard_tokens: Callable[[], int],
-        shares_text: bool,
+        size_may_change: bool,
         submit: Callable[[bytes], None],
         certain: asyncio.Event,
         changes: Watch,
     ) -> None:
-        """`shares_text` says whether members share a dataset, so that `shard_tokens` can change.
+        """`size_may_change` says whether a new value of `shard_tokens` is announced to the mesh.
 
         `certain` is set once the peers have reported what they know of this key's earlier runs.
         `changes` follows the ledger, the links, and refusals of this process by peers.
@@ -118,7 +118,7 @@ class Membership:
         self._replica = replica
         self._height = height
         self._shard_tokens = shard_tokens
-        self._shares_text = shares_text
+        self._size_may_change = size_may_change
         self._submit = submit
         self._certain = certain
         self._changes = changes
@@ -247,7 +247,7 @@ class Membership:
         address, now = self._settings.node.advertised, asyncio.get_running_loop().time()
         if is_wildcard(address):
             address = known.address
-        tokens = self._shard_tokens() if self._shares_text else known.shard_tokens
+        tokens = self._shard_tokens() if self._size_may_change else known.shard_tokens
         if (address, tokens) == (known.address, known.shard_tokens):
             return False
         if now >= self._move_at:

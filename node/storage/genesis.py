@@ -135,6 +135,11 @@ class Genesis:
         return run_plan(self.model_config, sizes)
 
     @property
+    def has_stages(self) -> bool:
+        """Whether new data starts a new stage of the run."""
+        return self.parameters.ends and self.run_plan.initial_size > 0
+
+    @property
     def adapter_config(self) -> bytes | None:
         """The adapter_config.json that peft needs; None for a mesh without adapters."""
         if self.lora is None:

@@ -18,11 +18,11 @@ from shoal.node.telemetry.learning_state import metrics_state
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import CheckpointReply, PeerReply, StatusReply
 from shoal.node.telemetry.validation_text import (
+    advice_to_continue,
     describe_metrics,
     member_rows,
     metric_title,
     metrics_of,
-    undertrained_advice,
     unit_of,
     validation_scope,
 )
@@ -197,7 +197,7 @@ def _validation(reply: StatusReply) -> Snapshot | None:
         "metrics": clean(describe_metrics(metrics), TEXT_MAX),
         "scope": clean(validation_scope(reply), TEXT_MAX),
         "rows": [[*map(clean, row)] for row in member_rows(reply)],
-        "advice": undertrained_advice(reply),
+        "advice": advice_to_continue(reply),
     }
 
 

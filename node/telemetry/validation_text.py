@@ -71,14 +71,25 @@ def member_rows(reply: StatusReply) -> list[list[str]]:
     return [["member", unit_of(reply), *map(metric_title, names)], *sorted(rows)]
 
 
-def undertrained_advice(reply: StatusReply, directory: object = "DIR") -> str:
-    """Return how to continue a run that ended with a quickly falling loss, or ""."""
-    drop, epochs = reply.validation.loss_drop, reply.run.epochs
-    if not (drop > 0 and reply.run.done and 0 < epochs < EPOCHS_MAX) or reply.HasField("privacy"):
+def advice_to_continue(reply: StatusReply, directory: object = "DIR") -> str:
+    """Return why and how to continue a run that has ended, or "" if there is no reason to."""
+    validation, epochs = reply.validation, reply.run.epochs
+    if not (reply.run.done and 0 < epochs < EPOCHS_MAX) or reply.HasField("privacy"):
+        return ""
+    if validation.absent_members:
+        why = (
+            f"The run ended with {validation.absent_members} of {validation.mesh_members} members "
+            "offline, so the model may not have learned their data, or may have forgotten it."
+        )
+    elif validation.loss_drop > 0:
+        why = (
+            "The validation loss was still falling fast at the end of the run (by "
+            f"{validation.loss_drop:.0%} in its last part), so more training will probably help."
+        )
+    else:
         return ""
     more = min(EPOCHS_MAX, math.ceil(2 * epochs))
     return (
-        f"The validation loss was still falling fast at the end of the run (by {drop:.0%} in its "
-        f"last part), so more training will probably help. To continue to {more} epochs in total, "
-        f"restart every member with `shoal run {directory} --epochs {more} --until-done`."
+        f"{why} To continue to {more} epochs in total, restart every member with "
+        f"`shoal run {directory} --epochs {more} --until-done`."
     )

@@ -244,7 +244,9 @@ def test_the_largest_parameters_fit_a_checkpoint_record() -> None:
     ids = sorted(hashlib.sha256(bytes([n % 256, n // 256])).digest() for n in range(MEMBERS_MAX))
     weights = tuple((who, 1 / MEMBERS_MAX) for who in ids)
     trust = (1000,) * MEMBERS_MAX
-    largest = DeltaTerms(1, 1.0, weights, (1.0,) * TENSORS_MAX, 4096, 0, trust, 0, Stage(1, 2, 3))
+    largest = DeltaTerms(
+        1, 1.0, weights, (1.0,) * TENSORS_MAX, 4096, 0, trust, 0, Stage(1, 2, 3, 4)
+    )
     assert len(largest.to_bytes()) == TERMS_BYTES_MAX <= 64 * 1024
     assert DeltaTerms.from_bytes(largest.to_bytes()) == largest
     with pytest.raises(GossipError):

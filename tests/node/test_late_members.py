@@ -1,4 +1,4 @@
-"""Members that join a classifier's mesh one after another, each after the run has ended."""
+"""Data that is added to a classifier's mesh after the run has ended."""
 
 import asyncio
 
@@ -7,6 +7,8 @@ import numpy as np
 from shoal.node.common.free_ports import free_ports
 from shoal.node.storage.audit import audit_all
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
+from shoal.node.storage.genesis import load_document
+from shoal.node.telemetry.validation_text import advice_to_continue
 from shoal.node.verify.verify import verify_checkpoint
 from testing.mesh import QUICK, MadeUpTraining, RunningNode, running, until
 from tests.node.inviting import joined
@@ -17,10 +19,13 @@ from tests.training.tasks import tiny
 class Classifier(MadeUpTraining):
     """Its deltas leave out the frozen tensors, which only its starting weights have."""
 
-    def __init__(self, schema, seed, label):
+    def __init__(self, schema, seed, label, size):
         super().__init__(schema.trainable.layout.total, seed)
-        self.ready["dominant_label"] = label
+        self.ready["dominant_label"], self._size = label, size
         self._weights = np.zeros(schema.layout.total, np.float32)
+
+    async def shard_tokens(self):
+        return self._size
 
     async def weights_slot(self, used=None):
         return self._weights
@@ -29,16 +34,22 @@ class Classifier(MadeUpTraining):
         return await super().evaluate(tag, None, full=full)
 
 
-def test_each_late_member_gets_a_stage_and_different_labels_shorten_rounds(tmp_path, monkeypatch):
-    labels = iter(["red", "blue", ""])
+def create(place, monkeypatch, later):
+    """Return the first member's directory. `later` has the label and size of each later start."""
+    tiny.examples(place / "data", "text-classification")
+    assert tiny.init(place, "bert", "--port", free_ports(1)[0]) == 0
+    home = place / "mesh" / "node0"
+    starts = iter([("red", load_document(home / "genesis")[0].run_plan.initial_size), *later])
     monkeypatch.setattr(
         RunningNode,
         "make_training",
-        lambda node, _, seed: Classifier(node.model.schema, seed, next(labels)),
+        lambda node, _, seed: Classifier(node.model.schema, seed, *next(starts)),
     )
-    tiny.examples(tmp_path / "data", "text-classification")
-    assert tiny.init(tmp_path, "bert", "--port", free_ports(1)[0]) == 0
-    home = tmp_path / "mesh" / "node0"
+    return home
+
+
+def test_each_late_member_gets_a_stage_and_different_labels_shorten_rounds(tmp_path, monkeypatch):
+    home = create(tmp_path, monkeypatch, [("blue", 700), ("", 500)])
 
     async def story():
         async with running([home], rounds=0, retention__keep_whole=100) as nodes:
@@ -72,3 +83,24 @@ def test_each_late_member_gets_a_stage_and_different_labels_shorten_rounds(tmp_p
     audits, _ = audit_all(home)
     assert audits and not any(each.problems for each in audits)
     verify_checkpoint([*checkpoint_directories(home).values()][-1])
+
+
+def test_more_data_resumes_the_run_and_its_end_reports_an_offline_member(tmp_path, monkeypatch):
+    home = create(tmp_path, monkeypatch, [("", 10), ("", 900)])
+
+    async def story():
+        async with running([home], rounds=0) as nodes:
+            await until(lambda: is_done(nodes[0]), nodes)
+            nodes.append(await joined(tmp_path / "second", nodes[0], QUICK))
+            await until(lambda: len(nodes[0].model.terms.members) == 2, nodes)
+            await until(lambda: all(map(is_done, nodes)), nodes)
+            assert not nodes[0].node.status().validation.absent_members
+            length = nodes[0].node.state.run_tokens()
+        async with running([home], rounds=0) as nodes:
+            node = nodes[0].node
+            await until(lambda: node.state.run_tokens() > length + 2 * 900, nodes)
+            await until(lambda: is_done(nodes[0]) and node.state.validation.absent_members, nodes)
+            return advice_to_continue(node.status())
+
+    advice = asyncio.run(story())
+    assert "1 of 2 members offline" in advice and "--epochs 6" in advice

@@ -31,7 +31,7 @@ def run_evicted(*, faults_tolerated, connected):
             replica=replica,
             height=lambda: 0,
             shard_tokens=lambda: 1,
-            shares_text=False,
+            size_may_change=False,
             submit=lambda operation: None,
             certain=asyncio.Event(),
             changes=Watch(),
