@@ -39,6 +39,11 @@ class Span(NamedTuple):
     # 0 if the run has no end.
     end: int = 0
 
+    @property
+    def length(self) -> int:
+        """The tokens of the stage."""
+        return self.end - self.start
+
 
 class RunPlan(NamedTuple):
     """The facts of a genesis that the length of its run depends on.

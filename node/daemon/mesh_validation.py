@@ -136,7 +136,7 @@ class MeshValidation:
             state.facts,
             tell,
             found=self._sampled,
-            progress=lambda: state.model.terms.tokens / n if (n := state.run_tokens()) else None,
+            progress=self._progress_of_stage,
             questions=state.questions,
         )
         self.scores = MemberScores(state.node_id, state.genesis)
@@ -153,6 +153,10 @@ class MeshValidation:
         """Note that there is a new checkpoint or score, which peers will have scores for too."""
         self._news_at = asyncio.get_running_loop().time()
         self._news.notify()
+
+    def _progress_of_stage(self) -> float | None:
+        span, tokens = self._state.run_span(), self._state.model.terms.tokens
+        return (tokens - span.start) / max(1, span.length) if span.end else None
 
     async def _sampled(self, height: int, score: Score) -> None:
         if height:
@@ -369,7 +373,9 @@ class MeshValidation:
         if shown := shown_checkpoint(groups, newest=newest, best=best, has_ended=bool(last)):
             self._describe(summary, shown, groups[shown])
         if last and best in (0, last):
-            tokens = {height: each.tokens for height, each in state.checkpoints.items()}
+            start = state.run_span().start
+            known = state.checkpoints.items()
+            tokens = {height: each.tokens - start for height, each in known if each.tokens >= start}
             summary.loss_drop = recent_drop(state.best.losses, tokens, last)
         was_collected = state.validation.stage in (COLLECTED, EXCHANGED)
         state.validation = summary

@@ -356,23 +356,24 @@ class RoundLoop:
         self._model.short_steps = steps
 
     def _order_round(self) -> None:
-        start, length = self._span()
+        span = self._span()
         tokens_done = self._tokens_soon
         self._ordered += 1
         self._in_flight += 1
-        self._adapt_round_length(length - start)
+        self._adapt_round_length(span.length)
         mesh = self._model.mesh_now
         steps = self._pace.steps(mesh.local_steps)
-        if length and not (self._is_synchronous or self._trainer.ready.get("is_program")):
+        if span.end and not (self._is_synchronous or self._trainer.ready.get("is_program")):
             # Steps after the end of the run would have a learning rate of 0.
-            steps = min(steps, max(1, math.ceil((length - tokens_done) / self._step_tokens_of_all)))
+            left = math.ceil((span.end - tokens_done) / self._step_tokens_of_all)
+            steps = min(steps, max(1, left))
         self._first_epoch.ordered(steps * self._step_tokens, self._loop.time())
         self._trainer.order_round(
             self._ordered,
             steps=steps,
-            tokens_done=max(0, tokens_done - start),
+            tokens_done=max(0, tokens_done - span.start),
             step_tokens=self._step_tokens_of_all,
-            schedule=schedule(mesh, length - start),
+            schedule=schedule(mesh, span.length),
         )
 
     def _record_round(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:

@@ -314,7 +314,10 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
                 steps_left = max(0, model.mesh_now.local_steps - state.trainer.steps_done)
                 waited_s = -seconds_per_token * step_tokens * steps_left
             soon_s = seconds_to_checkpoint(
-                length, seconds_per_token, learned=tokens - model.terms.tokens, waited_s=waited_s
+                state.run_span().length,
+                seconds_per_token,
+                learned=tokens - model.terms.tokens,
+                waited_s=waited_s,
             )
     return inspect_pb2.Run(
         tokens=min(tokens, length),

@@ -34,11 +34,6 @@ def run_span(model: Model, replica: Replica) -> Span:
     return model.run_plan.span(model.mesh(), shards, model.terms)
 
 
-def run_tokens(model: Model, replica: Replica) -> int:
-    """The total number of tokens after which the run ends; 0 means never."""
-    return run_span(model, replica).end
-
-
 def _pause(run: Procedures, me: bytes, model: Model, replica: Replica) -> Procedure[None]:
     def inputs() -> tuple[int, ...]:
         return model.index.pending_count, model.height, replica.ledger.sequence
@@ -87,13 +82,13 @@ def watch_for_cuts(
         quiet_s = max(QUIET_S, 4 * training.round_s)
         quiet = quiet_s if now - since > quiet_s else None
         why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
-        if not why and model.tally.cuts_freely and (length := run_tokens(model, replica)):
+        if not why and model.tally.cuts_freely and (span := run_span(model, replica)).end:
             tokens = model.tokens
-            stragglers.observe(now, model.index.pending(), has_ended=tokens >= length)
+            stragglers.observe(now, model.index.pending(), has_ended=tokens >= span.end)
             why = run_length.why_due(
-                length,
-                committed=model.terms.tokens,
-                tokens=tokens,
+                span.length,
+                committed=model.terms.tokens - span.start,
+                tokens=tokens - span.start,
                 waited_s=cut_history.waited_s(now) or 0.0,
                 quiet_s=0.0 if stragglers.are_expected(now, liveness.dead) else now - since,
             )

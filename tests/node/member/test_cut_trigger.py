@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from shoal.gossip.rule.run_plan import Span
 from shoal.node.member import cut_trigger
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.procedures import Procedures
@@ -18,8 +19,8 @@ ME, SLOW = b"me", b"slow"
 def first_due(monkeypatch):
     """Return the second at which a checkpoint is first due, given each member's arrival times."""
 
-    def run_with(arrivals, *, length, committed=0, dead=()):
-        monkeypatch.setattr(cut_trigger, "run_tokens", lambda *_: length)
+    def run_with(arrivals, *, length, start=0, committed=0, dead=()):
+        monkeypatch.setattr(cut_trigger, "run_span", lambda *_: Span(start, start + length))
         members, pending, sent = [*arrivals], [], Counter()
         model = Mock(height=0, tokens=committed, terms=Mock(tokens=committed, members=members))
         model.index.pending_count, model.index.pending.return_value = 0, pending
@@ -81,3 +82,8 @@ def test_a_very_slow_member_does_not_hold_up_the_last_checkpoint(first_due):
 def test_a_single_member_does_not_wait_at_the_end(first_due):
     found = first_due({ME: [20, 50]}, length=1000, committed=998)
     assert found == pytest.approx(50 + LAST_QUIET_S, abs=2)
+
+
+def test_a_later_stage_has_as_many_checkpoints_as_the_first(first_due):
+    due = first_due({ME: range(1, 100)}, length=80, start=9000, committed=9000)
+    assert due == pytest.approx(10, abs=2)
