@@ -4,7 +4,7 @@ This only starts the search for a cut that a quorum can check (consensus/attest.
 disagree, and it may depend on the local clock.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
@@ -13,6 +13,7 @@ from shoal.gossip.rule.run_plan import Span
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.liveness import Liveness
 from shoal.node.member.procedures import Procedure, Procedures
+from shoal.node.member.resumption import Resumption
 from shoal.node.member.stragglers import Stragglers
 from shoal.node.member.views import Model, Training
 from shoal.node.settings import run_length
@@ -32,6 +33,14 @@ def run_span(model: Model, replica: Replica) -> Span:
     """Return where the current stage of the run begins, and where the run ends."""
     shards = [each.shard_tokens for each in replica.ledger.members.values()]
     return model.run_plan.span(model.mesh(), shards, model.terms)
+
+
+def _pending_of_active(model: Model, replica: Replica, liveness: Liveness) -> Iterator[int]:
+    """Yield the number of pending deltas of each member that has data and is online."""
+    dead = liveness.dead
+    for member, known in replica.ledger.members.items():
+        if known.shard_tokens and member not in dead:
+            yield model.index.pending_of(member)
 
 
 def _pause(run: Procedures, me: bytes, model: Model, replica: Replica) -> Procedure[None]:
@@ -60,7 +69,7 @@ def watch_for_cuts(
     pending, since = 0, run.now
     height, committed_at = model.height, run.now
     members, until_height = set(model.terms.members), 0
-    stragglers = Stragglers()
+    stragglers, resumption = Stragglers(), Resumption()
     while True:
         yield from _pause(run, me, model, replica)
         now = run.now
@@ -92,6 +101,8 @@ def watch_for_cuts(
                 waited_s=cut_history.waited_s(now) or 0.0,
                 quiet_s=0.0 if stragglers.are_expected(now, liveness.dead) else now - since,
             )
+            if resumption.is_due(span, height, _pending_of_active(model, replica, liveness)):
+                why = why or "the run had resumed"
         is_outdated = members != set(model.terms.members) and model.height <= until_height
         pause_s = min(PAUSE_MAX_S, PAUSE_PER_MEMBER_S * (len(members) - 1))
         if not why and is_outdated and now - committed_at >= pause_s:

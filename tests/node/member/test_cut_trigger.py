@@ -10,6 +10,7 @@ from shoal.gossip.rule.run_plan import Span
 from shoal.node.member import cut_trigger
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.procedures import Procedures
+from shoal.node.member.resumption import Resumption
 from shoal.node.settings.run_length import CHECKPOINT_S, LAST_QUIET_S
 
 ME, SLOW = b"me", b"slow"
@@ -87,3 +88,13 @@ def test_a_single_member_does_not_wait_at_the_end(first_due):
 def test_a_later_stage_has_as_many_checkpoints_as_the_first(first_due):
     due = first_due({ME: range(1, 100)}, length=80, start=9000, committed=9000)
     assert due == pytest.approx(10, abs=2)
+
+
+def test_one_early_checkpoint_is_due_once_all_members_train_in_an_extended_run():
+    resumption, first, second = Resumption(), Span(0, 100), Span(100, 300)
+    assert not resumption.is_due(first, 8, [5])
+    assert not resumption.is_due(second, 8, [0, 0])
+    assert not resumption.is_due(second, 9, [7, 1]), "the new member has hardly begun"
+    assert resumption.is_due(second, 10, [2, 2]) and resumption.is_due(second, 10, [3, 2])
+    assert not resumption.is_due(second, 11, [4, 4])
+    assert resumption.is_due(Span(100, 500), 11, [4, 4])
