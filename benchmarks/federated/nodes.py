@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.federated.experiment import Experiment
-from benchmarks.federated.pretrained import Encoder
+from benchmarks.federated.pretrained import Encoder, Pretrained
 from benchmarks.federated.processes import Process
 from benchmarks.federated.results import Result
 from benchmarks.federated.rows import MEMBERS, Row
@@ -30,7 +30,7 @@ POLL_S = 0.5
 STATUS_S, ENDING_STATUS_S = 2.0, 0.75
 # After its last checkpoint, a mesh gets this long to validate it.
 QUIET_S = 8.0
-RUN_MAX_S = 3600
+RUN_MAX_S = 7200
 
 
 class Mesh:
@@ -201,6 +201,8 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     invitation = mesh.command("invite", first, "--role", "validator", "--uses", MEMBERS - 1)
     token = next(word for word in invitation.split() if word.startswith("shoal1."))
     own_settings = [each for each in options if each.startswith("--set=train.")]
+    if isinstance(learner, Pretrained) and genesis.lora is not None:
+        own_settings += ["--base", learner.location]
 
     def join(index: int, *words: str) -> Process:
         node = mesh.nodes[index]
