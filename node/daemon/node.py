@@ -308,8 +308,7 @@ class Node:
                         raise UserError(SHARED_DATA_CONFLICT)
                     group.create_task(share_text(self.state, trainer))
                 group.create_task(self._train(trainer))
-            # Data that was added before a restart resumes such a run. A program's size is nominal.
-            has_stages = self._genesis.has_stages and not self._settings.train.program
+            is_variable = trainer is not None and (trainer.shares_text or self.state.announces_size)
             membership = Membership(
                 settings=self._settings,
                 identity=self._identity,
@@ -323,7 +322,7 @@ class Node:
                     if self._genesis.privacy
                     else self.state.shard_tokens
                 ),
-                size_may_change=trainer is not None and (trainer.shares_text or has_stages),
+                size_may_change=is_variable,
                 submit=self.driver.submit,
                 certain=self._worker.certain,
                 changes=Watch(

@@ -155,6 +155,13 @@ class NodeState:
         return self.genesis.workload.unit
 
     @property
+    def announces_size(self) -> bool:
+        """Whether more data on this node starts a new stage. A program's size is only nominal."""
+        train, genesis = self.settings.train, self.genesis
+        has_stages = genesis.parameters.ends and genesis.run_plan.initial_size > 0
+        return has_stages and train.enabled and not train.program
+
+    @property
     def awaits_program(self) -> bool:
         """Whether the node is waiting for a user program to connect."""
         return self.trainer is not None and self.trainer.awaits_program

@@ -128,16 +128,11 @@ class Genesis:
             )
         return MaskedRule(self.schema.trainable, verify, is_weighted=self.privacy.weighted)
 
-    @property
+    @cached_property
     def run_plan(self) -> RunPlan:
         """The rule for the length of the run."""
         sizes = [member.shard_tokens for member in self.initial_members]
         return run_plan(self.model_config, sizes)
-
-    @property
-    def has_stages(self) -> bool:
-        """Whether new data starts a new stage of the run."""
-        return self.parameters.ends and self.run_plan.initial_size > 0
 
     @property
     def adapter_config(self) -> bytes | None:

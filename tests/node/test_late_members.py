@@ -5,6 +5,7 @@ import asyncio
 import numpy as np
 
 from shoal.node.common.free_ports import free_ports
+from shoal.node.daemon.until_done import is_settled
 from shoal.node.storage.audit import audit_all
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from shoal.node.storage.genesis import load_document
@@ -104,3 +105,18 @@ def test_more_data_resumes_the_run_and_its_end_reports_an_offline_member(tmp_pat
 
     advice = asyncio.run(story())
     assert "1 of 2 members offline" in advice and "--epochs 6" in advice
+
+
+def test_a_restarted_node_does_not_end_before_it_has_read_its_data(tmp_path, monkeypatch):
+    home = create(tmp_path, monkeypatch, [("", 900)])
+
+    async def story():
+        async with running([home], rounds=0) as nodes:
+            await until(lambda: nodes[0].node.state.validation.stage == "exchanged", nodes)
+        monkeypatch.setattr(Classifier, "shard_tokens", lambda _: asyncio.Event().wait())
+        async with running([home], rounds=0) as nodes:
+            await until(lambda: nodes[0].node.state.validation.mesh_members, nodes)
+            return nodes[0].node.status()
+
+    reply = asyncio.run(story())
+    assert reply.run.done and not is_settled(reply, reply.checkpoints[-1].height)
