@@ -208,7 +208,6 @@ MOVIES = Workload(
     first_rate=3e-3,
 )
 
-_IN_TURN = "three join in turn"
 _SECURE = ("privacy.mode=none", "privacy.aggregation=masked")
 ROWS = {
     row.name: row
@@ -217,7 +216,15 @@ ROWS = {
         Row("banking77-dirichlet", "Dirichlet 0.1", BANKING77, DIRICHLET),
         Row("banking77-label", "disjoint labels", BANKING77, BY_GROUP),
         Row("banking77-late", "disjoint labels, three join late", BANKING77, BY_GROUP, (), True),
-        Row("banking77-turns", f"disjoint labels, {_IN_TURN}", BANKING77, BY_GROUP, (), True, True),
+        Row(
+            "banking77-turns",
+            "disjoint labels, three join in turn",
+            BANKING77,
+            BY_GROUP,
+            (),
+            True,
+            True,
+        ),
         Row(
             "banking77-secure", "disjoint labels, secure aggregation", BANKING77, BY_GROUP, _SECURE
         ),
@@ -230,7 +237,7 @@ ROWS = {
         Row("topics", "one label per member", TOPICS, BY_GROUP),
         Row("topics-late", "one label per member, three join late", TOPICS, BY_GROUP, (), True),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
-        Row("medquad-turns", f"by source site, {_IN_TURN}", MEDQUAD, BY_GROUP, (), True, True),
+        Row("medquad-late", "by source site, three join late", MEDQUAD, BY_GROUP, (), True),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),
         Row("retrieval", "by source site", RETRIEVAL, BY_GROUP),

@@ -83,11 +83,13 @@ class RunPlan(NamedTuple):
         size = min(sum(shards), COUNTER_MAX)
         if not (mesh.ends and self.initial_size) or size == stage.size:
             return terms.stage
+        if len(shards) == len(terms.members):
+            stage = stage._replace(changed_after=terms.height)
         continued = stage._replace(size=size)
         if size < stage.size:
             return continued
         # A stage in progress continues if enough of it is left for the new data.
-        new = Stage(terms.height, start=terms.tokens, old_size=stage.size, size=size)
+        new = continued._replace(start=terms.tokens, old_size=stage.size)
         return max(continued, new, key=lambda each: self._end(mesh, shards, each))
 
     def _end(self, mesh: MeshParameters, shards: Sequence[int], stage: Stage) -> int:

@@ -70,14 +70,14 @@ GAIN = 1.6
 class Stage(NamedTuple):
     """The part of a finite run that began when data was added (rule/run_plan.py).
 
-    height, start: the last checkpoint before it, and the tokens that it was trained on; old_size,
-    size: all members' data before it, and now.
+    start: the tokens that had been trained on; old_size, size: all members' data before it, and
+    now; changed_after: the last checkpoint before an existing member's data changed, or 0.
     """
 
-    height: int = 0
     start: int = 0
     old_size: int = 0
     size: int = 0
+    changed_after: int = 0
 
 
 @dataclass(frozen=True)

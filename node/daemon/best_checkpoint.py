@@ -88,18 +88,18 @@ class BestCheckpoint:
         directory: Path,
         remember: Callable[[str, bytes], Awaitable[None]],
         measures_all: Callable[[], bool],
-        stage_height: Callable[[], int] = int,
+        changed_after: Callable[[], int] = int,
     ) -> None:
         """Create it.
 
         Args:
             measures_all: Returns whether the run's last checkpoint is sure to be evaluated.
-            stage_height: Returns the last checkpoint before data was added, or 0.
+            changed_after: Returns the last checkpoint before a member's data changed, or 0.
         """
         self._me = me.hex()
         self._directory = directory
         self._remember = remember
-        self._measures_all, self._stage_height = measures_all, stage_height
+        self._measures_all, self._changed_after = measures_all, changed_after
         self._lock = asyncio.Lock()
         self.losses: Losses = {}
         self._sizes: dict[str, int] = {}
@@ -174,8 +174,8 @@ class BestCheckpoint:
     def _best_of(self, candidates: Collection[int]) -> int | None:
         # Height 0 is the initial model, which is no checkpoint.
         losses = {height: each for height, each in self.losses.items() if height}
-        # Losses from before data was added were measured on other validation data.
-        recent = {height: each for height, each in losses.items() if height > self._stage_height()}
+        # Earlier losses were measured on other validation data.
+        recent = {height: each for height, each in losses.items() if height > self._changed_after()}
         losses = recent if recent.keys() & candidates else losses
         return best_of(losses, candidates, tolerance(self._sizes.values()))
 

@@ -196,7 +196,7 @@ class Node:
             directory=settings.node.directory,
             remember=self._database.put_meta,
             measures_all=lambda: self.state.run_tokens() > 0 and not settings.train.program,
-            stage_height=lambda: (self._model.terms.stage or Stage()).height,
+            changed_after=lambda: (self._model.terms.stage or Stage()).changed_after,
         )
         return NodeState(
             settings=settings,

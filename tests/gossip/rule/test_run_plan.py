@@ -19,7 +19,13 @@ class Run:
     def __init__(self, mesh, shards, *, counts_examples=False):
         self.mesh, self.shards = mesh, shards
         self.plan = RunPlan(sum(shards), counts_examples)
-        self.terms = DeltaTerms(0, 1.0, ((member(1), 1.0),), (1.0,), 4096, 0, (1000,))
+        self.terms = self._next_terms(0, 0, None)
+
+    def _next_terms(self, height, tokens, stage):
+        weights = tuple(sorted((member(n), 0.1) for n in range(len(self.shards))))
+        trust = (1000,) * len(weights)
+        terms = DeltaTerms(height, 1.0, weights, (1.0,), 4096, tokens, trust, stage=stage)
+        return DeltaTerms.from_bytes(terms.to_bytes())
 
     @property
     def span(self):
@@ -32,7 +38,7 @@ class Run:
     def change(self, shards):
         self.shards = shards
         expected, stage = self.span, self.plan.stage_after(self.mesh, shards, self.terms)
-        self.terms = DeltaTerms.from_bytes(replace(self.terms, stage=stage).to_bytes())
+        self.terms = self._next_terms(self.terms.height + 1, self.terms.tokens, stage)
         assert self.span == expected, "the checkpoint must not move the run's end"
 
     def join(self, *shards):
@@ -91,6 +97,18 @@ def test_data_that_is_only_shared_out_does_not_resume_a_run():
     run.join(500)
     run.change([500, 500])
     assert run.span.end == run.terms.tokens
+
+
+def test_only_a_change_of_an_existing_members_data_is_marked():
+    run = Run(TWO_EPOCHS, [1000])
+    run.join(1000)
+    run.join(1000)
+    assert run.terms.stage.changed_after == 0
+    run.train()
+    run.change([2000, 1000, 1000])
+    assert run.span == (6000, 12_000)
+    run.join(1000)
+    assert run.terms.stage.changed_after == 2
 
 
 def test_more_epochs_extend_the_current_stage():

@@ -80,14 +80,14 @@ def test_where_few_are_measured_the_newest_is_used_until_it_is_worse(
     assert asyncio.run(story()) == names
 
 
-def test_a_checkpoint_from_before_data_was_added_is_best_only_until_a_later_one_is_scored(tmp_path):
+def test_a_checkpoint_from_before_data_changed_is_best_only_until_a_later_one_is_scored(tmp_path):
     async def story():
         best = BestCheckpoint(
             me=b"me",
             directory=tmp_path,
             remember=lambda name, value: asyncio.sleep(0),
             measures_all=lambda: True,
-            stage_height=lambda: 2,
+            changed_after=lambda: 2,
         )
         named = []
         for height, loss in enumerate((0.1, 0.2, 0.9, 0.5, 0.7), 1):
