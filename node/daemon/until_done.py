@@ -92,7 +92,9 @@ def run_summary(
         yield printable(f"  {'  '.join(cells)}")
     for each in reply.examples:
         yield printable(f"  {each.question}")
-        yield printable(f"    before:    {each.before}")
+        # A member that joined late has not seen the initial model.
+        if each.before:
+            yield printable(f"    before:    {each.before}")
         yield printable(f"    now:       {each.now}")
         yield printable(f"    reference: {each.wanted}")
     if advice := advice_to_continue(reply, directory):
