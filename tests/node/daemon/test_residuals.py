@@ -67,6 +67,7 @@ async def one_round(place, pending=0, changes=()):
     model = Model(
         schema=SCHEMA,
         live=Anchor.zeros(SCHEMA),
+        mesh=MeshParameters,
         mesh_now=MeshParameters().worked_out(2),
         index=SimpleNamespace(pending_of=lambda member: pending),
         terms=TERMS,
