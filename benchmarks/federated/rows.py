@@ -221,9 +221,8 @@ ROWS = {
             "disjoint labels, three join in turn",
             BANKING77,
             BY_GROUP,
-            (),
-            True,
-            True,
+            joins_late=True,
+            in_turn=True,
         ),
         Row(
             "banking77-secure", "disjoint labels, secure aggregation", BANKING77, BY_GROUP, _SECURE

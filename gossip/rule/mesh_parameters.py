@@ -114,7 +114,7 @@ class MeshParameters:
         False,
         Declared(False, True, since=5, fixed="any local_steps above 0 already turns it off"),
     )
-    """with local_steps = 0, shorten a classifier's rounds if members have different main labels"""
+    """with local_steps = 0, shorten a classifier's rounds if members' dominant labels differ"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.

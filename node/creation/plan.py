@@ -110,9 +110,9 @@ def mesh_parameters(
         defaults = {name: value for name, value in defaults.items() if name not in ROUND_LENGTH}
     values, privacy = {**defaults, **request.mesh}, request.privacy
     check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
-    # Fine-tuning ends. That of a language model, which has no default for epochs, does not if the
-    # user set a round limit or a schedule. With DP-SGD the budget ends it instead, and with secure
-    # aggregation only training in shuffled epochs can end.
+    # A built-in task has a default for epochs, so its run ends. So does fine-tuning a language
+    # model, unless the user set a round limit or a schedule. With DP-SGD the budget ends a run
+    # instead, and with secure aggregation only training in shuffled epochs can end.
     is_open_ended = "schedule_tokens" in values or request.train.max_rounds
     has_epochs = "epochs" in defaults or values.get("epochs")
     ends = bool(has_epochs or (is_pretrained and not is_open_ended))

@@ -136,7 +136,7 @@ class MeshValidation:
             state.facts,
             tell,
             found=self._sampled,
-            progress=self._progress_of_stage,
+            progress=self._training_progress,
             questions=state.questions,
         )
         self.scores = MemberScores(state.node_id, state.genesis)
@@ -154,7 +154,8 @@ class MeshValidation:
         self._news_at = asyncio.get_running_loop().time()
         self._news.notify()
 
-    def _progress_of_stage(self) -> float | None:
+    def _training_progress(self) -> float | None:
+        """Return the completed share of the run's current stage, or None if it has no end."""
         span, tokens = self._state.run_span(), self._state.model.terms.tokens
         return (tokens - span.start) / max(1, span.length) if span.end else None
 

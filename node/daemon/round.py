@@ -82,7 +82,7 @@ class RoundLoop:
 
         `remember` writes a named value durably. `span` returns the current stage of the run.
         `begun` is called before the first round, once the training process has the mesh's weights.
-        `shards` returns the size of each member's data, and `dominant_labels` their main labels.
+        `shards` returns the size of each member's data. For `dominant_labels`, see short_rounds.py.
         """
         self._publisher, self._sender = publisher, publisher.sender
         self._me = publisher.identity.node_id
