@@ -30,7 +30,7 @@ POLL_S = 0.5
 STATUS_S, ENDING_STATUS_S = 2.0, 0.75
 # After its last checkpoint, a mesh gets this long to validate it.
 QUIET_S = 8.0
-RUN_MAX_S = 3600
+RUN_MAX_S = 7200
 
 
 class Mesh:
@@ -175,7 +175,7 @@ def run_shoal(
 def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: list[str]) -> None:
     learner, first = experiment.learner, mesh.nodes[0]
     options = [*(f"--set={each}" for each in ("train.threads=1", *row.settings)), *options]
-    initial, ports = 1 if row.joins_late else MEMBERS, free_ports(MEMBERS)
+    initial, ports = row.early if row.joins_late else MEMBERS, free_ports(MEMBERS)
     # A mesh needs its labels named if not all data is there yet, or if the data is private.
     is_private = any("privacy.epsilon" in each for each in options)
     needs_labels = learner.labels and (row.joins_late or is_private)
@@ -196,8 +196,8 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     mesh.finish([mesh.node(node, "run", node, "--until-done") for node in mesh.nodes[:initial]])
     if not row.joins_late:
         return
-    host = mesh.node(first, "run", first)
-    mesh.wait(lambda: host in mesh.statuses)
+    hosts = [mesh.node(node, "run", node) for node in mesh.nodes[:initial]]
+    mesh.wait(lambda: all(host in mesh.statuses for host in hosts))
     invitation = mesh.command("invite", first, "--role", "validator", "--uses", MEMBERS - 1)
     token = next(word for word in invitation.split() if word.startswith("shoal1."))
     own_settings = [each for each in options if each.startswith("--set=train.")]
@@ -211,9 +211,9 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
             "--listen", f"127.0.0.1:{ports[index]}", *words, *own_settings,
         )  # fmt: skip
 
-    last = MEMBERS - 1 if row.in_turn else 1
-    for index in range(1, last):
-        mesh.wait_until_idle([host, join(index)])
+    last = MEMBERS - 1 if row.in_turn else initial
+    for index in range(initial, last):
+        mesh.wait_until_idle([*hosts, join(index)])
     mesh.finish([join(index, "--until-done") for index in range(last, MEMBERS)])
 
 

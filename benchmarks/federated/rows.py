@@ -23,6 +23,7 @@ from benchmarks.federated.text_tasks import (
     Retrieval,
     Summarisation,
 )
+from shoal.gossip.masking.groups import MEMBERS_MIN
 
 MEMBERS = 4
 IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
@@ -49,7 +50,7 @@ class Workload(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A line of the table. `settings`, `joins_late` and `in_turn` affect only Shoal."""
+    """A line of the table. The fields from `settings` on affect only Shoal."""
 
     name: str
     title: str
@@ -59,6 +60,8 @@ class Row(NamedTuple):
     joins_late: bool = False
     # Each late member joins only after the run with the previous one has ended.
     in_turn: bool = False
+    # The members that finish a run before the late ones join.
+    early: int = 1
 
 
 BANKING77 = Workload(
@@ -227,17 +230,36 @@ ROWS = {
         Row(
             "banking77-secure", "disjoint labels, secure aggregation", BANKING77, BY_GROUP, _SECURE
         ),
+        Row(
+            "banking77-secure-late",
+            "disjoint labels, secure aggregation, one joins late",
+            BANKING77,
+            BY_GROUP,
+            _SECURE,
+            joins_late=True,
+            early=MEMBERS_MIN,
+        ),
         Row("banking77-dp", "IID, Shoal with epsilon 8", BANKING77, IID, ("privacy.epsilon=8",)),
         Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
         Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
         Row("pairs-late", "Dirichlet 0.1, three join late", PAIRS, DIRICHLET, (), True),
         Row("ncbi", "IID", NCBI, IID),
+        Row("ncbi-late", "IID, three join late", NCBI, IID, (), True),
         Row("mentions", "Dirichlet 0.1", MENTIONS, DIRICHLET),
         Row("topics", "one label per member", TOPICS, BY_GROUP),
         Row("topics-late", "one label per member, three join late", TOPICS, BY_GROUP, (), True),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("medquad-late", "by source site, three join late", MEDQUAD, BY_GROUP, (), True),
+        Row(
+            "medquad-turns",
+            "by source site, three join in turn",
+            MEDQUAD,
+            BY_GROUP,
+            joins_late=True,
+            in_turn=True,
+        ),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
+        Row("mts-dialog-late", "IID, three join late", MTS_DIALOG, IID, (), True),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),
         Row("retrieval", "by source site", RETRIEVAL, BY_GROUP),
         Row("genres", "by first genre", GENRES, BY_GROUP),
