@@ -151,8 +151,10 @@ class Workload(ABC):
     def check(self, model: Any, data: Sequence[Any]) -> None:  # noqa: B027 - optional
         """Fail before a mesh is created if this model cannot train on this data."""
 
-    def fit_mesh(self, mesh: Mapping[str, Any], model: Any, tokens: int) -> Mapping[str, Any]:
-        """Adapt the proposed mesh parameters to the model and to the size of all members' data."""
+    def fit_mesh(
+        self, mesh: Mapping[str, Any], model: Any, data: Sequence[Any]
+    ) -> Mapping[str, Any]:
+        """Adapt the proposed mesh parameters to the model and to all members' data."""
         return mesh
 
     def defaults(self, data: Sequence[Any], machine: Machine, *, ends: bool) -> Defaults:

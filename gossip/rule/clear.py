@@ -4,7 +4,8 @@
     live         = committed(h) + every valid delta held         what the next round starts from
 
 Sums of integers can be undone exactly, so the result of a cut is a copy of the live anchor without
-the deltas that the cut leaves out; usually there are none. rule.py documents the methods.
+the deltas that the cut leaves out; usually there are none. The only other change is that a new
+stage may shrink the adapters (shrinkage.py). rule.py documents the methods.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -75,7 +76,7 @@ def weigh(
 class ClearRule:
     """schema: the trainable tensors. sampled: measure the gain and trust on a sample of them, with
     about `sample_size` parameters; None is the default of weighting/sample.py. own_gain and
-    ignores_timing: as in `next_terms`."""
+    ignores_timing: as in `next_terms`. stage_shrink: the mesh parameter."""
 
     schema: ModelSchema
     verify: Verify
@@ -83,6 +84,7 @@ class ClearRule:
     sample_size: int | None = None
     own_gain: float | None = None
     ignores_timing: bool = False
+    stage_shrink: float = 0.0
     is_sparse = True
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -139,7 +141,7 @@ class ClearRule:
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
         self.add(anchor, cut, base)
-        return Outcome.of(base, anchor, cut, terms)
+        return Outcome.of(base, anchor, cut, terms, self.stage_shrink)
 
     def add(self, anchor: Anchor, deltas: Deltas, base: DeltaIndex) -> None:
         """Check deltas, and add them."""
@@ -195,6 +197,8 @@ class ClearTally:
         earlier: Earlier | None,
     ) -> list[Change]:
         self.rule.add(self.live, unknown, base)
+        if outcome.shrunk is not None:
+            self.live.trainable.array[:] -= outcome.shrunk
         own: list[Change] = []
         for delta in expired:
             header, sparse = delta.header, self.rule.undo(self.live, delta, base)
@@ -240,7 +244,7 @@ class ClearTally:
             for delta in surplus:
                 self.rule.undo(anchor, delta, base)
             self.rule.add(anchor, [each for each in cut if each.header.reference not in held], base)
-            return Outcome.of(base, anchor, cut, terms)
+            return Outcome.of(base, anchor, cut, terms, self.rule.stage_shrink)
 
         return Shortcut(sorted(held - set(cut)), finish)
 

@@ -16,8 +16,8 @@ USUAL_STEPS = 5
 # With a small budget more stays in the residual, so members start from more of it: SHARE_STEP more
 # per doubling of the round, up to SHARE_MAX (docs/adr/0030).
 SHARE_STEP, SHARE_MAX = 0.1, 0.5
-# The version of the oldest encoding.
-FIRST_VERSION = 3
+# The versions of the oldest encoding, and of the one that came with the stages of a run.
+FIRST_VERSION, STAGES_VERSION = 3, 5
 
 
 class Declared(NamedTuple):
@@ -112,9 +112,25 @@ class MeshParameters:
     """passes over the training data before the run ends; 0: chosen from the amount of data"""
     short_rounds: bool = _declare(
         False,
-        Declared(False, True, since=5, fixed="any local_steps above 0 already turns it off"),
+        Declared(
+            False, True, since=STAGES_VERSION, fixed="any local_steps above 0 already turns it off"
+        ),
     )
     """with local_steps = 0, shorten a classifier's rounds if members' dominant labels differ"""
+    stage_shrink: float = _declare(
+        0.0,
+        Declared(
+            0.0, 1.0, since=STAGES_VERSION, fixed="every checkpoint is audited with the same value"
+        ),
+    )
+    """fraction by which LoRA adapters shrink when added data starts a stage as long as a new run"""
+    min_rate_share: float = _declare(
+        1.0,
+        Declared(
+            0.0, 1.0, since=STAGES_VERSION, fixed="change learning_rate, of which it is a fraction"
+        ),
+    )
+    """fraction of learning_rate to which the peak may fall as data is added; 1 keeps it constant"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.

@@ -26,6 +26,7 @@ from shoal.gossip.masking.step import Step
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.shrinkage import removed_share, shrink
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 
 Cut = Sequence[DeltaReference]
@@ -50,7 +51,8 @@ class Roster(NamedTuple):
 class Outcome:
     """The state at the next height.
 
-    step: the sum that the cut unmasked; problems: why other sums could not be unmasked.
+    step: the sum that the cut unmasked; problems: why other sums could not be unmasked;
+    shrunk: what a new stage subtracted from the trainable values (shrinkage.py).
     """
 
     anchor: Anchor
@@ -61,12 +63,23 @@ class Outcome:
     out_of_range: bool
     step: Step | None = None
     problems: tuple[str, ...] = ()
+    shrunk: NDArray[np.int32] | None = None
 
     @classmethod
-    def of(cls, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms) -> "Outcome":
-        """Build the outcome from an anchor that already includes the cut."""
+    def of(
+        cls,
+        base: DeltaIndex,
+        anchor: Anchor,
+        cut: Deltas,
+        terms: DeltaTerms,
+        stage_shrink: float = 0.0,
+    ) -> "Outcome":
+        """Build the outcome from an anchor that already includes the cut, and may now shrink."""
+        shrunk = shrink(anchor, removed_share(stage_shrink, base.terms(base.height), terms))
         settled = base.settled.after((delta.header.key for delta in cut), terms)
-        return cls(anchor, Manifest.of(anchor), terms, settled, anchor.out_of_range())
+        return cls(
+            anchor, Manifest.of(anchor), terms, settled, anchor.out_of_range(), shrunk=shrunk
+        )
 
     @property
     def root(self) -> bytes:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.weighting.delta_terms import DeltaTerms, Stage
+from shoal.gossip.weighting.delta_terms import WHOLE_RUN, DeltaTerms, Stage
 
 # Without shuffled epochs, a dataset of at least TEXT_TOKENS gets this many epochs. A smaller one
 # gets more, by the square root of the ratio.
@@ -25,6 +25,14 @@ EPOCHS_MAX = 24.0
 SHUFFLED_EPOCHS = 3.0
 RUN_TOKENS, SHUFFLED_EPOCHS_MAX = 120_000, 16.0
 RUN_EXAMPLES, TASK_EPOCHS_MAX = 2560, 10
+# The highest learning rate is for a few facts that a model must memorise. Beyond this many tokens
+# it falls in inverse proportion to the data's size, since larger datasets overfit with it.
+SMALL_DATA_TOKENS = 10_000
+
+
+def rate_share(tokens: int, least: float, initial: int = 0) -> float:
+    """Return the factor for the learning rate of small data, or of `initial` tokens if more."""
+    return max(least, min(1.0, max(SMALL_DATA_TOKENS, initial) / max(1, tokens)))
 
 
 def task_epochs(examples: int) -> int:
@@ -66,6 +74,10 @@ class RunPlan(NamedTuple):
             return task_epochs(size)
         return min(SHUFFLED_EPOCHS_MAX, max(SHUFFLED_EPOCHS, RUN_TOKENS / size))
 
+    def learning_rate(self, mesh: MeshParameters, size: int) -> float:
+        """Return the peak learning rate for this much data."""
+        return mesh.learning_rate * rate_share(size, mesh.min_rate_share, self.initial_size)
+
     def span(
         self, mesh: MeshParameters, shards: Sequence[int], terms: DeltaTerms | None = None
     ) -> Span:
@@ -89,12 +101,20 @@ class RunPlan(NamedTuple):
         if size < stage.size:
             return continued
         # A stage in progress continues if enough of it is left for the new data.
-        new = continued._replace(start=terms.tokens, old_size=stage.size)
+        repeats = WHOLE_RUN * _added(shards, stage.size) // sum(shards)
+        new = continued._replace(start=terms.tokens, old_size=stage.size, repeats=repeats)
         return max(continued, new, key=lambda each: self._end(mesh, shards, each))
 
     def _end(self, mesh: MeshParameters, shards: Sequence[int], stage: Stage) -> int:
-        size = sum(shards)
-        # All members train at once, so a pass through the new data takes as long for each of them.
-        added = min(size, len(shards) * max(0, size - stage.old_size))
+        size, added = sum(shards), _added(shards, stage.old_size)
+        if mesh.stage_shrink:
+            # What the adapters lost must be learned again, even if the new data is withdrawn.
+            added = max(added, size * stage.repeats // WHOLE_RUN)
         epochs = self.epochs(mesh, size)
         return math.ceil(max(epochs * size, stage.start + epochs * added))
+
+
+def _added(shards: Sequence[int], old_size: int) -> int:
+    """Return the mesh's tokens during one pass through the new data, while all members train."""
+    size = sum(shards)
+    return min(size, len(shards) * max(0, size - old_size))

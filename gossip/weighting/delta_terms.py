@@ -59,25 +59,29 @@ MEMBERS_MAX = 1024
 # height, tokens, alpha, kept per chunk, members, tensors, steps
 FIXED = Struct(">QQdHHHI")
 MEMBER = Struct(">32sdH")
-STAGE = Struct(">QQQQ")
-# 59,458 bytes, below the limit of 64 KiB in a checkpoint record.
+STAGE = Struct(">QQQQH")
+# 59,460 bytes, below the limit of 64 KiB in a checkpoint record.
 TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + STAGE.size
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
 # alone makes it (docs/adr/0025).
 GAIN = 1.6
+# The unit of `Stage.repeats`.
+WHOLE_RUN = 1000
 
 
 class Stage(NamedTuple):
     """The part of a finite run that began when data was added (rule/run_plan.py).
 
     start: the tokens that had been trained on; old_size, size: all members' data before it, and
-    now; changed_after: the last checkpoint before an existing member's data changed, or 0.
+    now; changed_after: the last checkpoint before an existing member's data changed, or 0;
+    repeats: its length when it began, in thousandths of a whole run on all data.
     """
 
     start: int = 0
     old_size: int = 0
     size: int = 0
     changed_after: int = 0
+    repeats: int = 0
 
 
 @dataclass(frozen=True)
@@ -134,6 +138,10 @@ class DeltaTerms:
                 "bad-parameters",
                 "the checkpoint height or token count in the aggregation parameters is out of "
                 "range",
+            )
+        if self.stage and self.stage.repeats > WHOLE_RUN:
+            raise GossipError(
+                "bad-parameters", "the stage in the aggregation parameters exceeds a whole run"
             )
         if not 0 <= self.steps < 1 << 32:
             raise GossipError(

@@ -65,7 +65,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         schema=anchor.schema,
         files=files,
         lora=workload.settings.lora,
-        mesh=workload.fit_mesh(mesh, model, sum(len(each.train) for each in by_source.values())),
+        mesh=workload.fit_mesh(mesh, model, [*by_source.values()]),
         train=train,
         is_pretrained=is_pretrained,
         sources=chosen.sources,

@@ -108,6 +108,8 @@ def mesh_parameters(
     # The user's budget or privacy mode decides the length of a round, rather than the workload.
     if request.budget or request.privacy or {"budget", "local_steps"} & request.mesh.keys():
         defaults = {name: value for name, value in defaults.items() if name not in ROUND_LENGTH}
+    if "learning_rate" in request.mesh:
+        defaults = {**defaults, "min_rate_share": 1.0}
     values, privacy = {**defaults, **request.mesh}, request.privacy
     check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
     # A built-in task has a default for epochs, so its run ends. So does fine-tuning a language

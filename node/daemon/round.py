@@ -15,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import psutil
@@ -362,6 +363,7 @@ class RoundLoop:
         self._in_flight += 1
         self._adapt_round_length(span.length)
         mesh = self._model.mesh_now
+        rate = self._model.run_plan.learning_rate(mesh, sum(self._shards().values()))
         steps = self._pace.steps(mesh.local_steps)
         if span.end and not (self._is_synchronous or self._trainer.ready.get("is_program")):
             # Steps after the end of the run would have a learning rate of 0.
@@ -373,7 +375,7 @@ class RoundLoop:
             steps=steps,
             tokens_done=max(0, tokens_done - span.start),
             step_tokens=self._step_tokens_of_all,
-            schedule=schedule(mesh, span.length),
+            schedule=schedule(replace(mesh, learning_rate=rate), span.length),
         )
 
     def _record_round(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:

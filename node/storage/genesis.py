@@ -20,7 +20,12 @@ from shoal.consensus.ledger.epochs import EpochRecord, first_epoch
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.masked import MaskedRule
-from shoal.gossip.rule.mesh_parameters import DECLARED, FIRST_VERSION, MeshParameters
+from shoal.gossip.rule.mesh_parameters import (
+    DECLARED,
+    FIRST_VERSION,
+    STAGES_VERSION,
+    MeshParameters,
+)
 from shoal.gossip.rule.rule import Roster, Rule
 from shoal.gossip.rule.run_plan import RunPlan
 from shoal.gossip.schema import ModelSchema
@@ -114,19 +119,20 @@ class Genesis:
     def rule(self) -> Rule:
         """The mesh's aggregation rule; raises PeerError if its parameters are incompatible with
         it."""
+        schema, shrink = self.schema.trainable, self.parameters.stage_shrink
         if self.privacy is None or not self.privacy.masked_sums:
             if self.workload.has_dense_deltas:
                 size, gain = sample.DENSE_PARAMETERS, self.workload.gain
                 return ClearRule(
-                    self.schema.trainable, verify, True, size, gain, ignores_timing=True
+                    schema, verify, True, size, gain, ignores_timing=True, stage_shrink=shrink
                 )
-            return ClearRule(self.schema.trainable, verify, self.sampled)
+            return ClearRule(schema, verify, self.sampled, stage_shrink=shrink)
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(
                 "genesis-privacy",
                 "secure aggregation requires trust = false and a staleness of at least 2",
             )
-        return MaskedRule(self.schema.trainable, verify, is_weighted=self.privacy.weighted)
+        return MaskedRule(schema, verify, is_weighted=self.privacy.weighted, stage_shrink=shrink)
 
     @cached_property
     def run_plan(self) -> RunPlan:
@@ -267,7 +273,8 @@ def _format(
 ) -> int:
     """The oldest format that can represent the mesh, so that older versions can join if
     possible."""
-    has_new_setting = parameters.short_rounds or (privacy is not None and privacy.weighted)
+    is_weighted = privacy is not None and privacy.weighted
+    has_new_setting = is_weighted or parameters.version >= STAGES_VERSION
     if schema.frozen or is_by_epochs(model) or not has_legacy_data_rules(model) or has_new_setting:
         return FORMAT_EPOCHS
     if describe(model).predicts:

@@ -69,6 +69,7 @@ async def joined(
     first: RunningNode,
     settings: Mapping[str, Any] | None = None,
     invitation: Invitation | None = None,
+    **options: Any,
 ) -> RunningNode:
     """A new member that runs, invited by the first node."""
     await join_mesh(
@@ -79,6 +80,7 @@ async def joined(
         data=first.settings.train.data,
         invitation=invitation or invitation_by(first),
         contact=first.id,
+        **options,
     )
     node = RunningNode(directory, load_settings(directory, settings or {}))
     await node.start()

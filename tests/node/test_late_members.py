@@ -1,8 +1,10 @@
-"""Data that is added to a classifier's mesh after the run has ended."""
+"""Data that is added to a mesh after the run has ended."""
 
 import asyncio
 
 import numpy as np
+import pytest
+from safetensors.numpy import load_file
 
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.until_done import is_settled
@@ -11,9 +13,10 @@ from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.validation_text import advice_to_continue
 from shoal.node.verify.verify import verify_checkpoint
-from testing.mesh import QUICK, MadeUpTraining, RunningNode, running, until
+from testing.mesh import QUICK, TINY_MODEL, MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.inviting import joined
 from tests.node.test_run_end import is_done
+from tests.training.base_models import write_base
 from tests.training.tasks import tiny
 
 
@@ -120,3 +123,55 @@ def test_a_restarted_node_does_not_end_before_it_has_read_its_data(tmp_path, mon
 
     reply = asyncio.run(story())
     assert reply.run.done and not is_settled(reply, reply.checkpoints[-1].height)
+
+
+def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_path, monkeypatch):
+    write_base(base := tmp_path / "base", TINY_MODEL)
+    (home,) = found_mesh(
+        tmp_path,
+        nodes=1,
+        base=base,
+        lora={"rank": 2},
+        ends=True,
+        epochs=0.01,
+        stage_shrink=0.9,
+        min_rate_share=0.1,
+    )
+    size = load_document(home / "genesis")[0].run_plan.initial_size
+    monkeypatch.setattr(MadeUpTraining, "shard_tokens", lambda _: asyncio.sleep(0, size))
+    may_train, next_result = asyncio.Event(), MadeUpTraining.next_result
+
+    async def held_back(training):
+        await may_train.wait()
+        return await next_result(training)
+
+    monkeypatch.setattr(MadeUpTraining, "next_result", held_back)
+
+    async def story():
+        may_train.set()
+        async with running([home], rounds=0, retention__keep_whole=100) as nodes:
+            first = nodes[0]
+            await until(lambda: is_done(first), nodes)
+            height, rate = first.model.height, first.training.schedule["learning_rate"]
+            # Without deltas, the checkpoint that starts the stage shows the shrinkage alone.
+            may_train.clear()
+            nodes.append(
+                await joined(tmp_path / "second", first, QUICK, flags={"train.base": str(base)})
+            )
+            await until(lambda: first.model.terms.stage, nodes)
+            heights = height, first.model.height
+            may_train.set()
+            await until(lambda: all(map(is_done, nodes)), nodes)
+            await until(lambda: len({each.model.live.root() for each in nodes}) == 1, nodes)
+            for each in nodes:
+                assert each.training.schedule["learning_rate"] == pytest.approx(rate / 2)
+            return heights
+
+    places = [checkpoint_directories(home)[height] for height in asyncio.run(story())]
+    before, after = (load_file(each / "adapter_model.safetensors") for each in places)
+    for name, values in before.items():
+        scale = 0.1 if ".lora_B." in name else 1.0
+        assert values.any() and after[name] == pytest.approx(scale * values, abs=1e-6)
+    audits, _ = audit_all(home)
+    assert audits and not any(each.problems for each in audits)
+    verify_checkpoint(places[1])

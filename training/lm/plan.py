@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from shoal.gossip.rule import run_plan
 from shoal.training.errors import TrainingError
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens
@@ -30,10 +31,8 @@ TUNING = {"muon_scale": 0.0, "learning_rate": 1e-4, "warmup_tokens": 10_000}
 # Adapters start untrained, and they are small enough to be sent without sparsification.
 TUNING_ADAPTERS = {**TUNING, "learning_rate": 1e-3, "budget": 8.0}
 # A factor on that learning rate, except for adapters on all layers of a masked language model.
+# It fades as the data grows (gossip/rule/run_plan.py).
 ADAPTERS_TIMES = 3
-# It is for a few facts that a model must memorise. Beyond this many tokens it falls in inverse
-# proportion to the data's size, since larger datasets overfit with it.
-SMALL_DATA_TOKENS = 10_000
 # These learning rates suit models up to this size. For larger models they fall with the square root
 # of the parameter count.
 TUNED_PARAMETERS = 135_000_000
@@ -43,6 +42,8 @@ LARGE_ADAPTERS_TIMES = 1.5
 # AdamW's steps have the same length whatever the size of the weights, which differs tenfold between
 # model families. A causal model's rate for adapters is at most this share of that size.
 WEIGHT_SHARE = 0.02
+# By how much a new stage shrinks a causal model's adapters (gossip/rule/shrinkage.py).
+STAGE_SHRINK = 0.7
 
 
 def with_tokenizer(
@@ -129,4 +130,4 @@ def rate_share(parameters: int, tokens: int) -> float:
     """Return the share of a causal model's rate for adapters that suits a dataset of this size."""
     if parameters >= LARGE_MODEL_PARAMETERS:
         return 1.0
-    return max(1 / ADAPTERS_TIMES, min(1.0, SMALL_DATA_TOKENS / max(1, tokens)))
+    return run_plan.rate_share(tokens, 1 / ADAPTERS_TIMES)

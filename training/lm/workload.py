@@ -1,6 +1,7 @@
 """The workload of causal and masked language models."""
 
 import math
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -117,14 +118,26 @@ class LanguageWorkload(Workload):
             corpus.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
 
     def fit_mesh(
-        self, mesh: Mapping[str, Any], model: LanguageModel, tokens: int
+        self, mesh: Mapping[str, Any], model: LanguageModel, data: Sequence[Corpus]
     ) -> Mapping[str, Any]:
         settings = self.settings
         if settings.lora is None or settings.privacy is not None or self._masked:
             return mesh
-        share = plan.rate_share(count(outline(settings.model)), tokens)
-        rate = min(share * mesh["learning_rate"], plan.WEIGHT_SHARE * adapted_scale(model.module))
-        return {**mesh, "learning_rate": float(f"{rate:.3g}")}
+        size, limit = (
+            count(outline(settings.model)),
+            plan.WEIGHT_SHARE * adapted_scale(model.module),
+        )
+        rate, least = (
+            min(plan.rate_share(size, tokens) * mesh["learning_rate"], limit)
+            for tokens in (sum(len(each.train) for each in data), sys.maxsize)
+        )
+        fitted = {**mesh, "learning_rate": float(f"{rate:.3g}")}
+        if not is_by_epochs(settings.model):
+            return fitted
+        # No stage teaches again what given adapters know, and a shared dataset does not grow.
+        if self._adapters is None and not any(each.is_shared for each in data):
+            fitted["stage_shrink"] = plan.STAGE_SHRINK
+        return {**fitted, "min_rate_share": round(least / rate, 3)}
 
     def defaults(self, data: Sequence[Corpus], machine: Machine, *, ends: bool) -> Defaults:
         settings, module = self.settings, outline(self.settings.model)

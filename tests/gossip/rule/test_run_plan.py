@@ -136,3 +136,27 @@ def test_huge_declared_sizes_still_fit_a_checkpoint():
     run = Run(TWO_EPOCHS, [1000])
     run.join(2**64 - 1, 2**64 - 1)
     assert run.terms.stage.size == COUNTER_MAX
+
+
+@pytest.mark.parametrize(("late", "repeats"), [(1000, 1000), (3000, 1000), (250, 400), (10, 19)])
+def test_a_stage_records_how_much_of_a_whole_run_it_repeats(late, repeats):
+    run = Run(TWO_EPOCHS, [1000])
+    run.train()
+    run.join(late)
+    assert run.terms.stage.repeats == repeats
+
+
+def test_shrunken_adapters_are_trained_again_although_the_new_member_leaves():
+    run = Run(replace(TWO_EPOCHS, stage_shrink=0.5), [1000])
+    run.train()
+    run.join(1000)
+    run.change([1000])
+    assert run.span == (2000, 4000)
+
+
+def test_the_learning_rate_falls_with_the_data_down_to_its_least_share():
+    mesh = MeshParameters(learning_rate=3.0, min_rate_share=0.25)
+    rates = [RunPlan(2000).learning_rate(mesh, size) for size in (0, 10_000, 20_000, 10**9)]
+    assert rates == [3.0, 3.0, 1.5, 0.75]
+    assert RunPlan(20_000).learning_rate(mesh, 30_000) == pytest.approx(2.0)
+    assert RunPlan(2000).learning_rate(MeshParameters(), 10**9) == MeshParameters().learning_rate

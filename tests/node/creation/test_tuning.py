@@ -11,7 +11,7 @@ from shoal.node.daemon import daemon
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.lm.build import count_parameters
-from shoal.training.lm.plan import rate_share, tuning_defaults
+from shoal.training.lm.plan import STAGE_SHRINK, rate_share, tuning_defaults
 from shoal.training.lora import Lora
 from shoal.training.models.config import is_by_epochs
 from tests.node.creation.test_create_mesh import make
@@ -63,6 +63,23 @@ def test_adapters_of_small_weights_take_smaller_steps(tmp_path, size, flags, rat
     make(tmp_path / "mesh", nodes=1, model=base, lora=True, data=str(data), flags=flags)
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.parameters.learning_rate == pytest.approx(rate, rel=0.05)
+    # More data gets the rate that it would have had from the start, unless the user set one.
+    later = genesis.run_plan.learning_rate(genesis.parameters, 10**9)
+    assert later == pytest.approx(flags.get("mesh.learning_rate", min(rate, 1e-3)), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("lora", "options", "shrink"),
+    [(True, "", STAGE_SHRINK), (True, "?split=members", 0), (False, "", 0)],
+)
+def test_only_adapters_on_separate_data_shrink_in_a_new_stage(tmp_path, lora, options, shrink):
+    base, data = tmp_path / "base", tmp_path / "data.jsonl"
+    write_base(base, TINY_MODEL)
+    data.write_text("".join(json.dumps({"text": f"Note number {n}."}) + "\n" for n in range(200)))
+    flags = {"train.sequence": 16}
+    make(tmp_path / "mesh", nodes=1, model=base, lora=lora, data=f"{data}{options}", flags=flags)
+    genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
+    assert genesis.parameters.stage_shrink == shrink
 
 
 @pytest.mark.parametrize(

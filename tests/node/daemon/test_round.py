@@ -12,7 +12,7 @@ import pytest
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.run_plan import Span
+from shoal.gossip.rule.run_plan import RunPlan, Span
 from shoal.gossip.rule.senders import ClearSender
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.daemon.publisher import Publisher
@@ -89,6 +89,7 @@ def make_model() -> Model:
         live=Anchor(schema, np.zeros(SIZE, np.int32)),
         mesh=MeshParameters,
         short_steps=0,
+        run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
         terms=SimpleNamespace(members=()),
         tokens=0,
