@@ -295,6 +295,7 @@ class Run(_message.Message):
     CHECKPOINT_SECONDS_FIELD_NUMBER: _builtins.int
     LOSS_BEFORE_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
+    STAGE_START_FIELD_NUMBER: _builtins.int
     tokens: _builtins.int
     """trained on so far"""
     length: _builtins.int
@@ -310,6 +311,8 @@ class Run(_message.Message):
     """validation loss before training"""
     epochs: _builtins.float
     """the length in passes over all members' data"""
+    stage_start: _builtins.int
+    """the total at which the current stage began"""
     def __init__(
         self,
         *,
@@ -321,10 +324,11 @@ class Run(_message.Message):
         checkpoint_seconds: _builtins.float = ...,
         loss_before: _builtins.float = ...,
         epochs: _builtins.float = ...,
+        stage_start: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_seconds", b"checkpoint_seconds", "done", b"done", "epochs", b"epochs", "length", b"length", "loss_before", b"loss_before", "rounds", b"rounds", "seconds_left", b"seconds_left", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_seconds", b"checkpoint_seconds", "done", b"done", "epochs", b"epochs", "length", b"length", "loss_before", b"loss_before", "rounds", b"rounds", "seconds_left", b"seconds_left", "stage_start", b"stage_start", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

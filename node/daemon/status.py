@@ -335,6 +335,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         checkpoint_seconds=soon_s,
         loss_before=facts.evaluations.get(0, 0.0),
         epochs=model.run_plan.epochs(model.mesh_now, sum(state.shards().values())),
+        stage_start=state.run_span().start,
     )
 
 

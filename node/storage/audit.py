@@ -25,6 +25,7 @@ from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Deltas, Outcome, Roster, Rule
+from shoal.gossip.rule.shrinkage import removed_share
 from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
 )
@@ -66,7 +67,10 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class Audit:
-    """The replay of one checkpoint. root: the result of applying the deltas, in hex."""
+    """The replay of one checkpoint. root: the result of applying the deltas, in hex.
+
+    shrinkage: the fraction by which it shrank the adapters, because it started a stage.
+    """
 
     height: int
     mesh_id: str
@@ -74,6 +78,7 @@ class Audit:
     root: str
     shares: tuple[Share, ...]
     problems: tuple[Problem, ...]
+    shrinkage: float = 0.0
 
     @property
     def reproduced(self) -> bool:
@@ -94,6 +99,7 @@ class Audit:
         head = (
             f"{'member':<16} {'deltas':>6} {'kept':>12} {'tokens':>12} {'L2 norm':>12} {'share':>7}"
         )
+        stage = f"a new stage began, which shrank the adapters by {self.shrinkage:.0%}"
         return [
             f"checkpoint {self.height} of mesh {self.mesh_id}: {verdict}",
             f"certified root {self.certified_root}",
@@ -104,6 +110,7 @@ class Audit:
                 f"{share.norm:>12.6g} {share.percent:>6.1f}%"
                 for share in self.shares
             ),
+            *([stage] if self.shrinkage else []),
             *(f"problem: {problem.reason}: {problem.detail}" for problem in self.problems),
         ]
 
@@ -157,6 +164,9 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
             for member, part in parts.items()
         ),
         problems=tuple(problems),
+        shrinkage=removed_share(
+            genesis.parameters.stage_shrink, base.terms(base.height), certified
+        ),
     )
 
 

@@ -54,6 +54,10 @@ def overfitting(reply: StatusReply) -> str:
     # A smaller difference may be chance, or be outweighed by the other members' data.
     if best not in losses or losses[newest] < losses[best] + WORSE:
         return ""
+    # A new stage starts with a higher loss, from which it may recover.
+    run, tokens = reply.run, {each.height: each.tokens for each in reply.checkpoints}
+    if 0 < tokens[best] <= run.stage_start and not run.done:
+        return ""
     return (
         f"the model is overfitting: this node's validation loss rose from {losses[best]:.3f} to "
         f"{losses[newest]:.3f} at checkpoint {newest}"

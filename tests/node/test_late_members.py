@@ -174,4 +174,6 @@ def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_pat
         assert values.any() and after[name] == pytest.approx(scale * values, abs=1e-6)
     audits, _ = audit_all(home)
     assert audits and not any(each.problems for each in audits)
+    (shrunk,) = (each for each in audits if each.shrinkage)
+    assert shrunk.lines()[-1] == "a new stage began, which shrank the adapters by 90%"
     verify_checkpoint(places[1])

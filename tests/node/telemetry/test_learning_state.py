@@ -48,6 +48,10 @@ def test_a_newer_checkpoint_that_is_worse_is_called_so() -> None:
     reply.best_height = 2
     assert best_state(reply).startswith("checkpoint 2 is the best so far; the model is overfitting")
     assert best_state(reply).endswith("rose from 2.600 to 4.770 at checkpoint 3")
+    reply.run.stage_start = next(each.tokens for each in reply.checkpoints if each.height == 2)
+    assert best_state(reply) == "checkpoint 2 is the best so far"
+    reply.run.done = True
+    assert "overfitting" in best_state(reply)
     reply.checkpoints.append(example_checkpoint(4, held_out_loss=2.5))
     assert best_state(reply) == "checkpoint 2 is the best so far"
 
