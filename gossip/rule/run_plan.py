@@ -100,9 +100,11 @@ class RunPlan(NamedTuple):
         continued = stage._replace(size=size)
         if size < stage.size:
             return continued
-        # A stage in progress continues if enough of it is left for the new data.
-        repeats = WHOLE_RUN * _added(shards, stage.size) // sum(shards)
+        # A Byzantine member must not be able to shrink the adapters by declaring new sizes.
+        has_new_member = len(shards) > len(terms.members)
+        repeats = WHOLE_RUN * _added(shards, stage.size) // sum(shards) if has_new_member else 0
         new = continued._replace(start=terms.tokens, old_size=stage.size, repeats=repeats)
+        # A stage in progress continues if enough of it is left for the new data.
         return max(continued, new, key=lambda each: self._end(mesh, shards, each))
 
     def _end(self, mesh: MeshParameters, shards: Sequence[int], stage: Stage) -> int:

@@ -1,4 +1,4 @@
-"""LoRA adapters shrink in the checkpoint that starts a new stage of the run (run_plan.py).
+"""LoRA adapters shrink in the checkpoint in which a new member starts a stage (run_plan.py).
 
 The earlier members read their data again in that stage, which a language model would overfit. So
 the checkpoint first takes back what the stage is going to repeat. This follows Ash and Adams (2020,

@@ -74,7 +74,7 @@ class Stage(NamedTuple):
 
     start: the tokens that had been trained on; old_size, size: all members' data before it, and
     now; changed_after: the last checkpoint before an existing member's data changed, or 0;
-    repeats: its length when it began, in thousandths of a whole run on all data.
+    repeats: its initial length in thousandths of a whole run, if a new member started it.
     """
 
     start: int = 0

@@ -146,6 +146,15 @@ def test_a_stage_records_how_much_of_a_whole_run_it_repeats(late, repeats):
     assert run.terms.stage.repeats == repeats
 
 
+def test_an_existing_member_cannot_shrink_the_adapters():
+    run = Run(TWO_EPOCHS, [1000])
+    run.train()
+    run.join(1000)
+    run.train()
+    run.change([1000, 10**6])
+    assert run.terms.stage.start == run.terms.tokens and not run.terms.stage.repeats
+
+
 def test_shrunken_adapters_are_trained_again_although_the_new_member_leaves():
     run = Run(replace(TWO_EPOCHS, stage_shrink=0.5), [1000])
     run.train()
