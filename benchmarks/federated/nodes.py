@@ -30,7 +30,7 @@ POLL_S = 0.5
 STATUS_S, ENDING_STATUS_S = 2.0, 0.75
 # After its last checkpoint, a mesh gets this long to validate it.
 QUIET_S = 8.0
-RUN_MAX_S = 7200
+RUN_MAX_S = 3600
 
 
 class Mesh:

@@ -123,7 +123,7 @@ class MeshParameters:
             0.0, 1.0, since=STAGES_VERSION, fixed="every checkpoint is audited with the same value"
         ),
     )
-    """fraction by which LoRA adapters shrink when a new member starts a stage as long as a new run"""
+    """fraction by which LoRA adapters shrink if a new member starts a stage as long as a run"""
     min_rate_share: float = _declare(
         1.0,
         Declared(

@@ -134,7 +134,7 @@ def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_pat
         lora={"rank": 2},
         ends=True,
         epochs=0.01,
-        stage_shrink=0.9,
+        stage_shrink=15 / 16,
         min_rate_share=0.1,
     )
     size = load_document(home / "genesis")[0].run_plan.initial_size
@@ -170,10 +170,10 @@ def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_pat
     places = [checkpoint_directories(home)[height] for height in asyncio.run(story())]
     before, after = (load_file(each / "adapter_model.safetensors") for each in places)
     for name, values in before.items():
-        scale = 0.1 if ".lora_B." in name else 1.0
-        assert values.any() and after[name] == pytest.approx(scale * values, abs=1e-6)
+        assert not np.allclose(after[name], values)
+        assert ".lora_A." in name or after[name] == pytest.approx(values / 4, abs=1e-6)
     audits, _ = audit_all(home)
     assert audits and not any(each.problems for each in audits)
     (shrunk,) = (each for each in audits if each.shrinkage)
-    assert shrunk.lines()[-1] == "a new stage began, which shrank the adapters by 90%"
+    assert shrunk.lines()[-1] == "a new stage began, which shrank the adapters by 94%"
     verify_checkpoint(places[1])

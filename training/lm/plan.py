@@ -43,7 +43,7 @@ LARGE_ADAPTERS_TIMES = 1.5
 # model families. A causal model's rate for adapters is at most this share of that size.
 WEIGHT_SHARE = 0.02
 # By how much a new stage shrinks a causal model's adapters (gossip/rule/shrinkage.py).
-STAGE_SHRINK = 0.7
+STAGE_SHRINK = 0.95
 
 
 def with_tokenizer(

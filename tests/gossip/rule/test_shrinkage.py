@@ -16,15 +16,15 @@ from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import Stage
 from tests.gossip.builders import MESH, brimful_anchor, member, members
 
-NAMES = ("q.lora_A.weight", "q.lora_B.weight", "embed.lora_embedding_B", "flora_Bias", "head")
-SCHEMA = ModelSchema(tuple(TensorSchema(name, (100,), 24) for name in NAMES))
+NAMES = ("q.lora_A.weight", "q.lora_B.weight", "k.lora_A.weight", "head.weight")
+SCHEMA = ModelSchema(tuple(TensorSchema(name, (8, 400), 24) for name in NAMES))
 ROSTER = Roster(MeshParameters(trust=False), members(4))
 START = brimful_anchor("adapters", SCHEMA)
 HALF_A_RUN = Stage(start=2000, old_size=1000, size=2000, repeats=500)
 
 
-def scales_after(rule, before, after):
-    """Commit an empty cut between two stages, and return the factor of each tensor."""
+def values_after(rule, before, after):
+    """Commit an empty cut between two stages, and return the values of each tensor."""
     first = replace(rule.first_terms(ROSTER), stage=before)
     base, index = (DeltaIndex(MESH, SettledState.genesis(first, staleness=2)) for _ in range(2))
     terms = replace(rule.terms_after(base, [], ROSTER), stage=after)
@@ -35,28 +35,40 @@ def scales_after(rule, before, after):
     index.commit([], terms)
     tally.commit(base, outcome, [], [], {})
     assert tally.live.root() == outcome.root
-    old, new = (
-        each.array.reshape(len(NAMES), -1).astype(float) for each in (START, outcome.anchor)
-    )
-    scales = (old * new).sum(1) / (old * old).sum(1)
-    assert np.allclose(new, scales[:, None] * old, rtol=0, atol=2)
-    return scales.tolist()
+    return outcome.anchor.array.reshape(len(NAMES), -1) / 2**24
 
 
 @pytest.mark.parametrize("kind", [ClearRule, MaskedRule])
 @pytest.mark.parametrize(
     ("shrink", "before", "after", "scale"),
     [
-        (0.8, None, HALF_A_RUN, 0.6),
+        (0.72, None, HALF_A_RUN, 0.8),
         (1.0, HALF_A_RUN, HALF_A_RUN._replace(start=4000, repeats=1000), 0.0),
         (0.8, HALF_A_RUN, HALF_A_RUN._replace(size=3000), 1.0),
         (0.8, None, None, 1.0),
         (0.0, None, HALF_A_RUN, 1.0),
     ],
 )
-def test_only_a_new_stage_scales_one_matrix_of_each_adapter(kind, shrink, before, after, scale):
+def test_only_a_new_stage_moves_the_adapters_towards_new_ones(kind, shrink, before, after, scale):
     rule = kind(SCHEMA, lambda *signed: True, stage_shrink=shrink)
-    assert scales_after(rule, before, after) == pytest.approx([1, scale, scale, 1, 1], abs=1e-4)
+    old = START.array.reshape(len(NAMES), -1) / 2**24
+    expected = scale * old + (1 - scale) * new_adapters()
+    assert np.allclose(values_after(rule, before, after), expected, rtol=0, atol=1e-3)
+
+
+def new_adapters():
+    rule = ClearRule(SCHEMA, lambda *signed: True, stage_shrink=1.0)
+    return values_after(rule, None, HALF_A_RUN._replace(repeats=1000))
+
+
+def test_new_adapters_are_initialised_as_in_peft():
+    query, zeros, key, head = new_adapters()
+    assert not zeros.any() and (head * 2**24 == START.array[-len(head) :]).all()
+    assert query.max() == pytest.approx(1 / 20, rel=0.01) == -query.min()
+    assert query.std() == pytest.approx(1 / 20 / 3**0.5, rel=0.05)
+    assert abs(np.corrcoef(query, key)[0, 1]) < 0.1
+    # These values are part of the protocol.
+    assert (query[:3] * 2**24).tolist() == [713_343, 148_172, -513_894]
 
 
 def test_a_stage_cannot_repeat_more_than_a_whole_run():
