@@ -99,6 +99,10 @@ class BuiltinTask(ABC):
         """Return the labels that occur in an example."""
         return ()
 
+    def listed_labels(self, names: Sequence[str]) -> list[str]:
+        """Return the labels that a user means by the names in --labels."""
+        return [*names]
+
     def outputs_for(self, labels: Sequence[str]) -> list[str]:
         """Return the model's output classes for these labels."""
         return [*labels]

@@ -70,8 +70,14 @@ class TokenClassifier(BuiltinTask):
                 return list(ast.literal_eval(literal))
         return text.split()
 
-    def labels_in(self, target: list[Span]) -> Sequence[str]:
+    def labels_in(self, target: list[Span]) -> list[str]:
         return [label for label, _, _ in target]
+
+    def listed_labels(self, names: Sequence[str]) -> list[str]:
+        names = [each for each in names if each != OUTSIDE]
+        # Entity types such as E-MAIL only look like tags.
+        are_tags = any(each.startswith(("B-", "I-")) for each in names)
+        return self.labels_in([*spans_of(names)]) if are_tags else names
 
     def outputs_for(self, labels: Sequence[str]) -> list[str]:
         return [OUTSIDE, *(f"{part}-{label}" for label in labels for part in "BI")]

@@ -69,7 +69,7 @@ class BuiltinWorkload(Workload):
         # This refuses a task or an option that rules out differential privacy.
         cls(request.settings(task.config))
         if request.labels:
-            task = plan.with_labels(task, request.labels)
+            task = plan.with_labels(task, task.listed_labels(request.labels))
         elif is_private:
             raise TrainingError(
                 "with differential privacy, list the labels with --labels A,B,C; reading them "

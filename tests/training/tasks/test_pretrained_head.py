@@ -55,6 +55,24 @@ def test_labels_and_rows(tmp_path, monkeypatch, capsys, declared, in_data, optio
     assert f"{'keeping' if rows else 'replacing'} the model's" in "".join(capsys.readouterr())
 
 
+@pytest.mark.parametrize(
+    ("listed", "second"),
+    [
+        ("COLOUR,THING", "THING"),
+        ("O,COLOUR,THING", "THING"),
+        ("B-COLOUR,I-COLOUR,O,I-THING", "THING"),
+        ("O,S-COLOUR,B-THING,E-THING,B-COLOUR", "THING"),
+        ("COLOUR,E-MAIL", "E-MAIL"),
+    ],
+)
+def test_the_labels_of_ner_are_entity_types_or_tags(tmp_path, monkeypatch, listed, second):
+    table = "tokens,tags\n" + "".join(f"a red {n},O B-COLOUR O\n" for n in tiny.THINGS)
+    model = tuned(hf.BertModel)
+    labels, _, examples = created(tmp_path, monkeypatch, model, table, "--labels", listed)
+    assert labels == ["O", "B-COLOUR", "I-COLOUR", f"B-{second}", f"I-{second}"]
+    assert examples == len(tiny.THINGS)
+
+
 def test_an_ner_model_keeps_entities_that_the_data_lacks(tmp_path, monkeypatch):
     model = tuned(hf.BertForTokenClassification, id2label=dict(enumerate(TAGS)))
     table = "tokens,tags\n" + "".join(f"a red {n},O B-colour O\n" for n in tiny.THINGS)
