@@ -89,17 +89,20 @@ class BestCheckpoint:
         remember: Callable[[str, bytes], Awaitable[None]],
         measures_all: Callable[[], bool],
         changed_after: Callable[[], int] = int,
+        takes_newest: Callable[[], bool] = bool,
     ) -> None:
         """Create it.
 
         Args:
             measures_all: Returns whether the run's last checkpoint is sure to be evaluated.
             changed_after: Returns the last checkpoint before a member's data changed, or 0.
+            takes_newest: Returns whether the known losses are no basis for a choice.
         """
         self._me = me.hex()
         self._directory = directory
         self._remember = remember
         self._measures_all, self._changed_after = measures_all, changed_after
+        self._takes_newest = takes_newest
         self._lock = asyncio.Lock()
         self.losses: Losses = {}
         self._sizes: dict[str, int] = {}
@@ -177,7 +180,8 @@ class BestCheckpoint:
         # Earlier losses were measured on other validation data.
         recent = {height: each for height, each in losses.items() if height > self._changed_after()}
         losses = recent if recent.keys() & candidates else losses
-        return best_of(losses, candidates, tolerance(self._sizes.values()))
+        near = DIFFERENCE_MAX if self._takes_newest() else tolerance(self._sizes.values())
+        return best_of(losses, candidates, near)
 
     def _choose(self) -> None:
         self.stored = self._on_disk()

@@ -191,12 +191,19 @@ class Node:
 
     def _make_state(self, stored: Stored) -> NodeState:
         settings, me = self._settings, self._identity.node_id
+        is_private = stored.genesis.privacy is not None
+
+        def stage() -> Stage:
+            return self._model.terms.stage or Stage()
+
         best = BestCheckpoint(
             me=me,
             directory=settings.node.directory,
             remember=self._database.put_meta,
             measures_all=lambda: self.state.run_tokens() > 0 and not settings.train.program,
-            changed_after=lambda: (self._model.terms.stage or Stage()).changed_after,
+            changed_after=lambda: stage().changed_after,
+            # A node's own losses favour the model from before other members' data was added.
+            takes_newest=lambda: is_private and stage().start > 0,
         )
         return NodeState(
             settings=settings,

@@ -80,14 +80,23 @@ def test_where_few_are_measured_the_newest_is_used_until_it_is_worse(
     assert asyncio.run(story()) == names
 
 
-def test_a_checkpoint_from_before_data_changed_is_best_only_until_a_later_one_is_scored(tmp_path):
+@pytest.mark.parametrize(
+    ("options", "names"),
+    [
+        ({"changed_after": lambda: 2}, [1, 1, 3, 4, 4]),
+        ({"takes_newest": lambda: True}, [1, 2, 3, 4, 5]),
+    ],
+)
+def test_a_checkpoint_from_before_data_changed_is_best_only_until_a_later_one_is_scored(
+    tmp_path, options, names
+):
     async def story():
         best = BestCheckpoint(
             me=b"me",
             directory=tmp_path,
             remember=lambda name, value: asyncio.sleep(0),
             measures_all=lambda: True,
-            changed_after=lambda: 2,
+            **options,
         )
         named = []
         for height, loss in enumerate((0.1, 0.2, 0.9, 0.5, 0.7), 1):
@@ -97,4 +106,4 @@ def test_a_checkpoint_from_before_data_changed_is_best_only_until_a_later_one_is
             named.append(best_height(tmp_path))
         return named
 
-    assert asyncio.run(story()) == [1, 1, 3, 4, 4]
+    assert asyncio.run(story()) == names
