@@ -96,7 +96,7 @@ class BestCheckpoint:
         Args:
             measures_all: Returns whether the run's last checkpoint is sure to be evaluated.
             changed_after: Returns the last checkpoint before a member's data changed, or 0.
-            takes_newest: Returns whether the known losses are no basis for a choice.
+            takes_newest: Returns whether to use the newest checkpoint, whatever its loss.
         """
         self._me = me.hex()
         self._directory = directory

@@ -310,7 +310,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
     if state.trainer is not None and state.trainer.ready and facts.state == "training":
         step_tokens = int(state.trainer.ready["step_tokens"]) * max(1, len(model.terms.members))
         left = math.ceil(max(0, length - tokens) / (step_tokens * model.mesh_now.local_steps))
-        # With secure aggregation, a round's keys take a number too.
+        # Rounds are counted by sequence number, and secure aggregation uses two per round.
         rounds += left if model.tally.cuts_freely else 2 * left
         # Assume that the other members are as far into their rounds as this node.
         tokens += step_tokens * state.trainer.steps_done

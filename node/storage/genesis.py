@@ -57,7 +57,8 @@ FORMAT_TUNING = 5
 # Adds built-in tasks other than language modelling.
 FORMAT_KINDS = 6
 # Adds training in shuffled epochs, frozen tensors that are left out of deltas, new data rules,
-# weighted secure aggregation, stages of a run, and rounds that shorten with label skew.
+# weighted secure aggregation, stages of a run, adapters that shrink in a new stage, and rounds
+# that shorten with label skew.
 FORMAT_EPOCHS = 7
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024

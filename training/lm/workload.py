@@ -134,7 +134,8 @@ class LanguageWorkload(Workload):
         fitted = {**mesh, "learning_rate": float(f"{rate:.3g}")}
         if not is_by_epochs(settings.model):
             return fitted
-        # No stage teaches again what given adapters know, and a shared dataset does not grow.
+        # Shrinking would erase what imported adapters have learned, and a shared dataset does not
+        # grow when a member joins.
         if self._adapters is None and not any(each.is_shared for each in data):
             fitted["stage_shrink"] = plan.STAGE_SHRINK
         return {**fitted, "min_rate_share": round(least / rate, 3)}
