@@ -251,6 +251,7 @@ ROWS = {
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("medquad-late", "by source site, three join late", MEDQUAD, BY_GROUP, (), True),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
+        Row("mts-dialog-late", "IID, three join late", MTS_DIALOG, IID, (), True),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),
         Row("retrieval", "by source site", RETRIEVAL, BY_GROUP),
         Row("genres", "by first genre", GENRES, BY_GROUP),
