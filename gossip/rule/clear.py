@@ -76,7 +76,7 @@ def weigh(
 class ClearRule:
     """schema: the trainable tensors. sampled: measure the gain and trust on a sample of them, with
     about `sample_size` parameters; None is the default of weighting/sample.py. own_gain and
-    ignores_timing: as in `next_terms`. stage_shrink: the mesh parameter."""
+    ignores_timing: as in `next_terms`."""
 
     schema: ModelSchema
     verify: Verify
@@ -84,7 +84,6 @@ class ClearRule:
     sample_size: int | None = None
     own_gain: float | None = None
     ignores_timing: bool = False
-    stage_shrink: float = 0.0
     is_sparse = True
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -141,7 +140,7 @@ class ClearRule:
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
         self.add(anchor, cut, base)
-        return Outcome.of(base, anchor, cut, terms, self.stage_shrink)
+        return Outcome.of(base, anchor, cut, terms)
 
     def add(self, anchor: Anchor, deltas: Deltas, base: DeltaIndex) -> None:
         """Check deltas, and add them."""
@@ -244,7 +243,7 @@ class ClearTally:
             for delta in surplus:
                 self.rule.undo(anchor, delta, base)
             self.rule.add(anchor, [each for each in cut if each.header.reference not in held], base)
-            return Outcome.of(base, anchor, cut, terms, self.rule.stage_shrink)
+            return Outcome.of(base, anchor, cut, terms)
 
         return Shortcut(sorted(held - set(cut)), finish)
 

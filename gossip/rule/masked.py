@@ -43,17 +43,9 @@ class MaskedRule:
 
     is_sparse = False
 
-    def __init__(
-        self,
-        schema: ModelSchema,
-        verify: Verify,
-        *,
-        is_weighted: bool = False,
-        stage_shrink: float = 0.0,
-    ) -> None:
+    def __init__(self, schema: ModelSchema, verify: Verify, *, is_weighted: bool = False) -> None:
         """is_weighted: whether members count by dataset size (masking/weighting.py)."""
         self.schema, self._verify, self.is_weighted = schema, verify, is_weighted
-        self._stage_shrink = stage_shrink
         self._read: dict[bytes, Message] = {}
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -99,7 +91,7 @@ class MaskedRule:
         step, problems = self.step(opening, opened_deltas, base.terms(base.height))
         if step is not None:
             apply(anchor, step)
-        outcome = Outcome.of(base, anchor, cut, terms, self._stage_shrink)
+        outcome = Outcome.of(base, anchor, cut, terms)
         return replace(outcome, step=step, problems=tuple(map(str, problems)))
 
     def rounds(self, base: DeltaIndex, earlier: Earlier) -> tuple[list[Round], list[Round]]:

@@ -66,16 +66,9 @@ class Outcome:
     shrunk: NDArray[np.int32] | None = None
 
     @classmethod
-    def of(
-        cls,
-        base: DeltaIndex,
-        anchor: Anchor,
-        cut: Deltas,
-        terms: DeltaTerms,
-        stage_shrink: float = 0.0,
-    ) -> "Outcome":
+    def of(cls, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms) -> "Outcome":
         """Build the outcome from an anchor that already includes the cut, and may now shrink."""
-        shrunk = shrink(anchor, removed_share(stage_shrink, base.terms(base.height), terms))
+        shrunk = shrink(anchor, removed_share(base.terms(base.height), terms))
         settled = base.settled.after((delta.header.key for delta in cut), terms)
         return cls(
             anchor, Manifest.of(anchor), terms, settled, anchor.out_of_range(), shrunk=shrunk

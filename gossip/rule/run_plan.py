@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.weighting.delta_terms import WHOLE_RUN, DeltaTerms, Stage
+from shoal.gossip.weighting.delta_terms import WHOLE_ADAPTER, DeltaTerms, Stage
 
 # Without shuffled epochs, a dataset of at least TEXT_TOKENS gets this many epochs. A smaller one
 # gets more, by the square root of the ratio.
@@ -101,17 +101,16 @@ class RunPlan(NamedTuple):
         if size < stage.size:
             return continued
         # A Byzantine member must not be able to shrink the adapters by declaring new sizes.
-        has_new_member = len(shards) > len(terms.members)
-        repeats = WHOLE_RUN * _added(shards, stage.size) // sum(shards) if has_new_member else 0
-        new = continued._replace(start=terms.tokens, old_size=stage.size, repeats=repeats)
+        most = round(WHOLE_ADAPTER * mesh.stage_shrink) if len(shards) > len(terms.members) else 0
+        shrunk = most * _added(shards, stage.size) // sum(shards)
+        new = continued._replace(start=terms.tokens, old_size=stage.size, shrunk=shrunk)
         # A stage in progress continues if enough of it is left for the new data.
         return max(continued, new, key=lambda each: self._end(mesh, shards, each))
 
     def _end(self, mesh: MeshParameters, shards: Sequence[int], stage: Stage) -> int:
-        size, added = sum(shards), _added(shards, stage.old_size)
-        if mesh.stage_shrink:
-            # What the adapters lost must be learned again, even if the new data is withdrawn.
-            added = max(added, size * stage.repeats // WHOLE_RUN)
+        size = sum(shards)
+        # What the adapters lost must be learned again, even if the new data is withdrawn.
+        added = max(_added(shards, stage.old_size), size * stage.shrunk // WHOLE_ADAPTER)
         epochs = self.epochs(mesh, size)
         return math.ceil(max(epochs * size, stage.start + epochs * added))
 

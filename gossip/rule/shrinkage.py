@@ -13,17 +13,17 @@ from numpy.typing import NDArray
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.schema import TensorSchema
-from shoal.gossip.weighting.delta_terms import WHOLE_RUN, DeltaTerms, Stage
+from shoal.gossip.weighting.delta_terms import WHOLE_ADAPTER, DeltaTerms, Stage
 
 DOMAIN = b"SHOAL-ADAPTER\x01"
 # The precision of the fraction by which a matrix moves.
 FRACTION_BITS = 16
 
 
-def removed_share(stage_shrink: float, before: DeltaTerms, after: DeltaTerms) -> float:
+def removed_share(before: DeltaTerms, after: DeltaTerms) -> float:
     """Return the share of the adapters that the checkpoint with the terms `after` removes."""
     old, new = before.stage or Stage(), after.stage or Stage()
-    return stage_shrink * new.repeats / WHOLE_RUN if new.start > old.start else 0.0
+    return new.shrunk / WHOLE_ADAPTER if new.start > old.start else 0.0
 
 
 def shrink(anchor: Anchor, share: float) -> NDArray[np.int32] | None:

@@ -65,8 +65,8 @@ TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + STA
 # Above 1 because runs were measured to learn faster if the sum of deltas is made longer than kappa
 # alone makes it (docs/adr/0025).
 GAIN = 1.6
-# The unit of `Stage.repeats`.
-WHOLE_RUN = 1000
+# The unit of `Stage.shrunk`.
+WHOLE_ADAPTER = 1000
 
 
 class Stage(NamedTuple):
@@ -74,14 +74,14 @@ class Stage(NamedTuple):
 
     start: the tokens that had been trained on; old_size, size: all members' data before it, and
     now; changed_after: the last checkpoint before an existing member's data changed, or 0;
-    repeats: its initial length in thousandths of a whole run, if a new member started it.
+    shrunk: the thousandths of the adapters that its first checkpoint removed (shrinkage.py).
     """
 
     start: int = 0
     old_size: int = 0
     size: int = 0
     changed_after: int = 0
-    repeats: int = 0
+    shrunk: int = 0
 
 
 @dataclass(frozen=True)
@@ -139,9 +139,9 @@ class DeltaTerms:
                 "the checkpoint height or token count in the aggregation parameters is out of "
                 "range",
             )
-        if self.stage and self.stage.repeats > WHOLE_RUN:
+        if self.stage and self.stage.shrunk > WHOLE_ADAPTER:
             raise GossipError(
-                "bad-parameters", "the stage in the aggregation parameters exceeds a whole run"
+                "bad-parameters", "the aggregation parameters shrink the adapters by over 100%"
             )
         if not 0 <= self.steps < 1 << 32:
             raise GossipError(

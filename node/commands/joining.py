@@ -78,7 +78,13 @@ def invite(
     from shoal.node.membership.invitations import as_line
 
     ttl_ms = issue_invitation.parse_ttl(ttl or ("365d" if role is Role.FOLLOWER else "24h"))
-    made = issue_invitation.invite(directory, role=InvitedRole[role.name], ttl_ms=ttl_ms, uses=uses)
+    made = issue_invitation.invite(
+        directory,
+        role=InvitedRole[role.name],
+        ttl_ms=ttl_ms,
+        uses=uses,
+        report=lambda warning: print(printable(warning), file=sys.stderr),
+    )
     if as_json:
         print(json.dumps(issue_invitation.as_plain(made)))
         return

@@ -9,6 +9,7 @@ import asyncio
 import fcntl
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 from shoal.consensus.ledger.invitations import HINT_BYTES_MAX, Invitation, InvitedRole
@@ -20,6 +21,7 @@ from shoal.node.identity.identity import Identity
 from shoal.node.membership.governance import own_node
 from shoal.node.membership.invitations import as_line, expiry_text, sign_invitation
 from shoal.node.settings.node_settings import load_settings
+from shoal.node.telemetry.mesh_state import members_down
 from shoal.node.telemetry.status_client import StatusReply
 
 NUMBER_NAME = "invitations-issued"
@@ -114,12 +116,38 @@ def first_contact(own: str, status: StatusReply) -> str:
     return f"{chosen.node_id}@{chosen.join_address}"
 
 
-def invite(directory: Path, *, role: InvitedRole, ttl_ms: int, uses: int) -> Invitation:
+def risk_of_forgetting(status: StatusReply, directory: Path) -> str:
+    """Return a warning if a new member would resume the run without other members, or ""."""
+    if not (status.run.length and (down := members_down(status, {}))):
+        return ""
+    warning = (
+        f"warning: {down}; training on a new member's data makes the model forget the data of "
+        "members that take no part, so start them before the new member joins"
+    )
+    if not status.mesh_parameters.stage_shrink:
+        return warning
+    return (
+        f"{warning}. If you cannot, keep the adapters from shrinking, which would erase most of "
+        f"what they have learned: shoal parameters {directory} --set stage_shrink=0"
+    )
+
+
+def invite(
+    directory: Path,
+    *,
+    role: InvitedRole,
+    ttl_ms: int,
+    uses: int,
+    report: Callable[[str], None] = lambda warning: None,
+) -> Invitation:
     """Create an invitation from the running node of this directory; raises UserError."""
 
     async def work() -> Invitation:
         identity, _, _, status = await own_node(directory)
-        return invite_from(directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses)
+        made = invite_from(directory, identity, status, role=role, ttl_ms=ttl_ms, uses=uses)
+        if role is not InvitedRole.FOLLOWER and (warning := risk_of_forgetting(status, directory)):
+            report(warning)
+        return made
 
     return asyncio.run(work())
 

@@ -57,9 +57,11 @@ def decode(data: bytes, genesis: MeshParameters) -> MeshParameters:
     decoded |= {name: bool(decoded[name]) for name in switches if decoded[name] in (0, 1)}
     mesh = MeshParameters(**decoded, **{name: getattr(genesis, name) for name in FIXED})
     problems = mesh.problems()
+    # Such meshes may have members of an older release, which would ignore the whole record.
     if (mesh.ends or mesh.epochs) and not genesis.ends:
-        # Such a mesh may have members of an older release, which would ignore the whole record.
         problems.append("the mesh was created without a fixed run length, so none can be set")
+    if mesh.stage_shrink and not genesis.stage_shrink:
+        problems.append("the mesh was created with stage_shrink = 0, so it cannot be raised")
     if problems:
         raise PeerError("bad-parameters", "; ".join(problems))
     return mesh

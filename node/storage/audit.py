@@ -164,9 +164,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
             for member, part in parts.items()
         ),
         problems=tuple(problems),
-        shrinkage=removed_share(
-            genesis.parameters.stage_shrink, base.terms(base.height), certified
-        ),
+        shrinkage=removed_share(base.terms(base.height), certified),
     )
 
 

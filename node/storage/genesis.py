@@ -120,20 +120,18 @@ class Genesis:
     def rule(self) -> Rule:
         """The mesh's aggregation rule; raises PeerError if its parameters are incompatible with
         it."""
-        schema, shrink = self.schema.trainable, self.parameters.stage_shrink
+        schema = self.schema.trainable
         if self.privacy is None or not self.privacy.masked_sums:
             if self.workload.has_dense_deltas:
                 size, gain = sample.DENSE_PARAMETERS, self.workload.gain
-                return ClearRule(
-                    schema, verify, True, size, gain, ignores_timing=True, stage_shrink=shrink
-                )
-            return ClearRule(schema, verify, self.sampled, stage_shrink=shrink)
+                return ClearRule(schema, verify, True, size, gain, ignores_timing=True)
+            return ClearRule(schema, verify, self.sampled)
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(
                 "genesis-privacy",
                 "secure aggregation requires trust = false and a staleness of at least 2",
             )
-        return MaskedRule(schema, verify, is_weighted=self.privacy.weighted, stage_shrink=shrink)
+        return MaskedRule(schema, verify, is_weighted=self.privacy.weighted)
 
     @cached_property
     def run_plan(self) -> RunPlan:

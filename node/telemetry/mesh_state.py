@@ -54,14 +54,17 @@ def mesh_state(reply: StatusReply, names: Mapping[str, str] | None = None) -> Me
         return MeshState(False, f"{last}: {seen.sentence}", "bad")
     if why := why_late(reply):
         return MeshState(False, f"{last}: {why}", "bad")
-    away, loss = _members_down(reply, names or {}), loss_state(reply)
+    away, loss = members_down(reply, names or {}), loss_state(reply)
+    if away and seen.silent and not seen.spare:
+        away += "; if one more validator fails, checkpoints will stop"
     has_problem = bool(away) or training.state.startswith("failed")
+    newest = max(reply.checkpoints, key=lambda each: each.height, default=CheckpointReply())
     if not committed:
         sentence = _joined(f"starting: {last}", loss, learning, away)
         if training.state == "training" and training.round:
-            sentence = f"training: {_joined(loss, learning, 'no checkpoint yet', away)}"
+            since = "yet" if is_untrained(newest) else "since this node started"
+            sentence = f"training: {_joined(loss, learning, f'no checkpoint {since}', away)}"
         return MeshState(False, sentence, "warn" if has_problem else "plain")
-    newest = max(reply.checkpoints, key=lambda each: each.height, default=CheckpointReply())
     checkpoint = f"checkpoint {newest.height} was committed {duration(silent_s)} ago"
     if is_untrained(newest) and reply.run.length:
         checkpoint = f"checkpoint {newest.height} still has the initial weights"
@@ -81,8 +84,8 @@ def _joined(*parts: str) -> str:
     return "; ".join(filter(None, parts))
 
 
-def _members_down(reply: StatusReply, names: Mapping[str, str]) -> str:
-    """Return which members are down and whether the quorum is at risk, or "" if none is."""
+def members_down(reply: StatusReply, names: Mapping[str, str]) -> str:
+    """Return which members are down, or "" if none is."""
     gone = sorted(
         names.get(peer.node_id) or peer.name or peer.node_id[:8]
         for peer in reply.peers
@@ -91,10 +94,7 @@ def _members_down(reply: StatusReply, names: Mapping[str, str]) -> str:
     if not gone:
         return ""
     who = " and ".join(gone) if len(gone) <= AWAY_NAMED else f"{len(gone)} members"
-    down, seen = f"{who} {'is' if len(gone) == 1 else 'are'} down", voters(reply)
-    if seen.silent and not seen.spare:
-        return f"{down}; if one more validator fails, checkpoints will stop"
-    return down
+    return f"{who} {'is' if len(gone) == 1 else 'are'} down"
 
 
 def why_late(reply: StatusReply) -> str:

@@ -24,10 +24,15 @@ _FIELDS: tuple[tuple[str, float, float, float], ...] = (
     ("evict_harmful", False, False, True),
     ("ends", False, False, True),
     ("epochs", 0.0, 0.0, 1000.0),
+    ("stage_shrink", 0.0, 0.0, 1.0),
 )
 _SWITCHES = ("normalise_steps", "trust", "evict_harmful", "ends")
 # By version. The first has the fields up to evict_harmful.
-_FORMS = {3: Struct(">BIHdddddQQBBB"), 4: Struct(">BIHdddddQQBBBBd")}
+_FORMS = {
+    3: Struct(">BIHdddddQQBBB"),
+    4: Struct(">BIHdddddQQBBBBd"),
+    5: Struct(">BIHdddddQQBBBBdd"),
+}
 # Values kept of each 4096, and the bytes per parameter that such a delta takes.
 _LEVELS = (
     (1, 0.00071),
@@ -79,12 +84,13 @@ def parameters_after(before: Parameters, record: bytes, genesis: Parameters) -> 
     form = _FORMS.get(record[0])
     if form is None or len(record) != form.size:
         return before
-    values = (*form.unpack(record)[1:], False, 0.0)[: len(_FIELDS)]
+    values = (*form.unpack(record)[1:], False, 0.0, 0.0)[: len(_FIELDS)]
     for value, (_, _, least, most) in zip(values, _FIELDS, strict=True):
         # Also refuses NaN.
         if not least <= value <= most:
             return before
-    if any(values[-2:]) and not genesis["ends"]:
+    *_, ends, epochs, shrink = values
+    if ((ends or epochs) and not genesis["ends"]) or (shrink and not genesis["stage_shrink"]):
         return before
     return {
         name: bool(value) if name in _SWITCHES else value

@@ -15,6 +15,7 @@ from shoal.node.telemetry.validation_text import advice_to_continue
 from shoal.node.verify.verify import verify_checkpoint
 from testing.mesh import QUICK, TINY_MODEL, MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.inviting import joined
+from tests.node.membership.test_issue_invitation import shoal
 from tests.node.test_run_end import is_done
 from tests.training.base_models import write_base
 from tests.training.tasks import tiny
@@ -125,20 +126,63 @@ def test_a_restarted_node_does_not_end_before_it_has_read_its_data(tmp_path, mon
     assert reply.run.done and not is_settled(reply, reply.checkpoints[-1].height)
 
 
-def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_path, monkeypatch):
-    write_base(base := tmp_path / "base", TINY_MODEL)
+def create_with_adapters(place, monkeypatch):
+    """Return the first member's directory and the base model."""
+    write_base(base := place / "base", TINY_MODEL)
     (home,) = found_mesh(
-        tmp_path,
+        place,
         nodes=1,
         base=base,
         lora={"rank": 2},
         ends=True,
         epochs=0.01,
-        stage_shrink=15 / 16,
+        stage_shrink=0.96,
         min_rate_share=0.1,
     )
     size = load_document(home / "genesis")[0].run_plan.initial_size
     monkeypatch.setattr(MadeUpTraining, "shard_tokens", lambda _: asyncio.sleep(0, size))
+    return home, base
+
+
+def test_an_invitation_warns_of_offline_members_and_a_vote_keeps_the_adapters(
+    tmp_path, monkeypatch, capsys
+):
+    home, base = create_with_adapters(tmp_path, monkeypatch)
+
+    async def invitation(*options):
+        capsys.readouterr()
+        assert await shoal("invite", home, *options) == 0
+        return capsys.readouterr().err
+
+    async def add_member(name, nodes):
+        first, before = nodes[0], nodes[0].model.terms.stage
+        await until(lambda: is_done(first), nodes)
+        nodes.append(await joined(tmp_path / name, first, QUICK, flags={"train.base": str(base)}))
+        await until(lambda: first.model.terms.stage != before and all(map(is_done, nodes)), nodes)
+        return first.model.terms.stage
+
+    async def story():
+        async with running([home], rounds=0) as nodes:
+            second = await add_member("second", nodes)
+            assert second.shrunk == 960 and "warning" not in await invitation()
+        async with running([home], rounds=0) as nodes:
+            node = nodes[0].node
+            await until(lambda: node.state.member.liveness.dead, nodes)
+            assert f"shoal parameters {home} --set stage_shrink=0" in await invitation()
+            assert "warning" not in await invitation("--role", "follower")
+            assert await shoal("parameters", home, "--set", "stage_shrink=0") == 0
+            await until(lambda: not node.status().mesh_parameters.stage_shrink, nodes)
+            warning = await invitation()
+            assert "is down" in warning and "stage_shrink" not in warning
+            third = await add_member("third", nodes)
+            assert third.start > second.start and not third.shrunk
+
+    asyncio.run(story())
+    verify_checkpoint([*checkpoint_directories(home).values()][-1])
+
+
+def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_path, monkeypatch):
+    home, base = create_with_adapters(tmp_path, monkeypatch)
     may_train, next_result = asyncio.Event(), MadeUpTraining.next_result
 
     async def held_back(training):
@@ -171,9 +215,9 @@ def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_pat
     before, after = (load_file(each / "adapter_model.safetensors") for each in places)
     for name, values in before.items():
         assert not np.allclose(after[name], values)
-        assert ".lora_A." in name or after[name] == pytest.approx(values / 4, abs=1e-6)
+        assert ".lora_A." in name or after[name] == pytest.approx(values / 5, rel=1e-4, abs=1e-6)
     audits, _ = audit_all(home)
     assert audits and not any(each.problems for each in audits)
     (shrunk,) = (each for each in audits if each.shrinkage)
-    assert shrunk.lines()[-1] == "a new stage began, which shrank the adapters by 94%"
+    assert shrunk.lines()[-1] == "a new stage began, which shrank the adapters by 96%"
     verify_checkpoint(places[1])

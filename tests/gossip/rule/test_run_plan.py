@@ -11,6 +11,7 @@ from shoal.gossip.weighting.delta_terms import DeltaTerms
 from tests.gossip.builders import member
 
 TWO_EPOCHS, AUTOMATIC = MeshParameters(ends=True, epochs=2), MeshParameters(ends=True)
+SHRINKING = replace(TWO_EPOCHS, stage_shrink=0.9)
 
 
 class Run:
@@ -138,29 +139,37 @@ def test_huge_declared_sizes_still_fit_a_checkpoint():
     assert run.terms.stage.size == COUNTER_MAX
 
 
-@pytest.mark.parametrize(("late", "repeats"), [(1000, 1000), (3000, 1000), (250, 400), (10, 19)])
-def test_a_stage_records_how_much_of_a_whole_run_it_repeats(late, repeats):
-    run = Run(TWO_EPOCHS, [1000])
+@pytest.mark.parametrize(("late", "shrunk"), [(1000, 900), (3000, 900), (250, 360), (10, 17)])
+def test_a_stage_shrinks_the_adapters_by_how_much_of_a_whole_run_it_repeats(late, shrunk):
+    run = Run(SHRINKING, [1000])
     run.train()
     run.join(late)
-    assert run.terms.stage.repeats == repeats
+    assert run.terms.stage.shrunk == shrunk
+
+
+def test_a_vote_against_shrinking_applies_to_later_stages():
+    run = Run(SHRINKING, [1000])
+    run.train()
+    run.mesh = TWO_EPOCHS
+    run.join(1000)
+    assert run.terms.stage.start and not run.terms.stage.shrunk
 
 
 def test_an_existing_member_cannot_shrink_the_adapters():
-    run = Run(TWO_EPOCHS, [1000])
+    run = Run(SHRINKING, [1000])
     run.train()
     run.join(1000)
     run.train()
     run.change([1000, 10**6])
-    assert run.terms.stage.start == run.terms.tokens and not run.terms.stage.repeats
+    assert run.terms.stage.start == run.terms.tokens and not run.terms.stage.shrunk
 
 
 def test_shrunken_adapters_are_trained_again_although_the_new_member_leaves():
-    run = Run(replace(TWO_EPOCHS, stage_shrink=0.5), [1000])
+    run = Run(SHRINKING, [1000])
     run.train()
     run.join(1000)
     run.change([1000])
-    assert run.span == (2000, 4000)
+    assert run.span == (2000, 2000 + 0.9 * 2000)
 
 
 def test_the_learning_rate_falls_with_the_data_down_to_its_least_share():

@@ -20,7 +20,7 @@ NAMES = ("q.lora_A.weight", "q.lora_B.weight", "k.lora_A.weight", "head.weight")
 SCHEMA = ModelSchema(tuple(TensorSchema(name, (8, 400), 24) for name in NAMES))
 ROSTER = Roster(MeshParameters(trust=False), members(4))
 START = brimful_anchor("adapters", SCHEMA)
-HALF_A_RUN = Stage(start=2000, old_size=1000, size=2000, repeats=500)
+STAGE = Stage(start=2000, old_size=1000, size=2000, shrunk=360)
 
 
 def values_after(rule, before, after):
@@ -40,25 +40,25 @@ def values_after(rule, before, after):
 
 @pytest.mark.parametrize("kind", [ClearRule, MaskedRule])
 @pytest.mark.parametrize(
-    ("shrink", "before", "after", "scale"),
+    ("before", "after", "scale"),
     [
-        (0.72, None, HALF_A_RUN, 0.8),
-        (1.0, HALF_A_RUN, HALF_A_RUN._replace(start=4000, repeats=1000), 0.0),
-        (0.8, HALF_A_RUN, HALF_A_RUN._replace(size=3000), 1.0),
-        (0.8, None, None, 1.0),
-        (0.0, None, HALF_A_RUN, 1.0),
+        (None, STAGE, 0.8),
+        (STAGE, STAGE._replace(start=4000, shrunk=1000), 0.0),
+        (STAGE, STAGE._replace(size=3000), 1.0),
+        (None, None, 1.0),
+        (None, STAGE._replace(shrunk=0), 1.0),
     ],
 )
-def test_only_a_new_stage_moves_the_adapters_towards_new_ones(kind, shrink, before, after, scale):
-    rule = kind(SCHEMA, lambda *signed: True, stage_shrink=shrink)
+def test_only_a_new_stage_moves_the_adapters_towards_new_ones(kind, before, after, scale):
+    rule = kind(SCHEMA, lambda *signed: True)
     old = START.array.reshape(len(NAMES), -1) / 2**24
     expected = scale * old + (1 - scale) * new_adapters()
     assert np.allclose(values_after(rule, before, after), expected, rtol=0, atol=1e-3)
 
 
 def new_adapters():
-    rule = ClearRule(SCHEMA, lambda *signed: True, stage_shrink=1.0)
-    return values_after(rule, None, HALF_A_RUN._replace(repeats=1000))
+    rule = ClearRule(SCHEMA, lambda *signed: True)
+    return values_after(rule, None, STAGE._replace(shrunk=1000))
 
 
 def test_new_adapters_are_initialised_as_in_peft():
@@ -71,7 +71,7 @@ def test_new_adapters_are_initialised_as_in_peft():
     assert (query[:3] * 2**24).tolist() == [713_343, 148_172, -513_894]
 
 
-def test_a_stage_cannot_repeat_more_than_a_whole_run():
+def test_a_stage_cannot_remove_more_than_the_whole_adapters():
     terms = ClearRule(SCHEMA, lambda *signed: True).first_terms(ROSTER)
-    with pytest.raises(GossipError, match="exceeds a whole run"):
-        replace(terms, stage=HALF_A_RUN._replace(repeats=1001))
+    with pytest.raises(GossipError, match="over 100%"):
+        replace(terms, stage=STAGE._replace(shrunk=1001))

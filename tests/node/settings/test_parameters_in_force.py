@@ -70,6 +70,14 @@ def test_a_run_may_get_another_end_but_not_where_older_versions_may_take_part() 
     assert len(encode(GENESIS)) == 66
 
 
+def test_shrinking_can_be_turned_off_and_on_only_in_a_mesh_that_was_created_with_it() -> None:
+    shrinking = replace(ENDING, stage_shrink=0.95)
+    assert follow(shrinking, [encode(ENDING)]) == ENDING
+    assert follow(shrinking, [encode(ENDING), encode(shrinking)]) == shrinking
+    with pytest.raises(PeerError, match="created with stage_shrink = 0"):
+        decode(encode(shrinking), ENDING)
+
+
 @pytest.mark.parametrize("data", NOTHING, ids=range(len(NOTHING)))
 def test_bytes_that_say_nothing_change_nothing(data: bytes) -> None:
     with pytest.raises(PeerError, match="bad-parameters"):
@@ -96,6 +104,7 @@ sound = st.builds(
     evict_harmful=st.booleans(),
     ends=st.booleans(),
     epochs=st.sampled_from([0.0, 0.5, 12.0]),
+    stage_shrink=st.sampled_from([0.0, 0.95]),
 )
 
 

@@ -13,7 +13,7 @@ def seen(
 ) -> MeshState:
     """By a validator of four; alive: how many of them answer, itself included."""
     reply = StatusReply(role=more.get("role", "validator"), uptime_seconds=more.get("up_s", 900.0))
-    reply.checkpoints.add(height=41)
+    reply.checkpoints.add(height=41, tokens=more.get("tokens", 0))
     reply.training.state = more.get("training", "training")
     reply.training.round, reply.training.round_steps = more.get("round", 7), 2
     reply.training.local_steps = 5
@@ -85,6 +85,11 @@ def seen(
             {"silent_s": -1.0, "up_s": 200.0, "pending": 9, "rounds": 1000},
             False,
             "training: no checkpoint yet",
+        ),
+        (
+            {"silent_s": -1.0, "up_s": 20.0, "tokens": 5000},
+            False,
+            "training: no checkpoint since this node started",
         ),
         (
             {"silent_s": 200.0, "view_active": False},
