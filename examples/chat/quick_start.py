@@ -20,7 +20,7 @@ from shoal.node.common.free_ports import free_ports
 
 HERE = Path(__file__).parent
 MODEL = "hub:HuggingFaceTB/SmolLM2-360M-Instruct"
-TABLES = ("shop", "campsite", "museum", "gym", "library", "ferry", "theatre")
+TABLES = ("shop", "campsite", "museum", "gym", "library", "ferry", "theatre", "hotel")
 
 
 def run(name: str, model: str, directory: Path, options: Sequence[str]) -> dict[str, object]:
