@@ -101,8 +101,9 @@ class RunPlan(NamedTuple):
         if size < stage.size:
             return continued
         # A Byzantine member must not be able to shrink the adapters by declaring new sizes.
-        most = round(WHOLE_ADAPTER * mesh.stage_shrink) if len(shards) > len(terms.members) else 0
-        shrunk = most * _added(shards, stage.size) // sum(shards)
+        has_new_member = len(shards) > len(terms.members)
+        max_shrunk = round(WHOLE_ADAPTER * mesh.stage_shrink) if has_new_member else 0
+        shrunk = max_shrunk * _added(shards, stage.size) // sum(shards)
         new = continued._replace(start=terms.tokens, old_size=stage.size, shrunk=shrunk)
         # A stage in progress continues if enough of it is left for the new data.
         return max(continued, new, key=lambda each: self._end(mesh, shards, each))

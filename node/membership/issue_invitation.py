@@ -127,8 +127,8 @@ def risk_of_forgetting(status: StatusReply, directory: Path) -> str:
     if not status.mesh_parameters.stage_shrink:
         return warning
     return (
-        f"{warning}. If you cannot, keep the adapters from shrinking, which would erase most of "
-        f"what they have learned: shoal parameters {directory} --set stage_shrink=0"
+        f"{warning}. The adapters also shrink at that point, which can erase most of what those "
+        f"members taught. To prevent that, run: shoal parameters {directory} --set stage_shrink=0"
     )
 
 

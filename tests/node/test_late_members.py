@@ -136,7 +136,7 @@ def create_with_adapters(place, monkeypatch):
         lora={"rank": 2},
         ends=True,
         epochs=0.01,
-        stage_shrink=0.96,
+        stage_shrink=0.75,
         min_rate_share=0.1,
     )
     size = load_document(home / "genesis")[0].run_plan.initial_size
@@ -164,7 +164,7 @@ def test_an_invitation_warns_of_offline_members_and_a_vote_keeps_the_adapters(
     async def story():
         async with running([home], rounds=0) as nodes:
             second = await add_member("second", nodes)
-            assert second.shrunk == 960 and "warning" not in await invitation()
+            assert second.shrunk == 750 and "warning" not in await invitation()
         async with running([home], rounds=0) as nodes:
             node = nodes[0].node
             await until(lambda: node.state.member.liveness.dead, nodes)
@@ -215,9 +215,9 @@ def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_pat
     before, after = (load_file(each / "adapter_model.safetensors") for each in places)
     for name, values in before.items():
         assert not np.allclose(after[name], values)
-        assert ".lora_A." in name or after[name] == pytest.approx(values / 5, rel=1e-4, abs=1e-6)
+        assert ".lora_A." in name or after[name] == pytest.approx(values / 2, abs=1e-6)
     audits, _ = audit_all(home)
     assert audits and not any(each.problems for each in audits)
     (shrunk,) = (each for each in audits if each.shrinkage)
-    assert shrunk.lines()[-1] == "a new stage began, which shrank the adapters by 96%"
+    assert shrunk.lines()[-1] == "a new stage began, which shrank the adapters by 75%"
     verify_checkpoint(places[1])
