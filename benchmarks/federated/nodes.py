@@ -18,6 +18,7 @@ from benchmarks.federated.pretrained import Encoder, Pretrained
 from benchmarks.federated.processes import Process
 from benchmarks.federated.results import Result
 from benchmarks.federated.rows import MEMBERS, Row
+from benchmarks.federated.text_tasks import Regression
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.free_ports import free_ports
@@ -178,7 +179,8 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     initial, ports = row.early if row.joins_late else MEMBERS, free_ports(MEMBERS)
     # A mesh needs its labels named if not all data is there yet, or if the data is private.
     is_private = any("privacy.epsilon" in each for each in options)
-    needs_labels = learner.labels and (row.joins_late or is_private)
+    has_classes = learner.labels and not isinstance(learner, Regression)
+    needs_labels = has_classes and (row.joins_late or is_private)
     labels = ["--labels", ",".join(learner.labels)] if needs_labels else []
     mesh.command(
         "init", first.parent, "--nodes", initial, "--host", "127.0.0.1", "--port", ports[0],
