@@ -124,11 +124,11 @@ class RoundLoop:
         await self._model.wait_until_member(self._me)
         self.facts.state = "training"
         self.facts.began_at = asyncio.get_running_loop().time()
-        self.facts.began_tokens = self._model.tokens
+        self._restart_speed_measurement()
         await self._start_from_anchor()
         await self._begun()
-        self.facts.preparing_seconds = self._loop.time() - self.facts.began_at
-        self.facts.began_tokens = self._model.tokens
+        # The evaluation of the initial model says nothing about the speed of training.
+        self._restart_speed_measurement()
         self._order_rounds()
         with suppress(TimeoutError):
             async with asyncio.timeout(CERTAIN_S):
@@ -224,9 +224,13 @@ class RoundLoop:
         facts.state = "training"
         facts.began_at += asyncio.get_running_loop().time() - facts.ended_at
         facts.ended_at = 0.0
+        self._restart_speed_measurement()
         log.info("training.resumed", tokens=self._model.tokens, of=self._length())
         await self._start_from_anchor()
         self._order_rounds()
+
+    def _restart_speed_measurement(self) -> None:
+        self.facts.resumed_at, self.facts.resumed_tokens = self._loop.time(), self._model.tokens
 
     async def _wait_for_turn(self) -> None:
         """Wait for secure aggregation or for slower members, then start from the new weights."""

@@ -4,6 +4,10 @@ from dataclasses import dataclass, field
 
 from shoal.node.telemetry.loss_trend import RecentLosses
 
+# The mesh's progress shows its speed only after this many rounds. Before, it is dominated by the
+# members' start-up and by deltas that have not arrived.
+SETTLING_ROUNDS = 2
+
 
 @dataclass(slots=True)
 class RoundFacts:
@@ -19,10 +23,9 @@ class RoundFacts:
     round_seconds: float = 0.0
     computing_seconds: float = 0.0
     began_at: float = 0.0
-    # The seconds from `began_at` to the first step, in which the initial model is evaluated.
-    preparing_seconds: float = 0.0
-    # The mesh's total tokens at the first step.
-    began_tokens: int = 0
+    # The time and the mesh's total tokens when training last started or resumed.
+    resumed_at: float = 0.0
+    resumed_tokens: int = 0
     ended_at: float = 0.0
     frame_bytes: int = 0
     values_kept: int = 0
@@ -34,3 +37,13 @@ class RoundFacts:
     # The privacy budget spent, and the steps that remain.
     epsilon: float = 0.0
     steps_left: int = 0
+
+    def seconds_per_token(self, now: float, tokens: int, *, members: int, per_round: int) -> float:
+        """Estimate the mesh's speed from its total tokens; 0 if it is unknown.
+
+        per_round: the tokens of one round of all members.
+        """
+        trained = tokens - self.resumed_tokens
+        if self.tokens_per_second and trained < SETTLING_ROUNDS * per_round:
+            return 1 / (self.tokens_per_second * members)
+        return (now - self.resumed_at) / trained if trained > 0 else 0.0

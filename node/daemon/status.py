@@ -308,14 +308,17 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
     now = asyncio.get_running_loop().time()
     tokens, left_s, rounds, soon_s = model.tokens, 0.0, facts.sequence, 0.0
     if state.trainer is not None and state.trainer.ready and facts.state == "training":
-        step_tokens = int(state.trainer.ready["step_tokens"]) * max(1, len(model.terms.members))
-        left = math.ceil(max(0, length - tokens) / (step_tokens * model.mesh_now.local_steps))
+        members = max(1, len(model.terms.members))
+        step_tokens = int(state.trainer.ready["step_tokens"]) * members
+        per_round = step_tokens * model.mesh_now.local_steps
+        left = math.ceil(max(0, length - tokens) / per_round)
         # Rounds are counted by sequence number, and secure aggregation uses two per round.
         rounds += left if model.tally.cuts_freely else 2 * left
         # Assume that the other members are as far into their rounds as this node.
         tokens += step_tokens * state.trainer.steps_done
-        if (trained := tokens - facts.began_tokens) > 0:
-            seconds_per_token = (now - facts.began_at - facts.preparing_seconds) / trained
+        if seconds_per_token := facts.seconds_per_token(
+            now, tokens, members=members, per_round=per_round
+        ):
             left_s = seconds_per_token * max(0, length - tokens)
             waited_s = state.member.cut_history.waited_s(now)
             if waited_s is None:

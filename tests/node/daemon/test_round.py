@@ -134,7 +134,7 @@ def test_the_evaluation_before_training_is_timed_apart_from_the_steps(tmp_path):
         return loop.facts
 
     found = asyncio.run(facts())
-    assert found.preparing_seconds > 0.04 and found.began_tokens == 40
+    assert found.resumed_at - found.began_at > 0.04 and found.resumed_tokens == 40
 
 
 class CachingTrainer(Trainer):

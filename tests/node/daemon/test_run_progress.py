@@ -9,6 +9,7 @@ import pytest
 from shoal.gossip.rule.run_plan import RunPlan, Span
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import status
+from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.settings.run_length import CHECKPOINT_S
 from testing.mesh import RunningNode, running, until
@@ -25,14 +26,30 @@ def test_the_time_limit_of_a_checkpoint_counts_from_the_first_delta(waited_s, be
         state = Mock(run_tokens=lambda: 10_000, shards=lambda: {b"me": 1000})
         state.member.cut_history, state.run_span = history, lambda: Span(0, 10_000)
         state.trainer = Mock(ready={"step_tokens": 1}, steps_done=2)
-        state.facts = Mock(state="training", sequence=4, began_tokens=0, began_at=now - 320)
-        state.facts.evaluations, state.facts.preparing_seconds = {}, 100
+        state.facts = RoundFacts(state="training", sequence=4, resumed_at=now - 220)
         state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
         state.model.terms = Mock(tokens=15, members=[b"me"])
         state.model.mesh_now = Mock(local_steps=5, epochs=10)
         return status._run(state).checkpoint_seconds
 
     assert asyncio.run(estimate()) == pytest.approx(CHECKPOINT_S + beyond_s, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("own_speed", "trained", "expected"),
+    [
+        (0.0, 0, 0.0),
+        (0.0, 8, 15.0),
+        # Only this node's first delta has arrived, while the other three members are starting.
+        (0.5, 5, 0.5),
+        (0.5, 40, 3.0),
+    ],
+)
+def test_a_node_estimates_from_its_own_speed_until_the_mesh_has_trained_two_rounds(
+    own_speed, trained, expected
+):
+    facts = RoundFacts(tokens_per_second=own_speed, resumed_at=500.0, resumed_tokens=1000)
+    assert facts.seconds_per_token(620.0, 1000 + trained, members=4, per_round=20) == expected
 
 
 def test_the_expected_rounds_count_the_keys_of_secure_aggregation(tmp_path, monkeypatch):

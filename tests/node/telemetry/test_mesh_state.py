@@ -20,6 +20,7 @@ def seen(
     reply.gossip.pending_deltas = more.get("pending", 0)
     reply.training.rounds_per_checkpoint = more.get("rounds", 1)
     reply.consensus.validators, reply.consensus.quorum = 4, 3
+    reply.run.checkpoint_seconds = more.get("due_s", 0.0)
     reply.consensus.view, reply.consensus.view_active = 7, more.get("view_active", True)
     reply.consensus.commit_seconds, reply.consensus.commit_interval_seconds = silent_s, usual_s
     reply.peers.extend(
@@ -68,6 +69,17 @@ def seen(
             False,
             "no checkpoint for 3 min 20 s: waiting for 3 of 4 validators to complete 8 rounds "
             "(1 so far)",
+        ),
+        # A run with an end counts the wait for its checkpoint from the first delta.
+        (
+            {"silent_s": 214.0, "pending": 5, "rounds": 8, "due_s": 11.0},
+            True,
+            "training: checkpoint 41 was committed 3 min 34 s ago",
+        ),
+        (
+            {"silent_s": 214.0, "due_s": 11.0},
+            False,
+            "no checkpoint for 3 min 34 s: no member is sending deltas",
         ),
         # Slow rounds: the first checkpoint took five minutes, and the second is not late yet.
         (
