@@ -219,5 +219,5 @@ def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_pat
     audits, _ = audit_all(home)
     assert audits and not any(each.problems for each in audits)
     (shrunk,) = (each for each in audits if each.shrinkage)
-    assert shrunk.lines()[-1] == "a new stage began, which shrank the adapters by 75%"
+    assert shrunk.lines()[-1] == "a new stage began, which took back 75% of the earlier training"
     verify_checkpoint(places[1])
