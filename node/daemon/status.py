@@ -316,9 +316,11 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         rounds += left if model.tally.cuts_freely else 2 * left
         # Assume that the other members are as far into their rounds as this node.
         tokens += step_tokens * state.trainer.steps_done
-        if seconds_per_token := facts.seconds_per_token(
+        seconds_per_token = facts.seconds_per_token(
             now, tokens, members=members, per_round=per_round
-        ):
+        )
+        # The first steps of a later stage share their time with the evaluation of its checkpoint.
+        if seconds_per_token and (facts.tokens_per_second or not state.run_span().start):
             left_s = seconds_per_token * max(0, length - tokens)
             waited_s = state.member.cut_history.waited_s(now)
             if waited_s is None:

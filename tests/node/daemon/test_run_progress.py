@@ -17,22 +17,31 @@ from tests.node.test_late_members import Classifier
 from tests.training.tasks import tiny
 
 
-@pytest.mark.parametrize(("waited_s", "beyond_s"), [(None, 30), (100, -100)])
-def test_the_time_limit_of_a_checkpoint_counts_from_the_first_delta(waited_s, beyond_s):
+def run_in_first_round(waited_s=None, stage_start=0):
     async def estimate():
         now, history = asyncio.get_running_loop().time(), CutHistory(dict)
         history.note_pending(now - (waited_s or 0), 0, has_pending=waited_s is not None)
         # Steps take 10 seconds, and three of this round's five are left.
         state = Mock(run_tokens=lambda: 10_000, shards=lambda: {b"me": 1000})
-        state.member.cut_history, state.run_span = history, lambda: Span(0, 10_000)
+        state.member.cut_history, state.run_span = history, lambda: Span(stage_start, 10_000)
         state.trainer = Mock(ready={"step_tokens": 1}, steps_done=2)
         state.facts = RoundFacts(state="training", sequence=4, resumed_at=now - 220)
         state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
         state.model.terms = Mock(tokens=15, members=[b"me"])
         state.model.mesh_now = Mock(local_steps=5, epochs=10)
-        return status._run(state).checkpoint_seconds
+        return status._run(state)
 
-    assert asyncio.run(estimate()) == pytest.approx(CHECKPOINT_S + beyond_s, rel=0.05)
+    return asyncio.run(estimate())
+
+
+@pytest.mark.parametrize(("waited_s", "beyond_s"), [(None, 30), (100, -100)])
+def test_the_time_limit_of_a_checkpoint_counts_from_the_first_delta(waited_s, beyond_s):
+    seconds = run_in_first_round(waited_s).checkpoint_seconds
+    assert seconds == pytest.approx(CHECKPOINT_S + beyond_s, rel=0.05)
+
+
+def test_a_later_stage_has_no_estimate_before_a_round_has_finished():
+    assert run_in_first_round().seconds_left > 0 == run_in_first_round(stage_start=15).seconds_left
 
 
 @pytest.mark.parametrize(
