@@ -11,6 +11,7 @@ from shoal.training.models.config import (
     BUILTIN_TASK,
     BY_PROGRAMS,
     DATA_RULES,
+    EXACT_SPEEDS,
     OWN_GAIN,
     is_by_epochs,
     is_masked_lm,
@@ -66,9 +67,10 @@ class Description:
     generates_text: bool = False
     # Whether `shoal serve` offers the prediction API instead of the text generation API.
     predicts: bool = False
-    # Whether deltas are dense, so that trust can be measured on fewer parameters. Such meshes also
-    # ignore the timing of single deltas when they weight their members.
+    # Whether deltas are dense, so that trust can be measured on fewer parameters.
     has_dense_deltas: bool = False
+    # Whether the members' weights ignore the timing of single dense deltas.
+    ignores_timing: bool = False
     # The outer learning rate for dense deltas, or None for the usual rule.
     gain: float | None = None
 
@@ -96,6 +98,7 @@ def describe(config: Mapping[str, Any]) -> Description:
             reads_data=True,
             predicts=True,
             has_dense_deltas=is_by_epochs(config),
+            ignores_timing=config.get(EXACT_SPEEDS) is not True,
             gain=_gain_of(config),
         )
     if config.get(BY_PROGRAMS) is True:

@@ -32,6 +32,8 @@ BATCH = "shoal_batch"
 OWN_GAIN = "shoal_gain"
 # Marks a mesh whose learning rate is scaled by the size of each tensor (optim/optimiser.py).
 RELATIVE_RATES = "shoal_relative_rates"
+# Marks a mesh of a built-in task in which every delta counts towards its member's measured speed.
+EXACT_SPEEDS = "shoal_exact_speeds"
 # The norm of the output layer's steps as a multiple of the learning rate, in a mesh that does not
 # train this layer with AdamW (optim/normalised_steps.py).
 OUTPUT_FACTOR = "shoal_output_factor"

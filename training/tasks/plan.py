@@ -13,6 +13,7 @@ from shoal.training.models.config import (
     BY_EPOCHS,
     BY_PROGRAMS,
     DATA_RULES,
+    EXACT_SPEEDS,
     GENERATION_CONFIG,
     KEPT_TENSORS,
     OUTPUT_FACTOR,
@@ -32,6 +33,7 @@ LABELS_MAX = 4096
 # Configuration keys that describe the model's previous task.
 _PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
 _PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN, RELATIVE_RATES, OUTPUT_FACTOR}
+_PREVIOUS |= {EXACT_SPEEDS}
 
 
 def requested_task(request: ModelRequest) -> BuiltinTask:

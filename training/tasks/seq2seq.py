@@ -60,6 +60,7 @@ class TextToText(Seq2SeqTask):
         (*NAMES[COMPLETION], "translation", "summary", "highlight"),
     )
     trained_share = 1.0
+    has_uneven_speeds = True
 
     @property
     def _languages(self) -> Sequence[str]:

@@ -18,6 +18,7 @@ from shoal.training.models.config import (
     ADAPTER_WEIGHTS,
     BATCH,
     BY_EPOCHS,
+    EXACT_SPEEDS,
     KEPT_TENSORS,
     OUTPUT_FACTOR,
     OWN_GAIN,
@@ -120,6 +121,7 @@ class BuiltinWorkload(Workload):
         config |= {} if is_private else {BATCH: recipe.batch}
         config |= {} if is_private or recipe.gain is None else {OWN_GAIN: recipe.gain}
         config |= {RELATIVE_RATES: True} if recipe.has_relative_rates else {}
+        config |= {EXACT_SPEEDS: True} if task.has_uneven_speeds else {}
         config = {**task.config, **config, "architectures": [type(module).__name__]}
         base = str(task.files)
         self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))

@@ -16,7 +16,13 @@ from shoal.node.models.open_model import open_checkpoint
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.data.examples import Example
-from shoal.training.models.config import BUILTIN_TASK, BY_EPOCHS, OUTPUT_FACTOR, OWN_GAIN
+from shoal.training.models.config import (
+    BUILTIN_TASK,
+    BY_EPOCHS,
+    EXACT_SPEEDS,
+    OUTPUT_FACTOR,
+    OWN_GAIN,
+)
 from shoal.training.models.inspection import input_of, layers_of
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.settings import WorkloadSettings
@@ -89,6 +95,14 @@ def test_the_genesis_sets_a_classifiers_outer_learning_rate(tmp_path, name, task
         content["model"][OWN_GAIN] = invalid
         with pytest.raises(PeerError, match=OWN_GAIN):
             parse_document(json.dumps(content).encode())
+
+
+def test_new_text_to_text_meshes_count_every_delta_towards_a_members_speed(tmp_path):
+    genesis = Member(tmp_path, "bart", WRITE).genesis
+    assert not genesis.rule.ignores_timing
+    content = json.loads(genesis.document)
+    del content["model"][EXACT_SPEEDS]
+    assert parse_document(json.dumps(content).encode()).rule.ignores_timing
 
 
 def test_only_new_meshes_ignore_the_timing_of_deltas(tmp_path):
