@@ -106,9 +106,9 @@ def why_late(reply: StatusReply) -> str:
     is_done = (training.state == "finished" or reply.run.done) and not pending
     # A run with an end may wait CHECKPOINT_S for a checkpoint, however short the last intervals
     # were. That wait begins with the first delta, which may itself be slow to come.
-    is_early = reply.run.length and silent_s <= CHECKPOINT_S + LATE_S
     is_planned = pending and reply.run.checkpoint_seconds
-    if is_done or is_early or is_planned or not is_late(silent_s, consensus.commit_interval_seconds):
+    is_early = is_planned or (reply.run.length and silent_s <= CHECKPOINT_S + LATE_S)
+    if is_done or is_early or not is_late(silent_s, consensus.commit_interval_seconds):
         return ""
     if not consensus.view_active:
         return f"the validators are changing their leader (view {consensus.view})"
