@@ -124,7 +124,9 @@ class Genesis:
         if self.privacy is None or not self.privacy.masked_sums:
             if self.workload.has_dense_deltas:
                 size, gain = sample.DENSE_PARAMETERS, self.workload.gain
-                return ClearRule(schema, verify, True, size, gain, self.workload.ignores_timing)
+                return ClearRule(
+                    schema, verify, True, size, gain, ignores_timing=self.workload.ignores_timing
+                )
             return ClearRule(schema, verify, self.sampled)
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(

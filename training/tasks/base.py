@@ -39,8 +39,8 @@ class BuiltinTask(ABC):
     predicted_max: ClassVar[int | None] = None
     # Whether each token has a label, so that the loss is a mean over tokens instead of examples.
     has_token_labels: ClassVar[bool] = False
-    # Whether the lengths of their texts make members unequally fast even on equal machines. One
-    # delta more in a checkpoint then shows a faster member rather than chance.
+    # Whether members with shorter texts are faster on the same hardware. An extra delta in a
+    # checkpoint then indicates a faster member, not timing noise.
     has_uneven_speeds: ClassVar[bool] = False
     # Whether DP-SGD works: the loss is a mean over examples, and few parameters are trained.
     supports_privacy: ClassVar[bool] = False
