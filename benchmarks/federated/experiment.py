@@ -1,5 +1,6 @@
 """A workload with its data loaded: the members' shares, and the figures of a scored model."""
 
+import math
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.federated.datasets import Data
-from benchmarks.federated.rows import MEMBERS, Workload
+from benchmarks.federated.rows import MEMBERS, SMALL_FIRST, SMALL_SHARE, Workload
 from shoal.training.data.partition import partition
 
 
@@ -21,7 +22,12 @@ class Experiment:
 
     def members(self, split: str, seed: int) -> list[list[int]]:
         """Return each member's indices into `data.owned`."""
-        return partition([each.group for each in self.data.owned], MEMBERS, split, seed)
+        groups = [each.group for each in self.data.owned]
+        if split != SMALL_FIRST:
+            return partition(groups, MEMBERS, split, seed)
+        order = np.random.default_rng(seed).permutation(len(groups))
+        first, rest = np.split(order, [math.ceil(SMALL_SHARE * len(groups))])
+        return [sorted(each.tolist()) for each in (first, *np.array_split(rest, MEMBERS - 1))]
 
     def figures(self, scored: np.ndarray, split: str, seed: int) -> dict[str, float]:
         """Return the test metric, and that of the member whom the model serves worst.

@@ -27,6 +27,8 @@ from shoal.gossip.masking.groups import MEMBERS_MIN
 
 MEMBERS = 4
 IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
+# IID, but the first member has only this share of the data, and the others share the rest.
+SMALL_FIRST, SMALL_SHARE = "small-first", 0.02
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -226,6 +228,13 @@ ROWS = {
             BY_GROUP,
             joins_late=True,
             in_turn=True,
+        ),
+        Row(
+            "banking77-small-first",
+            "IID, three join a member with 2% of the data",
+            BANKING77,
+            SMALL_FIRST,
+            joins_late=True,
         ),
         Row(
             "banking77-secure", "disjoint labels, secure aggregation", BANKING77, BY_GROUP, _SECURE

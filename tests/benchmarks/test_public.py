@@ -32,7 +32,7 @@ from benchmarks.federated.pretrained import (
     entities,
 )
 from benchmarks.federated.results import Results, key_of
-from benchmarks.federated.rows import Row, Workload
+from benchmarks.federated.rows import SMALL_FIRST, Row, Workload
 from benchmarks.federated.table import table
 from benchmarks.federated.trainer import Trainer, batches
 from shoal.training.optim.local_steps import ONE_LABEL_LOSS
@@ -306,3 +306,10 @@ def test_real_nodes_train_a_row(experiment, monkeypatch):
     assert result["milestone_cpu_s"] <= result["cpu_s"]
     assert not any(experiment.work.glob("shoal-*/*/node0"))
     assert json.loads(json.dumps(result))["reported_count"] > 0
+
+
+def test_a_small_first_member_leaves_equal_shares_to_the_others(experiment):
+    first, *others = members = experiment.members(SMALL_FIRST, seed=0)
+    sizes = [*map(len, others)]
+    assert 0 < 10 * len(first) < min(sizes) and max(sizes) - min(sizes) <= 1
+    assert sorted(np.concatenate(members)) == [*range(len(experiment.data.owned))]
