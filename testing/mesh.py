@@ -158,8 +158,9 @@ class MadeUpTraining:
         tokens_done: int,
         step_tokens: int,
         schedule: Mapping[str, float],
+        batch: int | None = None,
     ) -> None:
-        del tokens_done, step_tokens
+        del tokens_done, step_tokens, batch
         self.schedule = schedule
         self.numbers.append(number)
         slot = self.delta_tensor(number)

@@ -89,7 +89,7 @@ class WorkloadSettings(TrainingOptions):
     tokenizer: str = ""
     # Set only if the mesh trains with DP-SGD.
     privacy: Annotated[Privacy, BeforeValidator(_privacy)] | None = None
-    # Use smaller steps for a small dataset; `batch` is then only the upper limit.
+    # The size of a step follows the size of the data. For a language model, `batch` is its limit.
     fit_batch: bool = False
     # The tokens that a member is expected to train on, or 0 if the run has no end.
     run_tokens: Annotated[int, Field(ge=0)] = 0

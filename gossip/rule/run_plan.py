@@ -25,6 +25,9 @@ EPOCHS_MAX = 24.0
 SHUFFLED_EPOCHS = 3.0
 RUN_TOKENS, SHUFFLED_EPOCHS_MAX = 120_000, 16.0
 RUN_EXAMPLES, TASK_EPOCHS_MAX = 2560, 10
+# Members train in parallel, so each takes fewer steps than pooled training would. A built-in task's
+# batch is made small enough for this many steps.
+MEMBER_STEPS = 200
 # The highest learning rate is for a few facts that a model must memorise. Beyond this many tokens
 # it falls in inverse proportion to the data's size, since larger datasets overfit with it.
 SMALL_DATA_TOKENS = 10_000
@@ -38,6 +41,12 @@ def rate_share(tokens: int, least: float, initial: int = 0) -> float:
 def task_epochs(examples: int) -> int:
     """Return the default number of epochs of a built-in task."""
     return round(min(max(RUN_EXAMPLES / max(1, examples), SHUFFLED_EPOCHS), TASK_EPOCHS_MAX))
+
+
+def task_batch(examples: int, members: int, bounds: Sequence[int]) -> int:
+    """Return the default batch size of a built-in task, between the two `bounds`."""
+    fitting = round(task_epochs(examples) * examples / (members * MEMBER_STEPS))
+    return min(max(fitting, bounds[0]), bounds[1])
 
 
 class Span(NamedTuple):
@@ -77,6 +86,13 @@ class RunPlan(NamedTuple):
     def learning_rate(self, mesh: MeshParameters, size: int) -> float:
         """Return the peak learning rate for this much data."""
         return mesh.learning_rate * rate_share(size, mesh.min_rate_share, self.initial_size)
+
+    def later_batch(self, shards: Sequence[int], bounds: Sequence[int]) -> int | None:
+        """Return the batch size of a new run on this data; None while it has its initial size."""
+        sizes = [each for each in shards if each]
+        if not sizes or sum(sizes) == self.initial_size:
+            return None
+        return task_batch(sum(sizes), len(sizes), bounds)
 
     def span(
         self, mesh: MeshParameters, shards: Sequence[int], terms: DeltaTerms | None = None

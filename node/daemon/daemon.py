@@ -66,6 +66,7 @@ from shoal.training.models.config import is_by_epochs
 from shoal.training.process import release_memory, return_large_blocks
 from shoal.training.settings import TrainingOptions
 from shoal.training.worker.program_session import serve_program
+from shoal.training.workloads import suggest_for_program
 
 log = structlog.get_logger()
 
@@ -302,6 +303,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
             "budget. Set program = false under [train]"
         )
     train = settings.train
+    defaults = suggest_for_program(genesis.model_config, train).settings
     return {
         "directory": str(settings.node.directory),
         "tensors": [[each.name, each.shape] for each in genesis.schema.tensors],
@@ -311,7 +313,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
             initial_member.shard_tokens for initial_member in genesis.initial_members
         ),
         "example_tokens": train.sequence if genesis.workload.unit == "tokens" else 1,
-        "batch": train.batch,
+        "batch": defaults.get("batch", train.batch),
     }
 
 

@@ -89,7 +89,6 @@ class RoundLoop:
         self._me = publisher.identity.node_id
         self._model = model = publisher.model
         self._trainer = trainer
-        self._step_tokens = int(trainer.ready["step_tokens"])
         self._max_rounds = train.max_rounds
         self._local = LocalWeights(self._sender, model, trainer, train, directory)
         self._tell = tell
@@ -105,6 +104,7 @@ class RoundLoop:
         self._in_flight = 0
         self._is_first_start = True
         self.facts = publisher.facts
+        self.facts.step_tokens = int(trainer.ready["step_tokens"])
         place = InTrainer if trainer.ready.get("has_residual") else InNode
         self._residual = place(self._sender, model, trainer)
         self._pace, self._first_epoch = Pace(self._me), FirstEpoch(self._me)
@@ -334,7 +334,7 @@ class RoundLoop:
 
     @property
     def _step_tokens_of_all(self) -> int:
-        return self._step_tokens * max(1, len(self._model.terms.members))
+        return self.facts.step_tokens * max(1, len(self._model.terms.members))
 
     @property
     def _tokens_soon(self) -> int:
@@ -360,7 +360,20 @@ class RoundLoop:
             log.info("rounds.shortened", steps=steps, why="members hold mostly different labels")
         self._model.short_steps = steps
 
+    def _adapt_batch(self) -> int | None:
+        """Take the batch size that suits the mesh's data; returns None if the size is fixed."""
+        ready = self._trainer.ready
+        if not (bounds := ready.get("batch_bounds")):
+            return None
+        later = self._model.run_plan.later_batch([*self._shards().values()], bounds)
+        batch = later or int(ready["step_tokens"])
+        if batch != self.facts.step_tokens:
+            log.info("batch.changed", examples=batch, why="the size of the mesh's data has changed")
+        self.facts.step_tokens = batch
+        return batch
+
     def _order_round(self) -> None:
+        batch = self._adapt_batch()
         span = self._span()
         tokens_done = self._tokens_soon
         self._ordered += 1
@@ -373,13 +386,14 @@ class RoundLoop:
             # Steps after the end of the run would have a learning rate of 0.
             left = math.ceil((span.end - tokens_done) / self._step_tokens_of_all)
             steps = min(steps, max(1, left))
-        self._first_epoch.ordered(steps * self._step_tokens, self._loop.time())
+        self._first_epoch.ordered(steps * self.facts.step_tokens, self._loop.time())
         self._trainer.order_round(
             self._ordered,
             steps=steps,
             tokens_done=max(0, tokens_done - span.start),
             step_tokens=self._step_tokens_of_all,
             schedule=schedule(replace(mesh, learning_rate=rate), span.length),
+            batch=batch,
         )
 
     def _record_round(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:

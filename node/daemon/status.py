@@ -309,7 +309,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
     tokens, left_s, rounds, soon_s = model.tokens, 0.0, facts.sequence, 0.0
     if state.trainer is not None and state.trainer.ready and facts.state == "training":
         members = max(1, len(model.terms.members))
-        step_tokens = int(state.trainer.ready["step_tokens"]) * members
+        step_tokens = facts.step_tokens * members
         per_round = step_tokens * model.mesh_now.local_steps
         left = math.ceil(max(0, length - tokens) / per_round)
         # Rounds are counted by sequence number, and secure aggregation uses two per round.

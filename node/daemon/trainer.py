@@ -212,10 +212,12 @@ class TrainerProcess:
         tokens_done: int,
         step_tokens: int,
         schedule: Mapping[str, float],
+        batch: int | None = None,
     ) -> None:
         """Queue a round; do this before the previous one ends, so that the child never idles.
 
         `schedule` has learning_rate, warmup_tokens and schedule_tokens from this round on.
+        `batch` replaces the batch size, if the child has reported `batch_bounds`.
         """
         self._reported_at = self._reported_at or asyncio.get_running_loop().time()
         self._send(
@@ -226,6 +228,7 @@ class TrainerProcess:
                 "tokens_done": tokens_done,
                 "tokens_per_step": step_tokens,
                 "schedule": dict(schedule),
+                "batch": batch,
             }
         )
 

@@ -33,6 +33,8 @@ class Sampler(NamedTuple):
     parts: int = 1
     # Whether a batch's learning rate is scaled by its loss; see ONE_LABEL_LOSS.
     is_damped: Callable[[Any], bool] = lambda batch: False
+    # Returns a sampler with another batch size, if that can change during training.
+    resized: Callable[[int], "Sampler"] | None = None
 
 
 def in_sequence(start: Callable[[tuple[int, int]], Iterator[Any]]) -> Callable[[Cursor], Any]:

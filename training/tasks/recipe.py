@@ -5,16 +5,13 @@ from itertools import chain
 from typing import Any, Literal, NamedTuple
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.run_plan import task_epochs
+from shoal.gossip.rule.run_plan import task_batch, task_epochs
 from shoal.gossip.rule.short_rounds import dominant_label, short_steps, shortened
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
 
 Trains = Literal["all", "top", "top and output", "adapters", "output"]
 
-# Members train in parallel, so each takes fewer steps than pooled training would. The batch is
-# made small enough for this many steps.
-MEMBER_STEPS = 200
 # A batch grows beyond the task's usual size only up to this much text, which bounds its memory.
 BATCH_CHARACTERS = 16_000
 # Typical peak learning rates, by what is trained.
@@ -62,12 +59,8 @@ def task_recipe(
 ) -> Recipe:
     """`members` has each initial member's examples. `width` is the hidden size, if any."""
     examples = sum(map(len, members))
-    characters = sum(len(each.inputs) for each in chain(*members) if isinstance(each.inputs, str))
     epochs = task_epochs(examples)
-    fitting = round(epochs * examples / (len(members) * MEMBER_STEPS))
-    least, limit = task.batch_range
-    affordable = max(task.batch, BATCH_CHARACTERS * examples // max(1, characters))
-    batch = min(max(fitting, least), limit, affordable)
+    batch = task_batch(examples, len(members), batch_bounds(task, [*chain(*members)]))
     rate, is_whole_t5 = RATES[trains] * task.rate_share, trains == "all" and _is_t5(task)
     if trains == "top and output":
         # A convolutional network has no width.
@@ -93,6 +86,14 @@ def task_recipe(
         mesh |= _round_length(members, epochs * examples // (len(members) * batch))
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
+
+
+def batch_bounds(task: BuiltinTask, examples: Sequence[Example]) -> tuple[int, int]:
+    """Return the smallest and the largest default batch size for examples of this length."""
+    characters = sum(len(each.inputs) for each in examples if isinstance(each.inputs, str))
+    affordable = max(task.batch, BATCH_CHARACTERS * len(examples) // max(1, characters))
+    least, limit = task.batch_range
+    return least, min(limit, affordable)
 
 
 def output_factor(feature_norm: float, learning_rate: float) -> float:

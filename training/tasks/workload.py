@@ -1,5 +1,6 @@
 """The workload of built-in tasks, such as classification. base.py defines what a task provides."""
 
+import math
 from collections.abc import Iterator, Sequence
 from functools import cache
 from pathlib import Path
@@ -7,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.random import default_rng
 
 from shoal.gossip.rule.short_rounds import dominant_label
 from shoal.training.data.documents import ReadProgress
@@ -41,7 +43,7 @@ from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, pre
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of, width_of
 from shoal.training.tasks.output_steps import output_steps
-from shoal.training.tasks.recipe import Trains, output_factor, task_recipe
+from shoal.training.tasks.recipe import Trains, batch_bounds, output_factor, task_recipe
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
 from shoal.training.tasks.shuffled_examples import shuffled_batches
@@ -56,6 +58,9 @@ class BuiltinWorkload(Workload):
 
     def __init__(self, settings: WorkloadSettings) -> None:
         self.task = task_of(settings.model, Path(settings.tokenizer))
+        self._follows_mesh_batch = settings.fit_batch and _has_mesh_batch(settings)
+        if self._follows_mesh_batch:
+            settings = settings.model_copy(update={"batch": self._mesh_batch(settings.processes)})
         super().__init__(settings)
         # The directory of the initial weights, or None if the mesh supplies them all.
         self._weights = Path(settings.base) if settings.lora else None
@@ -156,12 +161,19 @@ class BuiltinWorkload(Workload):
         model.loss(data[0].train[:1])
 
     def defaults(self, data: Sequence[Dataset], machine: Machine, *, ends: bool) -> Defaults:
+        values = {"threads": machine.threads}
+        # A batch size in node.toml would not follow the mesh's data.
+        if not (ends and _has_mesh_batch(self.settings) and self.settings.processes == 1):
+            values["batch"] = self._mesh_batch(self.settings.processes)
+        return Defaults(values)
+
+    def _mesh_batch(self, processes: int) -> int:
+        """Return the initial members' batch size, rounded up so that the processes can share it."""
         # The configuration may come from another member, so its value is bounded.
         batch = self.task.config.get(BATCH)
-        is_valid = isinstance(batch, int) and 1 <= batch <= self.task.batch_range[1]
-        return Defaults(
-            {"batch": batch if is_valid else self.task.batch, "threads": machine.threads}
-        )
+        if not (isinstance(batch, int) and 1 <= batch <= self.task.batch_range[1]):
+            batch = self.task.batch
+        return math.ceil(batch / processes) * processes
 
     def describe(self, data: Sequence[Dataset]) -> tuple[str, ...]:
         return describe(data)
@@ -223,24 +235,29 @@ class BuiltinWorkload(Workload):
             text = examples[index].inputs
             return len(self.task.processor.tokenize(text)) if isinstance(text, str) else 0
 
-        shuffled = in_sequence(
-            lambda seed: shuffled_batches(len(examples), size, length, np.random.default_rng(seed))
-        )
-
-        def draw(cursor: Cursor) -> list[Example]:
-            in_epochs = is_by_epochs(self.task.config)
-            indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
-            return [examples[index] for index in indices]
-
-        may_damp = is_by_epochs(self.task.config)
+        in_epochs = is_by_epochs(self.task.config)
 
         def is_damped(batch: list[Example]) -> bool:
-            if not (may_damp and self.task.labels and isinstance(batch[0].target, str)):
+            if not (in_epochs and self.task.labels and isinstance(batch[0].target, str)):
                 return False
             return has_one_label([each.target for each in batch])
 
+        def sampler(size: int) -> Sampler:
+            shuffled = in_sequence(
+                lambda seed: shuffled_batches(len(examples), size, length, default_rng(seed))
+            )
+
+            def draw(cursor: Cursor) -> list[Example]:
+                indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
+                return [examples[index] for index in indices]
+
+            return Sampler(draw, size, is_damped=is_damped, resized=sampler)
+
         label = dominant_label([each.target for each in examples]) if self.task.labels else ""
-        return Feed(data, Sampler(draw, size, is_damped=is_damped), {"dominant_label": label})
+        status: dict[str, Any] = {"dominant_label": label}
+        if self._follows_mesh_batch and self.settings.processes == 1:
+            status["batch_bounds"] = batch_bounds(self.task, examples)
+        return Feed(data, sampler(size), status)
 
     def adjust_optimiser(self, model: BuiltinModel, optimiser: Optimiser) -> None:
         config, module = self.task.config, model.module
@@ -300,6 +317,11 @@ class BuiltinWorkload(Workload):
         with evaluating(module):
             score = model.score(batched(sorted(data.examples, key=_length), self.task.batch))
         return Evaluation(score, data.report.left_out)
+
+
+def _has_mesh_batch(settings: WorkloadSettings) -> bool:
+    """Whether the mesh derives the batch size from its data. Older and private meshes do not."""
+    return BATCH in settings.model
 
 
 def _is_probe(request: ModelRequest, task: BuiltinTask) -> bool:

@@ -202,6 +202,31 @@ def test_a_new_stage_restarts_the_learning_rate_schedule(tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("bounds", "shards", "expected"),
+    [
+        ([4, 32], [300], 14),
+        ([4, 32], [300, 300, 300, 300], 4),
+        ([4, 32], [300, 0, 2700], 22),
+        ([4, 32], [300, 30_000], 32),
+        (None, [300, 30_000], None),
+    ],
+)
+def test_the_batch_size_follows_the_data_of_later_members(tmp_path, bounds, shards, expected):
+    model, trainer, orders = make_model(), Trainer(in_last_step=False), []
+    model.run_plan = RunPlan(initial_size=300, counts_examples=True)
+    trainer.ready = {"step_tokens": 14, "batch_bounds": bounds}
+    trainer.order_round = lambda number, **order: orders.append(order)
+    trainer.ended.set()
+
+    async def run():
+        sizes = {member(index): size for index, size in enumerate(shards)}
+        await make_loop(tmp_path, model, trainer, shards=lambda: sizes).run()
+
+    asyncio.run(run())
+    assert (orders[0]["batch"], orders[0]["step_tokens"]) == (expected, expected or 14)
+
+
+@pytest.mark.parametrize(
     ("mesh", "labels", "span", "expected"),
     [
         ({"short_rounds": True}, "ab", Span(0, 200), 1),

@@ -24,8 +24,8 @@ def run_in_first_round(waited_s=None, stage_start=0):
         # Steps take 10 seconds, and three of this round's five are left.
         state = Mock(run_tokens=lambda: 10_000, shards=lambda: {b"me": 1000})
         state.member.cut_history, state.run_span = history, lambda: Span(stage_start, 10_000)
-        state.trainer = Mock(ready={"step_tokens": 1}, steps_done=2)
-        state.facts = RoundFacts(state="training", sequence=4, resumed_at=now - 220)
+        state.trainer = Mock(steps_done=2)
+        state.facts = RoundFacts(state="training", sequence=4, step_tokens=1, resumed_at=now - 220)
         state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
         state.model.terms = Mock(tokens=15, members=[b"me"])
         state.model.mesh_now = Mock(local_steps=5, epochs=10)

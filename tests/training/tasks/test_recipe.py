@@ -13,7 +13,6 @@ import transformers
 from shoal.node.common.errors import PeerError
 from shoal.node.creation.machine import node_defaults
 from shoal.node.models.open_model import open_checkpoint
-from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.data.examples import Example
 from shoal.training.models.config import (
@@ -25,7 +24,9 @@ from shoal.training.models.config import (
 )
 from shoal.training.models.inspection import input_of, layers_of
 from shoal.training.optim.optimiser import Optimiser
+from shoal.training.rounds import RoundOrder
 from shoal.training.settings import WorkloadSettings
+from shoal.training.task import Cursor
 from shoal.training.tasks.classification import TextClassifier
 from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
 from shoal.training.tasks.output_steps import output_steps
@@ -211,7 +212,26 @@ def test_a_mesh_of_format_6_keeps_every_tensor_in_its_deltas(tmp_path):
     del content["frozen_tensors"], content["model"]["shoal_by_epochs"]
     old = parse_document(json.dumps(content | {"format": 6}).encode())
     assert len(old.first_terms().clip) == len(old.schema.tensors) and not old.rule.sampled
-    assert load_settings(tmp_path / "mesh/node0").train.batch == content["model"][BATCH] == 4
+
+
+@pytest.mark.parametrize(
+    ("options", "batch", "bounds"),
+    [((), 4, (4, 32)), (("--set=train.batch=8",), 8, None), (("--epochs=0",), 4, None)],
+)
+def test_only_the_default_batch_size_of_a_finite_run_may_change(tmp_path, options, batch, bounds):
+    member = Member(tmp_path, "bert", SORT, *options)
+    assert member.genesis.model_config[BATCH] == 4
+    assert (member.session.step_tokens, member.session.status.get("batch_bounds")) == (
+        batch,
+        bounds,
+    )
+
+
+def test_a_round_can_change_the_batch_size(tmp_path):
+    member = Member(tmp_path, "bert", SORT)
+    order = RoundOrder(round=1, steps=2, tokens_done=0, tokens_per_step=6, batch=6)
+    report = member.session.run_round(order, torch.zeros_like(member.first), lambda: None)
+    assert report.tokens == 12 and len(member.session.trainer.sampler.draw(Cursor(0, 2, 0))) == 6
 
 
 def test_bfloat16_gives_the_same_gradient_from_the_first_step_on(tmp_path):
@@ -300,8 +320,13 @@ def test_the_steps_of_t5_are_in_proportion_to_each_tensor(tmp_path, name, is_rel
 
 @pytest.mark.parametrize("claimed", [10**9, 0, "many", None])
 def test_a_batch_size_from_another_member_is_bounded(claimed):
-    workload = workload_of(WorkloadSettings(model={BUILTIN_TASK: SORT, BATCH: claimed}))
-    assert node_defaults(workload, [], 1, ends=True).settings["batch"] == TextClassifier.batch
+    settings = WorkloadSettings(model={BUILTIN_TASK: SORT, BATCH: claimed}, fit_batch=True)
+    assert workload_of(settings).settings.batch == TextClassifier.batch
+
+
+def test_several_processes_can_share_the_default_batch():
+    workload = workload_of(WorkloadSettings(model={BUILTIN_TASK: SORT, BATCH: 13}, processes=3))
+    assert node_defaults(workload, [], 1, ends=True).settings["batch"] == 15
 
 
 @pytest.mark.parametrize(
