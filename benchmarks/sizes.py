@@ -240,7 +240,7 @@ def cut(size: str, place: Path) -> dict[str, Any]:
     began = time.process_time()
     next_terms = rule.terms_after(base, deltas, Roster(MeshParameters(), members))
     terms_done = time.process_time()
-    Outcome.of(base, anchor, deltas, next_terms)
+    Outcome.of(base, anchor, deltas, next_terms, rule.read_initial)
     seconds = round(terms_done - began, 2), round(time.process_time() - terms_done, 2)
     return {"cut_terms_s": seconds[0], "cut_anchor_s": seconds[1]}
 

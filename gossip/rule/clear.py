@@ -5,7 +5,7 @@
 
 Sums of integers can be undone exactly, so the result of a cut is a copy of the live anchor without
 the deltas that the cut leaves out; usually there are none. The only other change is that a new
-stage may shrink the adapters (shrinkage.py). rule.py documents the methods.
+stage may shrink the weights (shrinkage.py). rule.py documents the methods.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -35,6 +35,7 @@ from shoal.gossip.rule.rule import (
     Roster,
     Shortcut,
 )
+from shoal.gossip.rule.shrinkage import ReadInitial, no_initial_weights
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import DeltaTerms, clip_scales, contribution_of, first_terms
 from shoal.gossip.weighting.density import budget_for
@@ -84,6 +85,7 @@ class ClearRule:
     sample_size: int | None = None
     own_gain: float | None = None
     ignores_timing: bool = False
+    read_initial: ReadInitial = no_initial_weights
     is_sparse = True
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -140,7 +142,7 @@ class ClearRule:
         self, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, earlier: Earlier
     ) -> Outcome:
         self.add(anchor, cut, base)
-        return Outcome.of(base, anchor, cut, terms)
+        return Outcome.of(base, anchor, cut, terms, self.read_initial)
 
     def add(self, anchor: Anchor, deltas: Deltas, base: DeltaIndex) -> None:
         """Check deltas, and add them."""
@@ -243,7 +245,7 @@ class ClearTally:
             for delta in surplus:
                 self.rule.undo(anchor, delta, base)
             self.rule.add(anchor, [each for each in cut if each.header.reference not in held], base)
-            return Outcome.of(base, anchor, cut, terms)
+            return Outcome.of(base, anchor, cut, terms, self.rule.read_initial)
 
         return Shortcut(sorted(held - set(cut)), finish)
 

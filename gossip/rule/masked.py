@@ -32,6 +32,7 @@ from shoal.gossip.relay.settled import CUT_MAX
 from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Change, Cut, Deltas, Earlier, Outcome, Part, Roster, Summed
+from shoal.gossip.rule.shrinkage import ReadInitial, no_initial_weights
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 
@@ -43,9 +44,17 @@ class MaskedRule:
 
     is_sparse = False
 
-    def __init__(self, schema: ModelSchema, verify: Verify, *, is_weighted: bool = False) -> None:
+    def __init__(
+        self,
+        schema: ModelSchema,
+        verify: Verify,
+        *,
+        is_weighted: bool = False,
+        read_initial: ReadInitial = no_initial_weights,
+    ) -> None:
         """is_weighted: whether members count by dataset size (masking/weighting.py)."""
         self.schema, self._verify, self.is_weighted = schema, verify, is_weighted
+        self._read_initial = read_initial
         self._read: dict[bytes, Message] = {}
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -91,7 +100,7 @@ class MaskedRule:
         step, problems = self.step(opening, opened_deltas, base.terms(base.height))
         if step is not None:
             apply(anchor, step)
-        outcome = Outcome.of(base, anchor, cut, terms)
+        outcome = Outcome.of(base, anchor, cut, terms, self._read_initial)
         return replace(outcome, step=step, problems=tuple(map(str, problems)))
 
     def rounds(self, base: DeltaIndex, earlier: Earlier) -> tuple[list[Round], list[Round]]:

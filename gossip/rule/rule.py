@@ -26,7 +26,7 @@ from shoal.gossip.masking.step import Step
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.shrinkage import removed_share, shrink
+from shoal.gossip.rule.shrinkage import ReadInitial, removed_share, shrink
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 
 Cut = Sequence[DeltaReference]
@@ -66,9 +66,12 @@ class Outcome:
     shrunk: NDArray[np.int32] | None = None
 
     @classmethod
-    def of(cls, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms) -> "Outcome":
+    def of(
+        cls, base: DeltaIndex, anchor: Anchor, cut: Deltas, terms: DeltaTerms, initial: ReadInitial
+    ) -> "Outcome":
         """Build the outcome from an anchor that already includes the cut, and may now shrink."""
-        shrunk = shrink(anchor, removed_share(base.terms(base.height), terms))
+        share = removed_share(base.terms(base.height), terms)
+        shrunk = shrink(anchor, initial(), share) if share else None
         settled = base.settled.after((delta.header.key for delta in cut), terms)
         return cls(
             anchor, Manifest.of(anchor), terms, settled, anchor.out_of_range(), shrunk=shrunk

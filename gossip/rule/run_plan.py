@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.weighting.delta_terms import WHOLE_ADAPTER, DeltaTerms, Stage
+from shoal.gossip.weighting.delta_terms import WHOLE_SHARE, DeltaTerms, Stage
 
 # Without shuffled epochs, a dataset of at least TEXT_TOKENS gets this many epochs. A smaller one
 # gets more, by the square root of the ratio.
@@ -31,6 +31,8 @@ MEMBER_STEPS = 200
 # The highest learning rate is for a few facts that a model must memorise. Beyond this many tokens
 # it falls in inverse proportion to the data's size, since larger datasets overfit with it.
 SMALL_DATA_TOKENS = 10_000
+# The default of `stage_shrink` where a new stage repeats earlier data (shrinkage.py).
+STAGE_SHRINK = 0.95
 
 
 def rate_share(tokens: int, least: float, initial: int = 0) -> float:
@@ -116,9 +118,9 @@ class RunPlan(NamedTuple):
         continued = stage._replace(size=size)
         if size < stage.size:
             return continued
-        # A Byzantine member must not be able to shrink the adapters by declaring new sizes.
+        # A Byzantine member must not be able to shrink the weights by declaring new sizes.
         has_new_member = len(shards) > len(terms.members)
-        max_shrunk = round(WHOLE_ADAPTER * mesh.stage_shrink) if has_new_member else 0
+        max_shrunk = round(WHOLE_SHARE * mesh.stage_shrink) if has_new_member else 0
         shrunk = max_shrunk * _added(shards, stage.size) // sum(shards)
         new = continued._replace(start=terms.tokens, old_size=stage.size, shrunk=shrunk)
         # A stage in progress continues if enough of it is left for the new data.
@@ -126,8 +128,8 @@ class RunPlan(NamedTuple):
 
     def _end(self, mesh: MeshParameters, shards: Sequence[int], stage: Stage) -> int:
         size = sum(shards)
-        # What the adapters lost must be learned again, even if the new data is withdrawn.
-        added = max(_added(shards, stage.old_size), size * stage.shrunk // WHOLE_ADAPTER)
+        # What the model lost must be learned again, even if the new data is withdrawn.
+        added = max(_added(shards, stage.old_size), size * stage.shrunk // WHOLE_SHARE)
         epochs = self.epochs(mesh, size)
         return math.ceil(max(epochs * size, stage.start + epochs * added))
 

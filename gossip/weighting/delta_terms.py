@@ -66,7 +66,7 @@ TERMS_BYTES_MAX = FIXED.size + MEMBERS_MAX * MEMBER.size + TENSORS_MAX * 8 + STA
 # alone makes it (docs/adr/0025).
 GAIN = 1.6
 # The unit of `Stage.shrunk`.
-WHOLE_ADAPTER = 1000
+WHOLE_SHARE = 1000
 
 
 class Stage(NamedTuple):
@@ -74,7 +74,7 @@ class Stage(NamedTuple):
 
     start: the tokens that had been trained on; old_size, size: all members' data before it, and
     now; changed_after: the last checkpoint before an existing member's data changed, or 0;
-    shrunk: the thousandths of the adapters that its first checkpoint removed (shrinkage.py).
+    shrunk: the thousandths of the training that its first checkpoint took back (shrinkage.py).
     """
 
     start: int = 0
@@ -139,9 +139,9 @@ class DeltaTerms:
                 "the checkpoint height or token count in the aggregation parameters is out of "
                 "range",
             )
-        if self.stage and self.stage.shrunk > WHOLE_ADAPTER:
+        if self.stage and self.stage.shrunk > WHOLE_SHARE:
             raise GossipError(
-                "bad-parameters", "the aggregation parameters shrink the adapters by over 100%"
+                "bad-parameters", "the aggregation parameters shrink the weights by over 100%"
             )
         if not 0 <= self.steps < 1 << 32:
             raise GossipError(

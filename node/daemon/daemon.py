@@ -137,7 +137,7 @@ async def open_node(settings: Settings) -> Opened:
         mesh = ParametersInForce(genesis.parameters, replica)
         anchor, settled = newest_state(directory, genesis, genesis_anchor, tokenizer)
         model = SharedModel(
-            rule=genesis.rule,
+            rule=genesis.rule_with_weights(directory / "genesis"),
             me=identity.node_id,
             mesh_id=genesis.mesh_id,
             mesh=mesh.now,

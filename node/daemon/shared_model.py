@@ -413,7 +413,7 @@ class SharedModel:
         self._last_outcome = None
         if outcome.shrunk is not None:
             why = "the mesh has new data, and will train on the earlier data again"
-            log.info("adapters.shrunk", height=outcome.terms.height, why=why)
+            log.info("weights.shrunk", height=outcome.terms.height, why=why)
         async with self._lock:
             self.before = None
             if self.mesh().evict_harmful:

@@ -303,12 +303,14 @@ class Follower:
     async def _add_deltas(self, stub: "Stub", described: Description) -> bool:
         """Fetch the deltas of the next cut and write its checkpoint.
 
-        Returns False if the member does not provide them or they are larger than the model. Raises
-        FetchFailed or one of INVALID.
+        Returns False if the member does not provide them, they are larger than the model, or they
+        do not suffice. Raises FetchFailed or one of INVALID.
         """
         found = await asyncio.to_thread(self._writer.certifier.check, described)
         count = len(found.cut)
         if self._genesis.rule.cut_bytes(found.terms, count) > described.anchor_bytes:
+            return False
+        if await asyncio.to_thread(self._writer.shrinks, found):
             return False
         try:
             earlier = {

@@ -127,8 +127,9 @@ def risk_of_forgetting(status: StatusReply, directory: Path) -> str:
     if not status.mesh_parameters.stage_shrink:
         return warning
     return (
-        f"{warning}. The adapters also shrink at that point, which can erase most of what those "
-        f"members taught. To prevent that, run: shoal parameters {directory} --set stage_shrink=0"
+        f"{warning}. The weights also shrink towards the initial ones at that point, which can "
+        "erase most of what those members taught. To prevent that, run: "
+        f"shoal parameters {directory} --set stage_shrink=0"
     )
 
 

@@ -14,11 +14,17 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.rule import Deltas, Earlier
+from shoal.gossip.rule.shrinkage import removed_share
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.errors import PeerError
 from shoal.node.network.transfer_messages import Description
 from shoal.node.replication.chunk_store import ChunkDirectory
-from shoal.node.storage.certified_checkpoint import CertificateCache, check_state, write_checkpoint
+from shoal.node.storage.certified_checkpoint import (
+    CertificateCache,
+    CertifiedCheckpoint,
+    check_state,
+    write_checkpoint,
+)
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.cut_deltas import read_delta_log
 from shoal.node.storage.genesis import Genesis
@@ -68,6 +74,17 @@ class CheckpointWriter:
         described = _described(ChunkDirectory(place, height, self._anchor_bytes))
         return self.read_cut(described, place / "deltas.bin")
 
+    def shrinks(self, found: CertifiedCheckpoint) -> bool:
+        """Whether the next checkpoint shrinks the weights, so that its deltas do not suffice."""
+        _, index = self._before(found)
+        return bool(removed_share(index.terms(index.height), found.terms))
+
+    def _before(self, found: CertifiedCheckpoint) -> tuple[ChunkDirectory, DeltaIndex]:
+        height = found.height - 1
+        before = ChunkDirectory(self.store.path(height), height, self._anchor_bytes)
+        settled = SettledState.from_bytes(_described(before).settled)
+        return before, DeltaIndex(self._genesis.mesh_id, settled)
+
     def write_next(self, described: Description, deltas: Deltas, earlier: Earlier) -> None:
         """Write the checkpoint after the newest one here, from the deltas of its cut.
 
@@ -75,12 +92,7 @@ class CheckpointWriter:
         certified checkpoint.
         """
         found, schema = self.certifier.check(described), self._genesis.schema
-        before = ChunkDirectory(
-            self.store.path(found.height - 1), found.height - 1, self._anchor_bytes
-        )
-        index = DeltaIndex(
-            self._genesis.mesh_id, SettledState.from_bytes(_described(before).settled)
-        )
+        before, index = self._before(found)
         anchor = mapped_anchor(before, schema, self.store.directory)
         outcome = self._genesis.rule.apply_cut(index, anchor, deltas, found.terms, earlier)
         if outcome.root != found.record.anchor_root:

@@ -69,7 +69,7 @@ class Problem:
 class Audit:
     """The replay of one checkpoint. root: the result of applying the deltas, in hex.
 
-    shrinkage: the fraction by which it shrank the adapters, because it started a stage.
+    shrinkage: the share of the earlier training that it took back, because it started a stage.
     """
 
     height: int
@@ -99,7 +99,7 @@ class Audit:
         head = (
             f"{'member':<16} {'deltas':>6} {'kept':>12} {'tokens':>12} {'L2 norm':>12} {'share':>7}"
         )
-        stage = f"a new stage began, which shrank the adapters by {self.shrinkage:.0%}"
+        stage = f"a new stage began, which took back {self.shrinkage:.0%} of the earlier training"
         return [
             f"checkpoint {self.height} of mesh {self.mesh_id}: {verdict}",
             f"certified root {self.certified_root}",
@@ -134,12 +134,19 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
         )
     genesis = _genesis(directory)
     anchor, settled = _base(directory, genesis, record, previous)
-    rule, base = genesis.rule, DeltaIndex(record.mesh_id, settled)
+    initial = directory.resolve().parents[1] / "genesis"
+    rule, base = genesis.rule_with_weights(initial), DeltaIndex(record.mesh_id, settled)
     before = previous or directory.resolve().parent / str(base.height)
     problems: list[Problem] = []
     cut = list(_valid(directory, rule, base, record, problems))
     try:
         certified = DeltaTerms.from_bytes(record.parameters[:-DIGEST_BYTES])
+        shrinkage = removed_share(base.terms(base.height), certified)
+        if shrinkage and not (initial / "anchor.bin").is_file():
+            raise UserError(
+                f"{directory} starts a stage, so auditing it needs the initial model, but "
+                f"{initial / 'anchor.bin'} is missing; run the audit in a member's directory"
+            )
         earlier = dict(_earlier(before, record, rule))
         outcome = rule.apply_cut(base, anchor, cut, certified, earlier)
     except (GossipError, PeerError) as error:
@@ -164,7 +171,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
             for member, part in parts.items()
         ),
         problems=tuple(problems),
-        shrinkage=removed_share(base.terms(base.height), certified),
+        shrinkage=shrinkage,
     )
 
 

@@ -18,6 +18,7 @@ import numpy as np
 
 from shoal.consensus.ledger.epochs import EpochRecord, first_epoch
 from shoal.gossip.anchor import Anchor
+from shoal.gossip.errors import GossipError
 from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import (
@@ -28,6 +29,7 @@ from shoal.gossip.rule.mesh_parameters import (
 )
 from shoal.gossip.rule.rule import Roster, Rule
 from shoal.gossip.rule.run_plan import RunPlan
+from shoal.gossip.rule.shrinkage import ReadInitial, no_initial_weights
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting import sample
 from shoal.gossip.weighting.delta_terms import DeltaTerms
@@ -57,7 +59,7 @@ FORMAT_TUNING = 5
 # Adds built-in tasks other than language modelling.
 FORMAT_KINDS = 6
 # Adds training in shuffled epochs, frozen tensors that are left out of deltas, new data rules,
-# weighted secure aggregation, stages of a run, adapters that shrink in a new stage, and rounds
+# weighted secure aggregation, stages of a run, weights that shrink in a new stage, and rounds
 # that shorten with label skew.
 FORMAT_EPOCHS = 7
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
@@ -118,22 +120,48 @@ class Genesis:
 
     @cached_property
     def rule(self) -> Rule:
-        """The mesh's aggregation rule; raises PeerError if its parameters are incompatible with
-        it."""
+        """The mesh's aggregation rule, which cannot compute a checkpoint that shrinks the weights.
+
+        Raises PeerError if the mesh's parameters are incompatible with it.
+        """
+        return self._rule(no_initial_weights)
+
+    def rule_with_weights(self, directory: Path) -> Rule:
+        """Return the rule for all checkpoints, given a genesis directory with `anchor.bin`."""
+
+        def read_initial() -> Anchor:
+            try:
+                return self.read_anchor((directory / "anchor.bin").read_bytes())
+            except (OSError, PeerError) as error:
+                raise GossipError(
+                    "no-initial-weights", f"the initial weights cannot be read: {error}"
+                ) from None
+
+        return self._rule(read_initial)
+
+    def _rule(self, read_initial: ReadInitial) -> Rule:
         schema = self.schema.trainable
         if self.privacy is None or not self.privacy.masked_sums:
             if self.workload.has_dense_deltas:
                 size, gain = sample.DENSE_PARAMETERS, self.workload.gain
                 return ClearRule(
-                    schema, verify, True, size, gain, ignores_timing=self.workload.ignores_timing
+                    schema,
+                    verify,
+                    True,
+                    size,
+                    gain,
+                    ignores_timing=self.workload.ignores_timing,
+                    read_initial=read_initial,
                 )
-            return ClearRule(schema, verify, self.sampled)
+            return ClearRule(schema, verify, self.sampled, read_initial=read_initial)
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(
                 "genesis-privacy",
                 "secure aggregation requires trust = false and a staleness of at least 2",
             )
-        return MaskedRule(schema, verify, is_weighted=self.privacy.weighted)
+        return MaskedRule(
+            schema, verify, is_weighted=self.privacy.weighted, read_initial=read_initial
+        )
 
     @cached_property
     def run_plan(self) -> RunPlan:

@@ -6,15 +6,18 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from shoal.gossip.rule.run_plan import STAGE_SHRINK
+from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.until_done import is_settled
-from shoal.node.storage.audit import audit_all
+from shoal.node.storage.audit import audit_all, audit_checkpoint
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.validation_text import advice_to_continue
 from shoal.node.verify.verify import verify_checkpoint
 from testing.mesh import QUICK, TINY_MODEL, MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.inviting import joined
+from tests.node.membership.test_follow import advanced, followed
 from tests.node.membership.test_issue_invitation import shoal
 from tests.node.test_run_end import is_done
 from tests.training.base_models import write_base
@@ -88,6 +91,28 @@ def test_each_late_member_gets_a_stage_and_different_labels_shorten_rounds(tmp_p
     audits, _ = audit_all(home)
     assert audits and not any(each.problems for each in audits)
     verify_checkpoint([*checkpoint_directories(home).values()][-1])
+
+
+def test_a_late_member_shrinks_a_classifier_which_a_follower_downloads(tmp_path, monkeypatch):
+    home = create(tmp_path, monkeypatch, [("", 700)])
+
+    async def story():
+        async with followed(tmp_path, rounds=0, keep_whole=100, mesh=[home]) as followed_mesh:
+            follower, stubs, nodes = followed_mesh
+            first = nodes[0]
+            await until(lambda: is_done(first), nodes)
+            nodes.append(await joined(tmp_path / "second", first, QUICK))
+            await until(lambda: first.model.terms.stage and all(map(is_done, nodes)), nodes)
+            logs = await advanced(follower, stubs, first.model.height)
+            assert "follow.refused" not in {entry["event"] for entry in logs}
+
+    asyncio.run(story())
+    audits, _ = audit_all(home)
+    (shrunk,) = (each for each in audits if each.shrinkage)
+    assert shrunk.shrinkage == STAGE_SHRINK and not any(each.problems for each in audits)
+    (home / "genesis" / "anchor.bin").unlink()
+    with pytest.raises(UserError, match="starts a stage, so auditing it needs the initial model"):
+        audit_checkpoint(checkpoint_directories(home)[shrunk.height])
 
 
 def test_more_data_resumes_the_run_and_its_end_reports_an_offline_member(tmp_path, monkeypatch):
@@ -219,5 +244,5 @@ def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_pat
     audits, _ = audit_all(home)
     assert audits and not any(each.problems for each in audits)
     (shrunk,) = (each for each in audits if each.shrinkage)
-    assert shrunk.lines()[-1] == "a new stage began, which shrank the adapters by 75%"
+    assert shrunk.lines()[-1] == "a new stage began, which took back 75% of the earlier training"
     verify_checkpoint(places[1])

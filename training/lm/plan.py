@@ -42,8 +42,6 @@ LARGE_ADAPTERS_TIMES = 1.5
 # AdamW's steps have the same length whatever the size of the weights, which differs tenfold between
 # model families. A causal model's rate for adapters is at most this share of that size.
 WEIGHT_SHARE = 0.02
-# By how much a new stage shrinks a causal model's adapters (gossip/rule/shrinkage.py).
-STAGE_SHRINK = 0.95
 
 
 def with_tokenizer(

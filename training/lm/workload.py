@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from shoal.gossip.rule.run_plan import STAGE_SHRINK
 from shoal.training.data.conversations import Question
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
@@ -134,10 +135,9 @@ class LanguageWorkload(Workload):
         fitted = {**mesh, "learning_rate": float(f"{rate:.3g}")}
         if not is_by_epochs(settings.model):
             return fitted
-        # Shrinking would erase what imported adapters have learned, and a shared dataset does not
-        # grow when a member joins.
-        if self._adapters is None and not any(each.is_shared for each in data):
-            fitted["stage_shrink"] = plan.STAGE_SHRINK
+        # A shared dataset does not grow when a member joins.
+        if not any(each.is_shared for each in data):
+            fitted["stage_shrink"] = STAGE_SHRINK
         return {**fitted, "min_rate_share": round(least / rate, 3)}
 
     def defaults(self, data: Sequence[Corpus], machine: Machine, *, ends: bool) -> Defaults:

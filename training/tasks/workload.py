@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from numpy.random import default_rng
 
+from shoal.gossip.rule.run_plan import STAGE_SHRINK
 from shoal.gossip.rule.short_rounds import dominant_label
 from shoal.training.data.documents import ReadProgress
 from shoal.training.data.examples import Example
@@ -140,7 +141,9 @@ class BuiltinWorkload(Workload):
         which += " without the embeddings" * _freezes_embeddings(request, task)
         layers = f"{'LoRA on ' if lora else ''}{which}, for {task.name}{remark}"
         hint = "change the number with --layers (0 for all)"
-        return Proposal(self, files, recipe.mesh, layers=f"{layers}; {hint}")
+        # A run with differential privacy has no stages.
+        mesh = recipe.mesh | ({} if is_private else {"stage_shrink": STAGE_SHRINK})
+        return Proposal(self, files, mesh, layers=f"{layers}; {hint}")
 
     def _choose_output(self, module: Any, output: str | None, examples: list[Example]) -> str:
         """Decide what remains of a pretrained output layer, and return a remark on it."""

@@ -1,10 +1,11 @@
-"""The checkpoint that starts a stage shrinks the adapters, on every path to its result."""
+"""The checkpoint that starts a stage shrinks the weights, on every path to its result."""
 
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
+from shoal.gossip.anchor import Anchor
 from shoal.gossip.errors import GossipError
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
@@ -12,14 +13,15 @@ from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Roster
+from shoal.gossip.rule.shrinkage import shrink
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import Stage
 from tests.gossip.builders import MESH, brimful_anchor, member, members
 
-NAMES = ("q.lora_A.weight", "q.lora_B.weight", "k.lora_A.weight", "head.weight")
+NAMES = ("q.lora_A.weight", "q.lora_B.weight", "head.weight")
 SCHEMA = ModelSchema(tuple(TensorSchema(name, (8, 400), 24) for name in NAMES))
 ROSTER = Roster(MeshParameters(trust=False), members(4))
-START = brimful_anchor("adapters", SCHEMA)
+INITIAL, START = (brimful_anchor(name, SCHEMA) for name in ("initial", "trained"))
 STAGE = Stage(start=2000, old_size=1000, size=2000, shrunk=360)
 
 
@@ -35,43 +37,49 @@ def values_after(rule, before, after):
     index.commit([], terms)
     tally.commit(base, outcome, [], [], {})
     assert tally.live.root() == outcome.root
-    return outcome.anchor.array.reshape(len(NAMES), -1) / 2**24
+    return by_tensor(outcome.anchor)
+
+
+def by_tensor(anchor):
+    return anchor.array.reshape(len(NAMES), -1) / 2**24
 
 
 @pytest.mark.parametrize("kind", [ClearRule, MaskedRule])
 @pytest.mark.parametrize(
-    ("before", "after", "scale"),
+    ("before", "after", "kept"),
     [
-        (None, STAGE, 0.8),
-        (STAGE, STAGE._replace(start=4000, shrunk=1000), 0.0),
-        (STAGE, STAGE._replace(size=3000), 1.0),
-        (None, None, 1.0),
-        (None, STAGE._replace(shrunk=0), 1.0),
+        (None, STAGE, (0.8, 0.8, 0.64)),
+        (STAGE, STAGE._replace(start=4000, shrunk=1000), (0, 0, 0)),
+        (STAGE, STAGE._replace(size=3000), (1, 1, 1)),
+        (None, None, (1, 1, 1)),
+        (None, STAGE._replace(shrunk=0), (1, 1, 1)),
     ],
 )
-def test_only_a_new_stage_moves_the_adapters_towards_new_ones(kind, before, after, scale):
-    rule = kind(SCHEMA, lambda *signed: True)
-    old = START.array.reshape(len(NAMES), -1) / 2**24
-    expected = scale * old + (1 - scale) * new_adapters()
+def test_only_a_new_stage_moves_the_weights_towards_the_initial_ones(kind, before, after, kept):
+    rule = kind(SCHEMA, lambda *signed: True, read_initial=lambda: INITIAL)
+    initial, trained = by_tensor(INITIAL), by_tensor(START)
+    expected = initial + np.array(kept)[:, None] * (trained - initial)
     assert np.allclose(values_after(rule, before, after), expected, rtol=0, atol=1e-3)
 
 
-def new_adapters():
-    rule = ClearRule(SCHEMA, lambda *signed: True)
-    return values_after(rule, None, STAGE._replace(shrunk=1000))
-
-
-def test_new_adapters_are_initialised_as_in_peft():
-    query, zeros, key, head = new_adapters()
-    assert not zeros.any() and (head * 2**24 == START.array[-len(head) :]).all()
-    assert query.max() == pytest.approx(1 / 20, rel=0.01) == -query.min()
-    assert query.std() == pytest.approx(1 / 20 / 3**0.5, rel=0.05)
-    assert abs(np.corrcoef(query, key)[0, 1]) < 0.1
+def test_shrinking_rounds_down_and_leaves_frozen_tensors_alone():
+    schema = ModelSchema(tuple(TensorSchema(name, (3,), 24) for name in "ab"), frozen=1)
+    anchor, initial = Anchor.zeros(schema), Anchor.zeros(schema)
+    anchor.array[:] = 7
+    anchor.trainable.array[:], initial.trainable.array[:] = [3, -3, 2**31 - 1], [0, 0, -(2**31)]
+    shrink(anchor, initial, 0.5)
     # These values are part of the protocol.
-    assert (query[:3] * 2**24).tolist() == [713_343, 148_172, -513_894]
+    assert anchor.trainable.array.tolist() == [2, -1, 0] and anchor.array.tolist().count(7) == 3
 
 
-def test_a_stage_cannot_remove_more_than_the_whole_adapters():
+def test_only_a_checkpoint_that_shrinks_needs_the_initial_weights():
+    rule = ClearRule(SCHEMA, lambda *signed: True)
+    assert (values_after(rule, STAGE, STAGE) == by_tensor(START)).all()
+    with pytest.raises(GossipError, match="needs the initial weights"):
+        values_after(rule, None, STAGE)
+
+
+def test_a_stage_cannot_remove_more_than_all_training():
     terms = ClearRule(SCHEMA, lambda *signed: True).first_terms(ROSTER)
     with pytest.raises(GossipError, match="over 100%"):
         replace(terms, stage=STAGE._replace(shrunk=1001))

@@ -5,13 +5,14 @@ from dataclasses import replace
 
 import pytest
 
+from shoal.gossip.rule.run_plan import STAGE_SHRINK
 from shoal.node.common.errors import UserError
 from shoal.node.creation.summary import summary_lines
 from shoal.node.daemon import daemon
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.lm.build import count_parameters
-from shoal.training.lm.plan import STAGE_SHRINK, rate_share, tuning_defaults
+from shoal.training.lm.plan import rate_share, tuning_defaults
 from shoal.training.lora import Lora
 from shoal.training.models.config import is_by_epochs
 from tests.node.creation.test_create_mesh import make
