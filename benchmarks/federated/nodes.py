@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.federated.datasets import Example
 from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.pretrained import Encoder, Pretrained
 from benchmarks.federated.processes import Process
@@ -162,6 +163,9 @@ def run_shoal(
         "has_end": bool(statuses[-1]["run"]["length"]),
         **_reported(statuses, learner.metric),
     }
+    if spare := experiment.data.spare:
+        # More validation data than the members hold out, for choosing between defaults.
+        result["spare_value"] = round(learner.value(_scored(experiment, best, spare)), 4)
     if milestone is not None and is_timed:
         result["milestone_cpu_s"] = None
         for checkpoint, cpu_s in mesh.checkpoints.items() if result["value"] >= milestone else ():
@@ -219,16 +223,19 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     mesh.finish([join(index, "--until-done") for index in range(last, MEMBERS)])
 
 
-def _scored(experiment: Experiment, checkpoint: Path) -> np.ndarray:
+def _scored(experiment: Experiment, checkpoint: Path, data: Sequence[Example] = ()) -> np.ndarray:
+    """Score a checkpoint on `data`, or else on the test data."""
     learner = experiment.learner
     if isinstance(learner, Encoder) and (checkpoint / "adapter_config.json").exists():
         checkpoint = _merged(checkpoint)
-    return learner.score_checkpoint(checkpoint, experiment.data.test)
+    return learner.score_checkpoint(checkpoint, data or experiment.data.test)
 
 
 def _merged(checkpoint: Path) -> Path:
     """Export adapters and their base as one model for transformers."""
     merged = checkpoint.parents[1] / f"merged-{checkpoint.name}"
+    if merged.exists():
+        return merged
     words = ("export", checkpoint, "--transformers", merged)
     process = Process(merged.with_suffix(".log"), *words)
     while process.is_running():
