@@ -34,6 +34,15 @@ def removed_share(before: DeltaTerms, after: DeltaTerms) -> float:
     return new.shrunk / WHOLE_SHARE if new.start > old.start else 0.0
 
 
+def is_relearning(terms: DeltaTerms, end: int) -> bool:
+    """Whether a checkpoint is in the first half of a stage that shrank the weights.
+
+    `end` is the mesh's total tokens at the end of the run.
+    """
+    stage = terms.stage or Stage()
+    return stage.shrunk > 0 and 2 * terms.tokens < stage.start + end
+
+
 def shrink(anchor: Anchor, initial: Anchor, share: float) -> NDArray[np.int32]:
     """Take back a share of the training in place, and return what was subtracted."""
     values, schema = anchor.trainable.array, anchor.schema.trainable

@@ -90,6 +90,7 @@ class BestCheckpoint:
         measures_all: Callable[[], bool],
         changed_after: Callable[[], int] = int,
         takes_newest: Callable[[], bool] = bool,
+        is_relearning: Callable[[], bool] = bool,
     ) -> None:
         """Create it.
 
@@ -97,16 +98,18 @@ class BestCheckpoint:
             measures_all: Returns whether the run's last checkpoint is sure to be evaluated.
             changed_after: Returns the last checkpoint before a member's data changed, or 0.
             takes_newest: Returns whether to use the newest checkpoint, whatever its loss.
+            is_relearning: Returns whether the weights have shrunk and may not have recovered yet.
         """
         self._me = me.hex()
         self._directory = directory
         self._remember = remember
         self._measures_all, self._changed_after = measures_all, changed_after
-        self._takes_newest = takes_newest
+        self._takes_newest, self._is_relearning = takes_newest, is_relearning
         self._lock = asyncio.Lock()
         self.losses: Losses = {}
         self._sizes: dict[str, int] = {}
         self.height = best_height(directory)
+        self._before_shrinking = self.height
         # The evaluated checkpoints on this node's disk, and on those of its peers.
         self.stored = frozenset[int]()
         self._elsewhere: dict[bytes, set[int]] = {}
@@ -181,11 +184,20 @@ class BestCheckpoint:
         recent = {height: each for height, each in losses.items() if height > self._changed_after()}
         losses = recent if recent.keys() & candidates else losses
         near = DIFFERENCE_MAX if self._takes_newest() else tolerance(self._sizes.values())
+        # If the losses cannot decide, the newest checkpoint is used, unless it has just shrunk.
+        if (
+            near >= DIFFERENCE_MAX
+            and self._before_shrinking in candidates
+            and self._is_relearning()
+        ):
+            return self._before_shrinking
         return best_of(losses, candidates, near)
 
     def _choose(self) -> None:
         self.stored = self._on_disk()
         best = self._best_of(self.stored)
+        if not self._is_relearning():
+            self._before_shrinking = best
         if not self._measures_all() and best == max(self.stored, default=None):
             # While the loss keeps falling, use the newest checkpoint even if it has no score.
             best = None

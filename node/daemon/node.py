@@ -22,6 +22,7 @@ from shoal.gossip.delta import DeltaReference
 from shoal.gossip.masking import member as masking
 from shoal.gossip.relay.relay_events import Held, LinkDown, LinkUp
 from shoal.gossip.rule.senders import sender_of
+from shoal.gossip.rule.shrinkage import is_relearning
 from shoal.gossip.weighting.delta_terms import Stage
 from shoal.node.common.addresses import split_peer
 from shoal.node.common.clock import now_ms
@@ -204,6 +205,7 @@ class Node:
             changed_after=lambda: stage().changed_after,
             # A node's own losses favour the model from before other members' data was added.
             takes_newest=lambda: is_private and stage().start > 0,
+            is_relearning=lambda: is_relearning(self._model.terms, self.state.run_tokens()),
         )
         return NodeState(
             settings=settings,

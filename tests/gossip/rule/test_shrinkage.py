@@ -13,7 +13,7 @@ from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Roster
-from shoal.gossip.rule.shrinkage import shrink
+from shoal.gossip.rule.shrinkage import is_relearning, shrink
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import Stage
 from tests.gossip.builders import MESH, brimful_anchor, member, members
@@ -83,3 +83,13 @@ def test_a_stage_cannot_remove_more_than_all_training():
     terms = ClearRule(SCHEMA, lambda *signed: True).first_terms(ROSTER)
     with pytest.raises(GossipError, match="over 100%"):
         replace(terms, stage=STAGE._replace(shrunk=1001))
+
+
+@pytest.mark.parametrize(
+    ("stage", "tokens", "expected"),
+    [(STAGE, 3999, True), (STAGE, 4000, False), (STAGE._replace(shrunk=0), 2000, False)],
+)
+def test_a_model_relearns_in_the_first_half_of_a_stage_that_shrank_it(stage, tokens, expected):
+    terms = ClearRule(SCHEMA, lambda *signed: True).first_terms(ROSTER)
+    assert is_relearning(replace(terms, stage=stage, tokens=tokens), end=6000) == expected
+    assert not is_relearning(terms, end=6000)

@@ -107,3 +107,37 @@ def test_a_checkpoint_from_before_data_changed_is_best_only_until_a_later_one_is
         return named
 
     assert asyncio.run(story()) == names
+
+
+@pytest.mark.parametrize(
+    ("first", "size", "takes_newest", "names"),
+    [
+        (1, 10, False, [1, 2, 2, 2, 5]),
+        (1, 500, True, [1, 2, 2, 2, 5]),
+        # A large sample shows when the model has recovered.
+        (1, 500, False, [1, 2, 2, 4, 5]),
+        # A new member has no earlier checkpoint.
+        (3, 10, False, [3, 4, 5]),
+    ],
+)
+def test_a_checkpoint_that_has_just_shrunk_is_not_best_for_being_the_newest(
+    tmp_path, first, size, takes_newest, names
+):
+    async def story():
+        named, height = [], 0
+        best = BestCheckpoint(
+            me=b"me",
+            directory=tmp_path,
+            remember=lambda name, value: asyncio.sleep(0),
+            measures_all=lambda: True,
+            takes_newest=lambda: takes_newest,
+            is_relearning=lambda: height in (3, 4),
+        )
+        for height, loss in [*enumerate((0.9, 0.5, 3.0, 0.5, 0.4), 1)][first - 1 :]:
+            (tmp_path / "checkpoints" / str(height)).mkdir(parents=True)
+            (tmp_path / "checkpoints" / str(height) / "model.safetensors").touch()
+            await best.found(height, loss, size)
+            named.append(best_height(tmp_path))
+        return named
+
+    assert asyncio.run(story()) == names
