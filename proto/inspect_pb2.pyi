@@ -920,6 +920,7 @@ class Consensus(_message.Message):
     MAY_VALIDATE_FIELD_NUMBER: _builtins.int
     INBOX_FIELD_NUMBER: _builtins.int
     COMMIT_INTERVAL_SECONDS_FIELD_NUMBER: _builtins.int
+    MEMBERS_LEFT_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     view: _builtins.int
     view_active: _builtins.bool
@@ -942,6 +943,8 @@ class Consensus(_message.Message):
     """messages that wait for consensus"""
     commit_interval_seconds: _builtins.float
     """usual time between checkpoints lately; 0: not known yet"""
+    members_left: _builtins.int
+    """former members that left by choice and have not returned"""
     def __init__(
         self,
         *,
@@ -961,10 +964,11 @@ class Consensus(_message.Message):
         may_validate: _builtins.bool = ...,
         inbox: _builtins.int = ...,
         commit_interval_seconds: _builtins.float = ...,
+        members_left: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["byzantine_tolerance", b"byzantine_tolerance", "commit_interval_seconds", b"commit_interval_seconds", "commit_seconds", b"commit_seconds", "epoch", b"epoch", "epoch_digest", b"epoch_digest", "inbox", b"inbox", "invitation_floor", b"invitation_floor", "last_executed", b"last_executed", "low_watermark", b"low_watermark", "may_validate", b"may_validate", "members", b"members", "pending_operations", b"pending_operations", "quorum", b"quorum", "validators", b"validators", "view", b"view", "view_active", b"view_active"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["byzantine_tolerance", b"byzantine_tolerance", "commit_interval_seconds", b"commit_interval_seconds", "commit_seconds", b"commit_seconds", "epoch", b"epoch", "epoch_digest", b"epoch_digest", "inbox", b"inbox", "invitation_floor", b"invitation_floor", "last_executed", b"last_executed", "low_watermark", b"low_watermark", "may_validate", b"may_validate", "members", b"members", "members_left", b"members_left", "pending_operations", b"pending_operations", "quorum", b"quorum", "validators", b"validators", "view", b"view", "view_active", b"view_active"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

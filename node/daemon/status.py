@@ -392,6 +392,7 @@ def _consensus(state: NodeState) -> inspect_pb2.Consensus:
         quorum=quorum(len(seen.validators)),
         byzantine_tolerance=seen.faults_tolerated,
         members=len(replica.ledger.members),
+        members_left=len(replica.ledger.departed) - len(replica.ledger.evictions()),
         pending_operations=seen.pending,
         commit_seconds=_seconds_since(state.committed_at),
         commit_interval_seconds=median(state.intervals or (0.0,)),

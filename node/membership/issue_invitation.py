@@ -118,19 +118,24 @@ def first_contact(own: str, status: StatusReply) -> str:
 
 def risk_of_forgetting(status: StatusReply, directory: Path) -> str:
     """Return a warning if a new member would resume the run without other members, or ""."""
-    if not (status.run.length and (down := members_down(status, {}))):
+    if not status.run.length:
         return ""
-    warning = (
-        f"warning: {down}; training on a new member's data makes the model forget the data of "
-        "members that take no part, so start them before the new member joins"
-    )
-    if not status.mesh_parameters.stage_shrink:
-        return warning
-    return (
-        f"{warning}. The weights also shrink towards the initial ones at that point, which can "
-        "erase most of what those members taught. To prevent that, run: "
-        f"shoal parameters {directory} --set stage_shrink=0"
-    )
+    shrinks, left = status.mesh_parameters.stage_shrink, status.consensus.members_left
+    risks = []
+    if down := members_down(status, {}):
+        risks.append(
+            f"{down}; training on a new member's data makes the model forget the data of members "
+            "that take no part, so start them before the new member joins"
+        )
+    if left and shrinks:
+        risks.append(f"{'1 member has' if left == 1 else f'{left} members have'} left the mesh")
+    if risks and shrinks:
+        risks.append(
+            "When a member joins, the weights shrink towards the initial ones, which can erase "
+            "most of what absent members taught. To prevent that, run: "
+            f"shoal parameters {directory} --set stage_shrink=0"
+        )
+    return f"warning: {'. '.join(risks)}" if risks else ""
 
 
 def invite(

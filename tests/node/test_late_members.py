@@ -19,6 +19,7 @@ from testing.mesh import QUICK, TINY_MODEL, MadeUpTraining, RunningNode, found_m
 from tests.node.inviting import joined
 from tests.node.membership.test_follow import advanced, followed
 from tests.node.membership.test_issue_invitation import shoal
+from tests.node.test_growth import leave
 from tests.node.test_run_end import is_done
 from tests.training.base_models import write_base
 from tests.training.tasks import tiny
@@ -204,6 +205,26 @@ def test_an_invitation_warns_of_offline_members_and_a_vote_keeps_the_adapters(
 
     asyncio.run(story())
     verify_checkpoint([*checkpoint_directories(home).values()][-1])
+
+
+def test_an_invitation_warns_that_shrinking_erases_a_member_that_left(
+    tmp_path, monkeypatch, capsys
+):
+    home = create(tmp_path, monkeypatch, [("", 700)])
+
+    async def story():
+        async with running([home], rounds=0) as nodes:
+            first = nodes[0]
+            nodes.append(await joined(tmp_path / "second", first, QUICK))
+            await until(lambda: first.model.terms.stage and all(map(is_done, nodes)), nodes)
+            leave(nodes[1])
+            await until(lambda: first.node.status().consensus.members_left, [first])
+            capsys.readouterr()
+            assert await shoal("invite", home) == 0
+
+    asyncio.run(story())
+    warning = capsys.readouterr().err
+    assert "warning: 1 member has left" in warning and "--set stage_shrink=0" in warning
 
 
 def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_path, monkeypatch):
