@@ -24,6 +24,8 @@ from tests.node.test_run_end import is_done
 from tests.training.base_models import write_base
 from tests.training.tasks import tiny
 
+SHRINK = f"--set=mesh.stage_shrink={STAGE_SHRINK}"
+
 
 class Classifier(MadeUpTraining):
     """Its deltas leave out the frozen tensors, which only its starting weights have."""
@@ -43,10 +45,10 @@ class Classifier(MadeUpTraining):
         return await super().evaluate(tag, None, full=full)
 
 
-def create(place, monkeypatch, later):
+def create(place, monkeypatch, later, *options):
     """Return the first member's directory. `later` has the label and size of each later start."""
     tiny.examples(place / "data", "text-classification")
-    assert tiny.init(place, "bert", "--port", free_ports(1)[0]) == 0
+    assert tiny.init(place, "bert", "--port", free_ports(1)[0], *options) == 0
     home = place / "mesh" / "node0"
     starts = iter([("red", load_document(home / "genesis")[0].run_plan.initial_size), *later])
     monkeypatch.setattr(
@@ -95,7 +97,7 @@ def test_each_late_member_gets_a_stage_and_different_labels_shorten_rounds(tmp_p
 
 
 def test_a_late_member_shrinks_a_classifier_which_a_follower_downloads(tmp_path, monkeypatch):
-    home = create(tmp_path, monkeypatch, [("", 700)])
+    home = create(tmp_path, monkeypatch, [("", 700)], SHRINK)
 
     async def story():
         async with followed(tmp_path, rounds=0, keep_whole=100, mesh=[home]) as followed_mesh:
@@ -210,7 +212,7 @@ def test_an_invitation_warns_of_offline_members_and_a_vote_keeps_the_adapters(
 def test_an_invitation_warns_that_shrinking_erases_a_member_that_left(
     tmp_path, monkeypatch, capsys
 ):
-    home = create(tmp_path, monkeypatch, [("", 700)])
+    home = create(tmp_path, monkeypatch, [("", 700)], SHRINK)
 
     async def story():
         async with running([home], rounds=0) as nodes:

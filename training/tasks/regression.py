@@ -34,6 +34,7 @@ class TextRegressor(TableClassifier):
     """Predicts a score, such as a rating."""
 
     name = "text-regression"
+    overfits_easily = True
     target, problem_type, function = SCORE, "regression", "none"
     # The mean and the deviation of the scores are published without noise.
     supports_privacy = False

@@ -34,6 +34,7 @@ class Seq2SeqTask(BuiltinTask):
     # Generation takes one forward pass per token, so few examples are scored.
     batch, predicted_max = 8, 16
     batch_range = (4, 8)
+    overfits_easily = True
     has_token_labels = True
 
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[str, None]]:

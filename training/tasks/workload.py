@@ -142,7 +142,8 @@ class BuiltinWorkload(Workload):
         layers = f"{'LoRA on ' if lora else ''}{which}, for {task.name}{remark}"
         hint = "change the number with --layers (0 for all)"
         # A run with differential privacy has no stages.
-        mesh = recipe.mesh | ({} if is_private else {"stage_shrink": STAGE_SHRINK})
+        shrinks = task.overfits_easily and not is_private
+        mesh = recipe.mesh | ({"stage_shrink": STAGE_SHRINK} if shrinks else {})
         return Proposal(self, files, mesh, layers=f"{layers}; {hint}")
 
     def _choose_output(self, module: Any, output: str | None, examples: list[Example]) -> str:

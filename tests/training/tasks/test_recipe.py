@@ -227,6 +227,18 @@ def test_only_the_default_batch_size_of_a_finite_run_may_change(tmp_path, option
     )
 
 
+@pytest.mark.parametrize(
+    ("name", "task", "shrinks"),
+    [("bert", SORT, False), ("bert", "text-regression", True), ("t5", WRITE, True)],
+)
+def test_a_new_stage_shrinks_only_models_that_overfit_easily(tmp_path, name, task, shrinks):
+    rows = (f"{' '.join(words)},{index % 3}\n" for index, words in enumerate(tiny.PHRASES))
+    (tmp_path / "data.csv").write_text("".join(["text,label\n", *rows]))
+    assert tiny.init(tmp_path, name, "--task", task, data="data.csv") == 0
+    genesis = load_genesis(tmp_path / "mesh/node0/genesis")[0]
+    assert bool(genesis.parameters.stage_shrink) == shrinks
+
+
 def test_a_round_can_change_the_batch_size(tmp_path):
     member = Member(tmp_path, "bert", SORT)
     order = RoundOrder(round=1, steps=2, tokens_done=0, tokens_per_step=6, batch=6)
