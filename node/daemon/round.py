@@ -102,6 +102,7 @@ class RoundLoop:
         # The newest round whose delta is included in the anchor and the residual.
         self._accounted = 0
         self._in_flight = 0
+        self._batch: int | None = None
         self._is_first_start = True
         self.facts = publisher.facts
         self.facts.step_tokens = int(trainer.ready["step_tokens"])
@@ -367,9 +368,9 @@ class RoundLoop:
             return None
         later = self._model.run_plan.later_batch([*self._shards().values()], bounds)
         batch = later or int(ready["step_tokens"])
-        if batch != self.facts.step_tokens:
-            log.info("batch.changed", examples=batch, why="the size of the mesh's data has changed")
-        self.facts.step_tokens = batch
+        if batch != self._batch:
+            log.info("training.batch", examples=batch)
+        self._batch = self.facts.step_tokens = batch
         return batch
 
     def _order_round(self) -> None:
