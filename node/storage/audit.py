@@ -134,7 +134,7 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
         )
     genesis = _genesis(directory)
     anchor, settled = _base(directory, genesis, record, previous)
-    initial = directory.resolve().parents[1] / "genesis"
+    initial = directory.resolve().parent.parent / "genesis"
     rule, base = genesis.rule_with_weights(initial), DeltaIndex(record.mesh_id, settled)
     before = previous or directory.resolve().parent / str(base.height)
     problems: list[Problem] = []
