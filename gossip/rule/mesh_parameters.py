@@ -118,7 +118,7 @@ class MeshParameters:
     )
     """with local_steps = 0, shorten a classifier's rounds if members' dominant labels differ"""
     stage_shrink: float = _declare(0.0, Declared(0.0, 1.0, "d", since=STAGES_VERSION))
-    """share of the training that is taken back if a new member starts a stage as long as a run"""
+    """fraction by which trained weights shrink if a new member starts a stage as long as a run"""
     min_rate_share: float = _declare(
         1.0,
         Declared(

@@ -1,8 +1,8 @@
 """The trained weights shrink towards the initial ones when a new member starts a stage.
 
-The earlier members read their data again in that stage (run_plan.py), which the model would
-overfit. So its first checkpoint takes back what the stage is going to repeat. The method is that of
-Ash and Adams (2020, arXiv:1910.08475), with the pretrained weights in place of new random ones.
+The earlier members read their data again in that stage (run_plan.py), which the model may
+overfit. So its first checkpoint interpolates towards the initial weights. The method is shrink and
+perturb (Ash and Adams, 2020, arXiv:1910.08475), with the pretrained weights instead of random ones.
 """
 
 import math
@@ -29,7 +29,7 @@ def no_initial_weights() -> Anchor:
 
 
 def removed_share(before: DeltaTerms, after: DeltaTerms) -> float:
-    """Return the share of the training that the checkpoint with the terms `after` takes back."""
+    """Return the fraction by which the checkpoint with the terms `after` shrinks the weights."""
     old, new = before.stage or Stage(), after.stage or Stage()
     return new.shrunk / WHOLE_SHARE if new.start > old.start else 0.0
 
@@ -44,7 +44,7 @@ def is_relearning(terms: DeltaTerms, end: int) -> bool:
 
 
 def shrink(anchor: Anchor, initial: Anchor, share: float) -> NDArray[np.int32]:
-    """Take back a share of the training in place, and return what was subtracted."""
+    """Move the weights towards `initial` by `share`, in place; returns what was subtracted."""
     values, schema = anchor.trainable.array, anchor.schema.trainable
     removed = np.zeros_like(values)
     for tensor, start in zip(schema.tensors, schema.layout.offsets.tolist(), strict=False):

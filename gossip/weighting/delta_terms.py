@@ -74,7 +74,7 @@ class Stage(NamedTuple):
 
     start: the tokens that had been trained on; old_size, size: all members' data before it, and
     now; changed_after: the last checkpoint before an existing member's data changed, or 0;
-    shrunk: the thousandths of the training that its first checkpoint took back (shrinkage.py).
+    shrunk: the thousandths by which its first checkpoint shrank the weights (shrinkage.py).
     """
 
     start: int = 0

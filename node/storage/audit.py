@@ -69,7 +69,7 @@ class Problem:
 class Audit:
     """The replay of one checkpoint. root: the result of applying the deltas, in hex.
 
-    shrinkage: the share of the earlier training that it took back, because it started a stage.
+    shrinkage: the fraction by which it shrank the weights, because it started a stage.
     """
 
     height: int

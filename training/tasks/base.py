@@ -42,8 +42,8 @@ class BuiltinTask(ABC):
     # Whether members with shorter texts are faster on the same hardware. An extra delta in a
     # checkpoint then indicates a faster member, not timing noise.
     has_uneven_speeds: ClassVar[bool] = False
-    # Whether the task's metric suffers if a later stage trains on earlier data again. The weights
-    # then shrink first (gossip/rule/shrinkage.py). A classifier's accuracy hardly does.
+    # Whether the model overfits if a later stage trains on earlier data again, so that its weights
+    # should shrink first (gossip/rule/shrinkage.py). Classifiers do not gain reliably from that.
     overfits_easily: ClassVar[bool] = False
     # Whether DP-SGD works: the loss is a mean over examples, and few parameters are trained.
     supports_privacy: ClassVar[bool] = False
