@@ -593,6 +593,7 @@ class MeshParameters(_message.Message):
     SHORT_ROUNDS_FIELD_NUMBER: _builtins.int
     STAGE_SHRINK_FIELD_NUMBER: _builtins.int
     MIN_RATE_SHARE_FIELD_NUMBER: _builtins.int
+    ROUND_WAIT_S_FIELD_NUMBER: _builtins.int
     local_steps: _builtins.int
     """0: derived from the budget"""
     rounds_per_checkpoint: _builtins.int
@@ -622,6 +623,8 @@ class MeshParameters(_message.Message):
     """by how much adapters shrink when a new stage begins"""
     min_rate_share: _builtins.float
     """to what share the learning rate may fall as data is added"""
+    round_wait_s: _builtins.float
+    """longest wait for the other members' deltas after a round"""
     def __init__(
         self,
         *,
@@ -645,10 +648,11 @@ class MeshParameters(_message.Message):
         short_rounds: _builtins.bool = ...,
         stage_shrink: _builtins.float = ...,
         min_rate_share: _builtins.float = ...,
+        round_wait_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_rate_share", b"min_rate_share", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_rate_share", b"min_rate_share", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "round_wait_s", b"round_wait_s", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,8 +1,11 @@
 """Shorter rounds for classifiers whose members hold mostly one label, but not the same one.
 
-Such members undo much of each other's progress within a few steps. A new mesh gets short rounds if
-its initial members' data is like that. Otherwise each member decides when it learns of the others'
-labels, which needs no agreement, because a delta may have any number of steps.
+Such members undo much of each other's progress within a few steps. The short rounds are also
+synchronous, because with late deltas the model swings between the members' labels.
+
+A new mesh gets short rounds if its initial members' data is like that. Otherwise each member
+decides when it learns of the others' labels, which needs no agreement, because a delta may have any
+number of steps.
 """
 
 from collections import Counter
@@ -15,6 +18,8 @@ from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 DOMINANT_SHARE = 0.8
 # Rounds shrink only until a member has about this many, which bounds the additional traffic.
 MEMBER_ROUNDS = 200
+# Enough for a few steps on a CPU and a delta's transfer. It bounds what a slow member can cost.
+ROUND_WAIT_S = 10.0
 
 
 def dominant_label(targets: Sequence[object]) -> str:
@@ -35,4 +40,5 @@ def short_steps(dominant_labels: Iterable[str], member_steps: int) -> int:
 def shortened(mesh: MeshParameters, steps: int) -> MeshParameters:
     """Return the parameters for rounds of this length, with as many steps between checkpoints."""
     rounds = mesh.rounds_per_checkpoint * (mesh.local_steps or USUAL_STEPS) // steps
-    return replace(mesh, local_steps=steps, rounds_per_checkpoint=rounds)
+    wait_s = mesh.round_wait_s or ROUND_WAIT_S
+    return replace(mesh, local_steps=steps, rounds_per_checkpoint=rounds, round_wait_s=wait_s)

@@ -23,7 +23,7 @@ from shoal.training.settings import Defaults
 # deltas are off. Rounds are longer because each one needs consensus.
 SECURE_PARAMETERS = {"trust": False, "normalise_steps": False}
 SECURE_STEPS, SECURE_STALENESS = 10, 2
-ROUND_LENGTH = ("local_steps", "rounds_per_checkpoint", "short_rounds")
+ROUND_LENGTH = ("local_steps", "rounds_per_checkpoint", "round_wait_s", "short_rounds")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,9 +4,9 @@
     pull -> verify -> decompress -> add                              (member/exchange.py)
     every E rounds: cut -> root -> attest -> PBFT -> certificate     (member/checkpointer.py)
 
-The training process never waits for this: it trains round r + 1 while the delta of round r is
-compressed. It switches to new starting weights between two steps: after each of its rounds, and
-soon after deltas from peers arrive.
+Unless rounds are synchronous, the training process never waits for this: it trains round r + 1
+while the delta of round r is compressed. It switches to new starting weights between two steps:
+after each of its rounds, and soon after deltas from peers arrive.
 """
 
 import asyncio
@@ -28,6 +28,7 @@ from shoal.gossip.rule.rule import Change, Expired
 from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
 from shoal.gossip.rule.short_rounds import short_steps
+from shoal.gossip.weighting.barrier import Barrier
 from shoal.gossip.weighting.first_epoch import FirstEpoch
 from shoal.gossip.weighting.pace import Pace
 from shoal.node.daemon.local_weights import LocalWeights
@@ -109,6 +110,7 @@ class RoundLoop:
         place = InTrainer if trainer.ready.get("has_residual") else InNode
         self._residual = place(self._sender, model, trainer)
         self._pace, self._first_epoch = Pace(self._me), FirstEpoch(self._me)
+        self._barrier = Barrier(self._me)
         self._round_seconds = deque[float](maxlen=ROUNDS_REMEMBERED)
         self._loop = asyncio.get_running_loop()
         # Set when the live anchor has updates from peers that the training process lacks.
@@ -153,6 +155,7 @@ class RoundLoop:
             if frame_bytes:
                 await self._local.save(self.facts.sequence)
             self._accounted = result.round
+            await self._wait_for_deltas()
             if self._sender.starts_each_round or self._peer_updates.is_set():
                 with stages("rebase"):
                     await self._start_from_anchor(result.round)
@@ -190,6 +193,7 @@ class RoundLoop:
         if header.tokens > KEYS_TOKENS:
             self._pace.record(header.sender, header.tokens, self._loop.time())
             self._first_epoch.heard(header.sender, header.tokens, self._loop.time())
+            self._barrier.heard(header.sender, self._loop.time())
         if header.sender == self._me and self._privacy is not None:
             self._spent.on_own_delta(header)
 
@@ -240,6 +244,23 @@ class RoundLoop:
         await self._start_from_anchor()
         self._order_rounds()
 
+    async def _wait_for_deltas(self) -> None:
+        """After a synchronous round, wait until the live anchor has the other members' deltas."""
+        began_s = self._loop.time()
+        while (limit_s := self._round_wait_s) and not (self._in_flight or self._run_is_complete):
+            shards = self._shards()
+            pending = await self._model.pending_counts(filter(shards.get, shards))
+            now_s = self._loop.time()
+            wait_s = self._barrier.wait_s(pending, limit_s=limit_s, began_s=began_s, now_s=now_s)
+            if not wait_s:
+                return
+            await self._wait_for_change(wait_s)
+
+    @property
+    def _round_wait_s(self) -> float:
+        # Secure aggregation has its own way to wait, and its key messages count as deltas.
+        return self._model.mesh_now.round_wait_s if self._sender.starts_each_round else 0.0
+
     async def _wait_for_change(self, limit_s: float = math.inf) -> None:
         # A new member triggers a checkpoint, but new parameters do not, so poll as well.
         with suppress(TimeoutError):
@@ -259,7 +280,8 @@ class RoundLoop:
     def _may_train(self) -> bool:
         if self._is_synchronous:
             return not self._in_flight and self._sender.can_send(self._model.terms)
-        return self._in_flight < ROUNDS_IN_FLIGHT and not self._wait_for_others_s()
+        limit = 1 if self._round_wait_s else ROUNDS_IN_FLIGHT
+        return self._in_flight < limit and not self._wait_for_others_s()
 
     def _wait_for_others_s(self) -> float:
         # Only a finite run has a fixed number of steps that members compete for.

@@ -7,7 +7,7 @@ deltas. A lock serialises adding deltas and committing cuts.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
@@ -192,6 +192,11 @@ class SharedModel:
         """Wait until a delta was added or a cut committed."""
         async with self._changed:
             await self._changed.wait()
+
+    async def pending_counts(self, members: Iterable[bytes]) -> dict[bytes, int]:
+        """Return how many uncommitted deltas of each of these members the live anchor includes."""
+        async with self._lock:
+            return {member: self.index.pending_of(member) for member in members}
 
     async def _notify(self) -> None:
         async with self._changed:

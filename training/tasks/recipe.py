@@ -106,8 +106,12 @@ def _round_length(members: Sequence[Sequence[Example]], member_steps: int) -> di
     labels = (dominant_label([each.target for each in examples]) for examples in members)
     if not (steps := short_steps(labels, member_steps)):
         return {"short_rounds": True}
-    rounds = shortened(MeshParameters(), steps).rounds_per_checkpoint
-    return {"local_steps": steps, "rounds_per_checkpoint": rounds}
+    short = shortened(MeshParameters(), steps)
+    return {
+        "local_steps": steps,
+        "rounds_per_checkpoint": short.rounds_per_checkpoint,
+        "round_wait_s": short.round_wait_s,
+    }
 
 
 def _is_t5(task: BuiltinTask) -> bool:
