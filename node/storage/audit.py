@@ -99,7 +99,7 @@ class Audit:
         head = (
             f"{'member':<16} {'deltas':>6} {'kept':>12} {'tokens':>12} {'L2 norm':>12} {'share':>7}"
         )
-        stage = f"a new stage began, which took back {self.shrinkage:.0%} of the earlier training"
+        stage = f"a new stage moved the weights {self.shrinkage:.0%} of the way to the initial ones"
         return [
             f"checkpoint {self.height} of mesh {self.mesh_id}: {verdict}",
             f"certified root {self.certified_root}",

@@ -89,6 +89,7 @@ def test_each_late_member_gets_a_stage_and_different_labels_shorten_rounds(tmp_p
             # A member that is faster than the others may take up to four times the steps.
             assert max(first.training.steps) < 5 and first.node.status().training.local_steps == 1
             assert first.node.status().training.rounds_per_checkpoint == 40
+            assert first.model.mesh_now.round_wait_s and not first.model.mesh().round_wait_s
 
     asyncio.run(story())
     audits, _ = audit_all(home)
@@ -267,5 +268,5 @@ def test_a_late_member_shrinks_the_adapters_and_lowers_the_learning_rate(tmp_pat
     audits, _ = audit_all(home)
     assert audits and not any(each.problems for each in audits)
     (shrunk,) = (each for each in audits if each.shrinkage)
-    assert shrunk.lines()[-1] == "a new stage began, which took back 75% of the earlier training"
+    assert shrunk.lines()[-1] == "a new stage moved the weights 75% of the way to the initial ones"
     verify_checkpoint(places[1])

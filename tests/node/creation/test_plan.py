@@ -57,18 +57,19 @@ def test_a_plan_follows_from_the_request_and_the_measurements_alone(tmp_path):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ({}, (1, 40)),
-        ({"mesh.rounds_per_checkpoint": 20}, (1, 20)),
-        ({"mesh.local_steps": 20}, (20, 8)),
-        ({"mesh.budget": 0.5}, (0, 8)),
-        ({"privacy.mode": "none", "privacy.aggregation": "masked"}, (10, 1)),
+        ({}, (1, 40, 10)),
+        ({"mesh.rounds_per_checkpoint": 20}, (1, 20, 10)),
+        ({"mesh.round_wait_s": 0}, (1, 40, 0)),
+        ({"mesh.local_steps": 20}, (20, 8, 0)),
+        ({"mesh.budget": 0.5}, (0, 8, 0)),
+        ({"privacy.mode": "none", "privacy.aggregation": "masked"}, (10, 1, 0)),
     ],
 )
 def test_the_users_settings_replace_a_workloads_short_rounds(tmp_path, flags, expected):
     request = MeshRequest(tmp_path, nodes=4, flags=flags)
-    short = {"local_steps": 1, "rounds_per_checkpoint": 40}
+    short = {"local_steps": 1, "rounds_per_checkpoint": 40, "round_wait_s": 10.0}
     mesh = mesh_parameters(request, MEASURED.config, short, True)
-    assert (mesh.local_steps, mesh.rounds_per_checkpoint) == expected
+    assert (mesh.local_steps, mesh.rounds_per_checkpoint, mesh.round_wait_s) == expected
 
 
 @pytest.mark.parametrize(

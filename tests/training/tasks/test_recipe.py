@@ -298,6 +298,7 @@ def test_members_with_opposite_labels_get_short_rounds(members, times, trains, e
     data = [[Example("x", label, None) for label in labels * times] for labels in members]
     mesh = task_recipe(task, data, width=384, trains=trains).mesh
     assert (mesh.get("local_steps"), mesh.get("rounds_per_checkpoint")) == expected
+    assert ("round_wait_s" in mesh) == (expected[0] is not None)
     # Otherwise later members may still make them necessary.
     assert mesh.get("short_rounds", False) == (expected[0] is None and trains != "adapters")
 
