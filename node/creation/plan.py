@@ -21,7 +21,7 @@ from shoal.training.settings import Defaults
 
 # With secure aggregation, each checkpoint reveals one sum, and the features that inspect individual
 # deltas are off. Rounds are longer because each one needs consensus.
-SECURE_PARAMETERS = {"trust": False, "normalise_steps": False}
+SECURE_PARAMETERS = {"trust": False, "normalise_steps": False, "round_wait_s": 0.0}
 SECURE_STEPS, SECURE_STALENESS = 10, 2
 ROUND_LENGTH = ("local_steps", "rounds_per_checkpoint", "round_wait_s", "short_rounds")
 

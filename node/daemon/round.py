@@ -246,8 +246,8 @@ class RoundLoop:
 
     async def _wait_for_deltas(self) -> None:
         """After a synchronous round, wait until the live anchor has the other members' deltas."""
-        began_s = self._loop.time()
-        while (limit_s := self._round_wait_s) and not (self._in_flight or self._run_is_complete):
+        began_s, limit_s = self._loop.time(), self._model.mesh_now.round_wait_s
+        while limit_s and not (self._in_flight or self._run_is_complete):
             shards = self._shards()
             pending = await self._model.pending_counts(filter(shards.get, shards))
             now_s = self._loop.time()
@@ -256,11 +256,6 @@ class RoundLoop:
                 return
             await self._wait_for_change(wait_s)
 
-    @property
-    def _round_wait_s(self) -> float:
-        # Secure aggregation has its own way to wait, and its key messages count as deltas.
-        return self._model.mesh_now.round_wait_s if self._sender.starts_each_round else 0.0
-
     async def _wait_for_change(self, limit_s: float = math.inf) -> None:
         # A new member triggers a checkpoint, but new parameters do not, so poll as well.
         with suppress(TimeoutError):
@@ -268,7 +263,7 @@ class RoundLoop:
                 await self._model.wait_for_change()
 
     @property
-    def _is_synchronous(self) -> bool:
+    def _waits_for_sums(self) -> bool:
         """Whether each round waits for the sum of the previous one.
 
         A finite run with secure aggregation does. Otherwise the number of local steps in an update,
@@ -278,9 +273,9 @@ class RoundLoop:
 
     @property
     def _may_train(self) -> bool:
-        if self._is_synchronous:
+        if self._waits_for_sums:
             return not self._in_flight and self._sender.can_send(self._model.terms)
-        limit = 1 if self._round_wait_s else ROUNDS_IN_FLIGHT
+        limit = 1 if self._model.mesh_now.round_wait_s else ROUNDS_IN_FLIGHT
         return self._in_flight < limit and not self._wait_for_others_s()
 
     def _wait_for_others_s(self) -> float:
@@ -362,7 +357,7 @@ class RoundLoop:
     @property
     def _tokens_soon(self) -> int:
         """The mesh's total tokens after the rounds in flight, if all members are equally fast."""
-        if self._is_synchronous:
+        if self._waits_for_sums:
             return self._model.terms.tokens
         steps = self._in_flight * self._model.mesh_now.local_steps
         return self._model.tokens + steps * self._step_tokens_of_all
@@ -405,7 +400,7 @@ class RoundLoop:
         mesh = self._model.mesh_now
         rate = self._model.run_plan.learning_rate(mesh, sum(self._shards().values()))
         steps = self._pace.steps(mesh.local_steps)
-        if span.end and not (self._is_synchronous or self._trainer.ready.get("is_program")):
+        if span.end and not (self._waits_for_sums or self._trainer.ready.get("is_program")):
             # Steps after the end of the run would have a learning rate of 0.
             left = math.ceil((span.end - tokens_done) / self._step_tokens_of_all)
             steps = min(steps, max(1, left))

@@ -88,7 +88,8 @@ def watch_for_cuts(
         quorum = replica.validators.quorum
         cut_history.watch(now, coming, pending_of, quorum=quorum, rounds_wanted=rounds)
         cut_history.note_pending(now, model.height, has_pending=count > 0)
-        quiet_s = max(QUIET_S, 4 * training.round_s)
+        # In synchronous rounds, all members are silent while they wait for one of them.
+        quiet_s = max(QUIET_S, 4 * training.round_s) + model.mesh_now.round_wait_s
         quiet = quiet_s if now - since > quiet_s else None
         why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
         if not why and model.tally.cuts_freely and (span := run_span(model, replica)).end:

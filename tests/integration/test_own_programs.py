@@ -145,6 +145,27 @@ def test_programs_learn_by_masked_sums(tmp_path):
     assert 0.03 < learned.mean() < 0.4
 
 
+def test_a_fast_program_waits_for_a_slow_one_in_synchronous_rounds(tmp_path):
+    nodes = shoal.create_mesh(
+        tmp_path, {"w": torch.zeros(99)}, nodes=2, port=free_ports(2)[0], round_wait_s=60.0
+    )
+    sources = PULL, PULL.replace("sleep(0.1)", "sleep(0.5)")
+    programs = [
+        subprocess.Popen([PYTHON, "-c", source, str(node), "0.1"])
+        for node, source in zip(nodes, sources, strict=True)
+    ]
+    fast, slow = members = [run_node(node) for node in nodes]
+    try:
+        wait_until(lambda: len(slow.events("round.published")) >= 10, members)
+    finally:
+        for each in (*programs, *members):
+            each.kill()
+        for each in programs:
+            each.wait()
+    # Without waiting, it would have five times as many. A checkpoint can shift the count by one.
+    assert abs(len(fast.events("round.published")) - len(slow.events("round.published"))) <= 4
+
+
 def test_a_node_with_a_program_stops_when_all_is_learned(tmp_path):
     (node,) = shoal.found_mesh(
         tmp_path, {"w": torch.zeros(99)}, host="127.0.0.1", port=free_ports(1)[0], examples=400

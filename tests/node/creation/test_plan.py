@@ -8,6 +8,7 @@ import pytest
 
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.commands.main import main
+from shoal.node.common.errors import UserError
 from shoal.node.creation.plan import Measurements, mesh_parameters, plan_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.node_settings import load_settings
@@ -70,6 +71,12 @@ def test_the_users_settings_replace_a_workloads_short_rounds(tmp_path, flags, ex
     short = {"local_steps": 1, "rounds_per_checkpoint": 40, "round_wait_s": 10.0}
     mesh = mesh_parameters(request, MEASURED.config, short, True)
     assert (mesh.local_steps, mesh.rounds_per_checkpoint, mesh.round_wait_s) == expected
+
+
+def test_secure_aggregation_refuses_a_wait_for_individual_deltas(tmp_path):
+    flags = {"privacy.mode": "none", "privacy.aggregation": "masked", "mesh.round_wait_s": 5}
+    with pytest.raises(UserError, match=r"round_wait_s must be 0\.0 with secure aggregation"):
+        mesh_parameters(MeshRequest(tmp_path, nodes=4, flags=flags), MEASURED.config, {}, True)
 
 
 @pytest.mark.parametrize(

@@ -20,13 +20,14 @@ ME, SLOW = b"me", b"slow"
 def first_due(monkeypatch):
     """Return the second at which a checkpoint is first due, given each member's arrival times."""
 
-    def run_with(arrivals, *, length, start=0, committed=0, dead=()):
+    def run_with(arrivals, *, length, start=0, committed=0, dead=(), round_s=60.0, wait_s=0.0):
         monkeypatch.setattr(cut_trigger, "run_span", lambda *_: Span(start, start + length))
         members, pending, sent = [*arrivals], [], Counter()
         model = Mock(height=0, tokens=committed, terms=Mock(tokens=committed, members=members))
         model.index.pending_count, model.index.pending.return_value = 0, pending
         model.index.pending_of.return_value, model.tally.deltas_per_cut.return_value = 0, 8
-        model.tally.why_due.return_value = ""
+        model.tally.why_due = lambda *arguments: "quiet" if arguments[-1] and pending else ""
+        model.mesh_now.round_wait_s = wait_s
         ledger, validators = Mock(members=members, height=0), Mock(keys=members, quorum=1)
         run, due = Procedures(), []
         run.start(
@@ -34,7 +35,7 @@ def first_due(monkeypatch):
                 run,
                 me=ME,
                 model=model,
-                training=Mock(round_s=60.0),
+                training=Mock(round_s=round_s),
                 replica=Mock(ledger=ledger, validators=validators),
                 liveness=Mock(dead=dead),
                 cut_history=CutHistory(dict),
@@ -83,6 +84,12 @@ def test_a_very_slow_member_does_not_hold_up_the_last_checkpoint(first_due):
 def test_a_single_member_does_not_wait_at_the_end(first_due):
     found = first_due({ME: [20, 50]}, length=1000, committed=998)
     assert found == pytest.approx(50 + LAST_QUIET_S, abs=2)
+
+
+@pytest.mark.parametrize("wait_s", [0, 10])
+def test_the_silence_of_a_synchronous_round_does_not_cause_a_checkpoint(first_due, wait_s):
+    due = first_due({ME: [1]}, length=1000, round_s=0.5, wait_s=wait_s)
+    assert due == pytest.approx(2 + cut_trigger.QUIET_S + wait_s, abs=2)
 
 
 def test_a_later_stage_has_as_many_checkpoints_as_the_first(first_due):
