@@ -63,6 +63,9 @@ def connect(device: str, *, rank: int, processes: int, rendezvous: str) -> None:
             rank=rank,
             world_size=processes,
         )
+        if dist.get_backend() == "gloo":
+            # Gloo may return here while another rank still needs the file, which rank 0 deletes.
+            dist.barrier()
 
 
 def shared_loss(model: FlatModel, *, shard_base: bool) -> Loss:

@@ -176,6 +176,50 @@ def test_only_a_base_that_several_processes_hold_is_shared_among_them(changes) -
         SessionConfig.from_json(tiny_settings(**changes, shard_base=True))
 
 
+SLOW_TO_CONNECT = """
+import os, sys, time
+import torch.distributed as dist
+from shoal.training.optim.group import connect
+
+rank, FileStore = int(sys.argv[1]), dist.FileStore
+
+class SlowStore(dist.Store):
+    def __init__(self, path, processes):
+        super().__init__()
+        self.path, self.file = path, FileStore(path, processes)
+        stores.append(self)
+    def set(self, key, value):
+        self.file.set(key, value)
+    def wait(self, keys, timeout=None):
+        self.file.wait(keys)
+    def get(self, key):
+        time.sleep(0.2 * rank)
+        if os.path.exists(self.path + ".connected"):
+            os._exit(3)
+        return self.file.get(key)
+
+dist.FileStore, stores = SlowStore, []
+# Which rank returns first depends on their random ports.
+for attempt in range(8):
+    path = f"{sys.argv[2]}/{attempt}"
+    connect("cpu", rank=rank, processes=2, rendezvous=path)
+    if rank == 0:
+        open(path + ".connected", "w").close()
+    dist.barrier()
+    dist.destroy_process_group()
+"""
+
+
+def test_no_rank_reads_the_rendezvous_file_after_rank_0_has_connected(tmp_path: Path) -> None:
+    ranks = [subprocess.Popen([PYTHON, "-c", SLOW_TO_CONNECT, rank, tmp_path]) for rank in "01"]
+    try:
+        assert [each.wait() for each in reversed(ranks)] == [0, 0]
+    finally:
+        for each in ranks:
+            each.kill()
+            each.wait()
+
+
 def test_no_process_outlives_the_one_that_started_it(settings: dict[str, Any]) -> None:
     worker = WorkerProcess(2)
     try:
