@@ -121,7 +121,7 @@ class MeshParameters:
         0.0,
         Declared(0.0, 3600.0, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
     )
-    """longest wait after each round for the other members' deltas, in seconds; 0: asynchronous"""
+    """longest wait for the others' deltas after a round; 0: none, unless `short_rounds` applies"""
     stage_shrink: float = _declare(0.0, Declared(0.0, 1.0, "d", since=STAGES_VERSION))
     """fraction by which trained weights shrink if a new member starts a stage as long as a run"""
     min_rate_share: float = _declare(

@@ -195,6 +195,7 @@ class SharedModel:
 
     async def pending_counts(self, members: Iterable[bytes]) -> dict[bytes, int]:
         """Return how many uncommitted deltas of each of these members the live anchor includes."""
+        # The index counts a delta before it is applied; both happen under the lock.
         async with self._lock:
             return {member: self.index.pending_of(member) for member in members}
 

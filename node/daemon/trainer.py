@@ -6,8 +6,9 @@ memory: an unlinked temporary file whose descriptor the child inherits. Nothing 
 nothing is left behind when either process is killed. The rounds of a user program need no model, so
 a thread takes the place of the child.
 
-The child never waits for the parent: the next round is queued while the current one runs, and new
-starting weights are applied between two steps (`rebase`), keeping the steps made since.
+In asynchronous rounds, the child never waits for the parent: the next round is queued while the
+current one runs, and new starting weights are applied between two steps (`rebase`), keeping the
+steps made since.
 """
 
 import asyncio

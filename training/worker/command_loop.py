@@ -1,7 +1,7 @@
 """The command loop of the training process. Commands other than rounds also run between steps.
 
-Training never waits for the node: commands are queued, so the next round is available when one
-ends, and new starting weights are applied between two steps, even during a round.
+Commands are queued, so the node can order the next round before one ends. New starting weights are
+applied between two steps, even during a round.
 """
 
 import json
