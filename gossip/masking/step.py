@@ -94,21 +94,21 @@ def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -
     """
     members = frozenset(member for each in sums for member in each.members)
     count = len(members)
-    votes = (
-        np.sum([2 * each.quantized.levels.astype(np.int32) for each in sums], axis=0)
-        - LEVEL_MAX * count
-    )
+    votes = np.full(len(sums[0].quantized.levels), -LEVEL_MAX * count, np.int32)
+    for each in sums:
+        # A group's levels add up to at most 48, so twice that fits a byte.
+        votes += 2 * each.quantized.levels
     totals = np.stack([each.quantized.magnitudes for each in sums]).sum(axis=0, dtype=np.uint64)
     totals, sizes = np.split(totals, [len(schema.tensors)])
     magnitudes = tuple(
         HALF_LEVEL * min(limit, math.ldexp(int(total) / count, -tensor.fraction_bits - MORE_BITS))
         for total, limit, tensor in zip(totals, limits, schema.tensors, strict=True)
     )
-    return Step(members, votes.astype(np.int32), magnitudes, int(sizes.sum()) / count)
+    return Step(members, votes, magnitudes, int(sizes.sum()) / count)
 
 
-def apply(anchor: Anchor, step: Step) -> None:
-    """Change an anchor on the CPU, in place, by at most 1.0 for each parameter."""
+def apply(anchor: Anchor, step: Step, sign: int = 1) -> None:
+    """Change an anchor on the CPU in place, by at most 1.0 per parameter; sign -1 undoes that."""
     assert np.shares_memory(anchor.array, anchor.array), (
         "the anchor must be on the CPU, or `array` is a copy"
     )
@@ -122,9 +122,9 @@ def apply(anchor: Anchor, step: Step) -> None:
         factor = GAIN * magnitude / count
         exact = np.ldexp(possible * factor, tensor.fraction_bits)
         largest = 1 << tensor.fraction_bits
-        table = np.clip(np.rint(exact), -largest, largest).astype(np.int32)
+        table = sign * np.clip(np.rint(exact), -largest, largest).astype(np.int32)
         places = slice(start, start + tensor.size)
-        anchor.array[places] -= table[step.votes[places] + most]
+        anchor.array[places] -= table.take(step.votes[places] + most)
 
 
 def take_out(error: Array, levels: Levels, step: Step, schema: ModelSchema, sign: int) -> None:

@@ -31,7 +31,17 @@ from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import CUT_MAX
 from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.rule import Change, Cut, Deltas, Earlier, Outcome, Part, Roster, Summed
+from shoal.gossip.rule.rule import (
+    Change,
+    Cut,
+    Deltas,
+    Earlier,
+    Outcome,
+    Part,
+    Roster,
+    Shortcut,
+    Summed,
+)
 from shoal.gossip.rule.shrinkage import ReadInitial, no_initial_weights
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import DeltaTerms
@@ -160,7 +170,7 @@ class MaskedTally:
         self._messages = {each.header.id: self.rule.open(each, self.index) for each in pending}
         rounds = ([], []) if earlier is None else self.rule.rounds(self.index, earlier)
         self.opening, self.begun = rounds
-        self.live = committed
+        self.live, self._earlier = committed, earlier
         # The step that the live anchor already contains of the round being unmasked.
         self._step: Step | None = None
         # The terms of this tally's height, which lags behind the index while a cut is committed.
@@ -198,8 +208,9 @@ class MaskedTally:
     ) -> list[Change]:
         """Nothing is restored: an update that is in no sum has never left its sender's residual."""
         before = self._step
+        self.live.trainable.array[:] = outcome.anchor.trainable.array
         # Deltas that are still pending were made under an older height, too late for their round.
-        self.begin(outcome.anchor.copy(), (), earlier)
+        self.begin(self.live, (), earlier)
         if before is None and outcome.step is not None:
             return [Summed(base.height - 1, outcome.step, 1)]
         if before is not None and outcome.step is None:
@@ -259,8 +270,19 @@ class MaskedTally:
         pending = [each for each in self.index.pending() if each.height == self.index.height]
         return tuple(header.reference for header in pending[:CUT_MAX])
 
-    def shortcut(self, cut: Cut) -> None:
-        return None
+    def shortcut(self, cut: Cut) -> Shortcut | None:
+        """Saves reading the committed anchor from disk and hashing its frozen values again."""
+        if (earlier := self._earlier) is None:
+            return None
+        anchor, step = self.live.copy(), self._step
+
+        def finish(base: DeltaIndex, cut: Deltas, terms: DeltaTerms, surplus: Deltas) -> Outcome:
+            # The cut's keys may unmask another sum than the pending ones, or none.
+            if step is not None:
+                apply(anchor, step, sign=-1)
+            return self.rule.apply_cut(base, anchor, cut, terms, earlier)
+
+        return Shortcut((), finish)
 
     def is_fair(self, outcome: Outcome) -> bool:
         """Whether the candidate unmasks the sum whenever that is possible."""

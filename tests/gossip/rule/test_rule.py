@@ -80,6 +80,9 @@ class Mesh:
         outcome = self.rule.apply_cut(base, self.committed, deltas, terms, self.earlier())
         self.settled = outcome.settled
         for me, tally in self.tallies.items():
+            if shortcut := tally.shortcut(cut):
+                surplus = [self.deltas[each] for each in shortcut.surplus]
+                assert shortcut.finish(base, deltas, terms, surplus).root == outcome.root
             assert empty or tally.is_fair(outcome)
             expired = [self.deltas[h.reference] for h in tally.index.commit(cut, terms).expired]
             for change in tally.commit(base, outcome, (), expired, self.earlier()):
@@ -157,6 +160,13 @@ def test_so_is_a_sum():
     mesh.commit(empty=True)
     assert mesh.roots() == {mesh.committed.root()}
     torch.testing.assert_close(error, before)
+
+
+def test_secure_aggregation_needs_the_earlier_cuts_for_a_shortcut():
+    mesh = Mesh(MaskedRule)
+    assert mesh.tallies[IDS[0]].shortcut(()) is None
+    mesh.run(1)
+    assert mesh.tallies[IDS[0]].shortcut(()) is not None
 
 
 def test_nobody_waits_for_the_only_speaker_once_it_is_dead():
