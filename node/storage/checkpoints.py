@@ -120,6 +120,17 @@ def _write(path: Path, data: bytes | memoryview) -> None:
         sync(file.fileno())
 
 
+def _link_if_equal(source: Path, target: Path, data: memoryview) -> bool:
+    """Make `target` a hard link to `source` if that file has this content and can be linked."""
+    try:
+        if source.read_bytes() != bytes(data):
+            return False
+        target.hardlink_to(source)
+    except OSError:
+        return False
+    return True
+
+
 def _write_list(path: Path, items: Sequence[bytes]) -> None:
     with path.open("wb") as file:
         file.write(u32(len(items)))
@@ -281,8 +292,7 @@ class CheckpointStore:
         temporary = self._directory / f".{files.height}.new"
         shutil.rmtree(temporary, ignore_errors=True)
         (temporary / "chunks").mkdir(parents=True)
-        for address, piece in zip(manifest.addresses, split(files.anchor), strict=True):
-            _write(temporary / "chunks" / address.hex(), piece)
+        self._write_chunks(temporary / "chunks", manifest, files.anchor)
         contents = {
             "genesis.json": genesis,
             "operation.bin": files.operation,
@@ -306,3 +316,18 @@ class CheckpointStore:
             sync_directory(folder)
         temporary.rename(final)
         sync_directory(self._directory)
+
+    def _write_chunks(
+        self, folder: Path, manifest: Manifest, anchor: bytes | bytearray | memoryview
+    ) -> None:
+        """Link the unchanged chunks, which are most of a partly frozen model, and write the rest.
+
+        They are shared with the second newest checkpoint, so that one bad sector cannot damage two
+        consecutive ones.
+        """
+        older = [self.path(height) / "chunks" for height in self.heights()[-2:-1]]
+        # Equal chunks have one file. Writing it a second time would truncate a linked one.
+        for address, piece in dict(zip(manifest.addresses, split(anchor), strict=True)).items():
+            path = folder / address.hex()
+            if not any(_link_if_equal(each / path.name, path, piece) for each in older):
+                _write(path, piece)

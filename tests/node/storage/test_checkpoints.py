@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -54,6 +55,35 @@ def write(
         facts={},
     )
     return files
+
+
+def shared_chunk(store, height):
+    return store.path(height) / "chunks" / Manifest.of(files_at(height)[1]).addresses[0].hex()
+
+
+def test_an_unchanged_chunk_is_shared_but_not_between_consecutive_checkpoints(tmp_path):
+    store = CheckpointStore(tmp_path / "checkpoints")
+    written = [write(store, height) for height in (1, 2, 3, 4)]
+    first, second, third, fourth = (shared_chunk(store, h).stat().st_ino for h in (1, 2, 3, 4))
+    assert first == third != second == fourth
+    for files in written:
+        assert read_checkpoint(store.path(files.height), files.height).anchor == files.anchor
+
+
+@pytest.mark.parametrize("fault", ["damaged", "missing", "no links"])
+def test_a_chunk_is_written_again_if_it_cannot_be_shared(tmp_path, monkeypatch, fault):
+    store = CheckpointStore(tmp_path / "checkpoints")
+    write(store, 1)
+    write(store, 2)
+    if fault == "damaged":
+        shared_chunk(store, 1).write_bytes(b"x" * CHUNK_BYTES)
+    elif fault == "missing":
+        shared_chunk(store, 1).unlink()
+    else:
+        monkeypatch.setattr(Path, "hardlink_to", Mock(side_effect=PermissionError))
+    files = write(store, 3)
+    assert read_checkpoint(store.path(3), 3).anchor == files.anchor
+    assert shared_chunk(store, 3).stat().st_nlink == 1
 
 
 def test_what_was_written_comes_back(tmp_path: Path) -> None:
