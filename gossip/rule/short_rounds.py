@@ -6,6 +6,8 @@ synchronous, because with late deltas the model swings between the members' labe
 A new mesh gets short rounds if its initial members' data is like that. Otherwise each member
 decides when it learns of the others' labels, which needs no agreement, because a delta may have any
 number of steps.
+
+With secure aggregation, the labels of a member are private, so members assume the worst case.
 """
 
 from collections import Counter
@@ -26,6 +28,14 @@ def dominant_label(targets: Sequence[object]) -> str:
     """Return the label that most examples have as their only one, or "" if there is none."""
     counts = Counter(each for each in targets if isinstance(each, str))
     return next((label for label, n in counts.items() if n >= DOMINANT_SHARE * len(targets)), "")
+
+
+def assumed_labels(labels: Sequence[str], members: int) -> Sequence[str]:
+    """Return the dominant labels to assume if the members do not report theirs.
+
+    With more labels than members, a split that gives each member mostly one is unlikely.
+    """
+    return labels if len(labels) <= members else ()
 
 
 def short_steps(dominant_labels: Iterable[str], member_steps: int) -> int:

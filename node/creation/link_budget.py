@@ -77,9 +77,8 @@ def describe_sparse(mesh: MeshParameters, members: int, parameters: int) -> str:
     rounds = mesh.worked_out(members)
     kept = rounds.kept_per_chunk(members)
     sent = parameters * budget_for(kept, members)
-    steps = f"{rounds.local_steps} steps" if rounds.local_steps > 1 else "step"
     return (
-        f"{kept} of every 4096 values are sent every {steps}; each of {members} "
+        f"{kept} of every 4096 values are sent every {_steps(rounds)}; each of {members} "
         f"members sends about {sent / 1e6:.2g} MB per round"
         + ("" if mesh.muon_scale else "; all parameters use AdamW")
     )
@@ -88,7 +87,13 @@ def describe_sparse(mesh: MeshParameters, members: int, parameters: int) -> str:
 def describe_dense(mesh: MeshParameters, members: int, parameters: int) -> str:
     """Describe what members send with secure aggregation."""
     values = packed_bytes(parameters, width_for(min(members, GROUP_MAX)))
+    may_shorten = mesh.short_rounds and not mesh.local_steps
+    often = ", or more often if there are no more labels than members" if may_shorten else ""
     return (
-        f"dense updates are sent every {mesh.local_steps} steps; each of {members} members "
-        f"sends about {values / 1e6:.2g} MB per round"
+        f"dense updates are sent every {_steps(mesh.worked_out(members))}{often}; each of "
+        f"{members} members sends about {values / 1e6:.2g} MB per round"
     )
+
+
+def _steps(mesh: MeshParameters) -> str:
+    return f"{mesh.local_steps} steps" if mesh.local_steps > 1 else "step"

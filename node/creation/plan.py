@@ -105,9 +105,7 @@ def mesh_parameters(
     is_pretrained: bool,
 ) -> MeshParameters:
     """Return the user's parameters on top of the workload's defaults."""
-    # The user's budget or privacy mode decides the length of a round, rather than the workload.
-    if request.budget or request.privacy or {"budget", "local_steps"} & request.mesh.keys():
-        defaults = {name: value for name, value in defaults.items() if name not in ROUND_LENGTH}
+    defaults = _with_round_length(defaults, request)
     if "learning_rate" in request.mesh:
         defaults = {**defaults, "min_rate_share": 1.0}
     values, privacy = {**defaults, **request.mesh}, request.privacy
@@ -128,6 +126,17 @@ def mesh_parameters(
     return parameters
 
 
+def _with_round_length(defaults: Mapping[str, Any], request: MeshRequest) -> Mapping[str, Any]:
+    """Remove the workload's length of a round if the user's budget or privacy mode decides it."""
+    others = {name: value for name, value in defaults.items() if name not in ROUND_LENGTH}
+    if request.budget or request.dp or {"budget", "local_steps"} & request.mesh.keys():
+        return others
+    if request.privacy and "short_rounds" in defaults:
+        # A length that follows from the initial members' labels would disclose them.
+        return others | {"short_rounds": True}
+    return others if request.privacy else defaults
+
+
 def _with_secure_aggregation(
     values: Mapping[str, Any], explicit: Mapping[str, Any], origin: str
 ) -> dict[str, Any]:
@@ -144,6 +153,8 @@ def _with_secure_aggregation(
         )
     # A finite run waits for each sum, so longer rounds would only cost accuracy.
     steps = USUAL_STEPS if values["ends"] else SECURE_STEPS
+    if values["ends"] and values.get("short_rounds"):
+        steps = 0
     return {"local_steps": steps, **values, "rounds_per_checkpoint": 1, **SECURE_PARAMETERS}
 
 

@@ -375,7 +375,8 @@ class RoundLoop:
         if tokens and mesh.short_rounds and not mesh.local_steps:
             steps = short_steps(self._dominant_labels(), tokens // self._step_tokens_of_all)
         if steps and not self._model.short_steps:
-            log.info("rounds.shortened", steps=steps, why="members hold mostly different labels")
+            why = "each member may hold mostly one label"
+            log.info("rounds.shortened", steps=steps, why=why)
         self._model.short_steps = steps
 
     def _adapt_batch(self) -> int | None:

@@ -156,7 +156,12 @@ class SharedModel:
     def mesh_now(self) -> MeshParameters:
         """The mesh parameters for the current members."""
         mesh = self.mesh().worked_out(len(self.terms.members))
-        return shortened(mesh, self.short_steps) if self.short_steps else mesh
+        if not self.short_steps:
+            return mesh
+        if self.tally.cuts_freely:
+            return shortened(mesh, self.short_steps)
+        # With secure aggregation, each round already has a checkpoint and waits for its sum.
+        return replace(mesh, local_steps=self.short_steps)
 
     @property
     def frame_bytes_max(self) -> int:

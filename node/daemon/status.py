@@ -20,6 +20,7 @@ from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.run_plan import Span
+from shoal.gossip.rule.short_rounds import assumed_labels
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.signals import Signal, scaled
@@ -145,8 +146,10 @@ class NodeState:
         return {member: known.shard_tokens for member, known in members.items()}
 
     def labels_of_members(self) -> list[str]:
-        """Return the known dominant labels of the current members."""
+        """Return the known or assumed dominant labels of the current members."""
         members = self.member.replica.ledger.members
+        if self.genesis.privacy is not None:
+            return [*assumed_labels(self.genesis.workload.labels, len(members))]
         return [label for member, label in self.dominant_labels.items() if member in members]
 
     @property
@@ -333,6 +336,9 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
                 learned=tokens - model.terms.tokens,
                 waited_s=waited_s,
             )
+            if not model.tally.cuts_freely:
+                # With secure aggregation, a checkpoint follows each round.
+                soon_s = seconds_per_token * per_round
     return inspect_pb2.Run(
         tokens=min(tokens, length),
         length=length,

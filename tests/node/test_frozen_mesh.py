@@ -59,6 +59,7 @@ def test_a_run_ends_with_frozen_tensors_unchanged_and_passes_the_audit(tmp_path,
     if options:
         sums = {line["height"] for line in lines if line["event"] == "sum.opened"}
         assert len(sums) == len(rounds) > 1, "every round is in a sum of its own"
+        assert {line["steps"] for line in lines if line["event"] == "rounds.shortened"} == {1}
         assert len({each.shard_tokens for each in genesis.initial_members}) == 1
 
 

@@ -82,7 +82,8 @@ def task_recipe(
         "trust": not task.labels,
         "warmup_tokens": WARMUP_EXAMPLES,
     }
-    if trains in ("top", "top and output") and task.labels:
+    has_single_labels = all(isinstance(each.target, str) for each in chain(*members))
+    if trains in ("top", "top and output") and task.labels and has_single_labels:
         mesh |= _round_length(members, epochs * examples // (len(members) * batch))
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
@@ -108,6 +109,7 @@ def _round_length(members: Sequence[Sequence[Example]], member_steps: int) -> di
         return {"short_rounds": True}
     short = shortened(MeshParameters(), steps)
     return {
+        "short_rounds": False,
         "local_steps": steps,
         "rounds_per_checkpoint": short.rounds_per_checkpoint,
         "round_wait_s": short.round_wait_s,

@@ -73,6 +73,21 @@ def test_the_users_settings_replace_a_workloads_short_rounds(tmp_path, flags, ex
     assert (mesh.local_steps, mesh.rounds_per_checkpoint, mesh.round_wait_s) == expected
 
 
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [({}, (0, True)), ({"mesh.local_steps": 5}, (5, False)), ({"mesh.ends": False}, (10, True))],
+)
+def test_a_secure_mesh_does_not_disclose_whether_its_labels_are_skewed(tmp_path, flags, expected):
+    flags = flags | {"privacy.mode": "none", "privacy.aggregation": "masked"}
+    request = MeshRequest(tmp_path, nodes=4, flags={"mesh.ends": True} | flags)
+    short = {"local_steps": 1, "rounds_per_checkpoint": 40, "round_wait_s": 10.0}
+    skewed, even = (
+        mesh_parameters(request, MEASURED.config, defaults, True)
+        for defaults in ({"short_rounds": False, **short}, {"short_rounds": True})
+    )
+    assert skewed == even and (even.local_steps, even.short_rounds) == expected
+
+
 def test_secure_aggregation_refuses_a_wait_for_individual_deltas(tmp_path):
     flags = {"privacy.mode": "none", "privacy.aggregation": "masked", "mesh.round_wait_s": 5}
     with pytest.raises(UserError, match=r"round_wait_s must be 0\.0 with secure aggregation"):

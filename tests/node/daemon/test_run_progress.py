@@ -17,7 +17,7 @@ from tests.node.test_late_members import Classifier
 from tests.training.tasks import tiny
 
 
-def run_in_first_round(waited_s=None, stage_start=0):
+def run_in_first_round(waited_s=None, stage_start=0, is_secure=False):
     async def estimate():
         now, history = asyncio.get_running_loop().time(), CutHistory(dict)
         history.note_pending(now - (waited_s or 0), 0, has_pending=waited_s is not None)
@@ -29,6 +29,7 @@ def run_in_first_round(waited_s=None, stage_start=0):
         state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
         state.model.terms = Mock(tokens=15, members=[b"me"])
         state.model.mesh_now = Mock(local_steps=5, epochs=10)
+        state.model.tally.cuts_freely = not is_secure
         return status._run(state)
 
     return asyncio.run(estimate())
@@ -38,6 +39,10 @@ def run_in_first_round(waited_s=None, stage_start=0):
 def test_the_time_limit_of_a_checkpoint_counts_from_the_first_delta(waited_s, beyond_s):
     seconds = run_in_first_round(waited_s).checkpoint_seconds
     assert seconds == pytest.approx(CHECKPOINT_S + beyond_s, rel=0.05)
+
+
+def test_with_secure_aggregation_the_next_checkpoint_is_one_round_away():
+    assert run_in_first_round(is_secure=True).checkpoint_seconds == pytest.approx(50, rel=0.05)
 
 
 def test_a_later_stage_has_no_estimate_before_a_round_has_finished():
@@ -80,3 +85,11 @@ def test_the_expected_rounds_count_the_keys_of_secure_aggregation(tmp_path, monk
     reply, step_tokens = asyncio.run(story())
     updates = math.ceil(reply.run.length / (3 * step_tokens * reply.training.local_steps))
     assert updates > 1 and reply.run.rounds == reply.training.round + 2 * updates
+
+
+@pytest.mark.parametrize(("labels", "expected"), [("abc", ["a", "b", "c"]), ("abcd", [])])
+def test_with_privacy_members_assume_that_each_holds_one_of_few_labels(labels, expected):
+    state = Mock(dominant_labels={})
+    state.member.replica.ledger.members = dict.fromkeys([b"1", b"2", b"3"])
+    state.genesis.workload.labels = tuple(labels)
+    assert status.NodeState.labels_of_members(state) == expected

@@ -303,6 +303,12 @@ def test_members_with_opposite_labels_get_short_rounds(members, times, trains, e
     assert mesh.get("short_rounds", False) == (expected[0] is None and trains != "adapters")
 
 
+def test_examples_with_several_labels_never_get_short_rounds():
+    task = TextClassifier({"id2label": {"0": "a", "1": "b"}}, None)
+    data = [[Example("x", (label,), None)] * 1000 for label in "ab"]
+    assert "short_rounds" not in task_recipe(task, data, width=384, trains="top").mesh
+
+
 @pytest.mark.parametrize(
     ("model_type", "width", "trains", "rate"),
     [
