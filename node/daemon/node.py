@@ -193,6 +193,7 @@ class Node:
     def _make_state(self, stored: Stored) -> NodeState:
         settings, me = self._settings, self._identity.node_id
         is_private = stored.genesis.privacy is not None
+        has_labels = bool(stored.genesis.workload.labels)
 
         def stage() -> Stage:
             return self._model.terms.stage or Stage()
@@ -203,8 +204,9 @@ class Node:
             remember=self._database.put_meta,
             measures_all=lambda: self.state.run_tokens() > 0 and not settings.train.program,
             changed_after=lambda: stage().changed_after,
-            # A node's own losses favour the model from before other members' data was added.
-            takes_newest=lambda: is_private and stage().start > 0,
+            # A node's own losses favour a model that leans toward its labels, or that predates
+            # other members' data.
+            takes_newest=lambda: is_private and (has_labels or stage().start > 0),
             is_relearning=lambda: is_relearning(self._model.terms, self.state.run_tokens()),
         )
         return NodeState(

@@ -10,11 +10,13 @@ from structlog.testing import capture_logs
 from shoal.node.commands.main import main
 from shoal.node.common.errors import PeerError
 from shoal.node.common.free_ports import free_ports
+from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
-from testing.mesh import running, until
+from shoal.training.scores import Score
+from testing.mesh import MadeUpTraining, running, until
 from tests.training.tasks.tiny import examples, pretrained
 
 SECURE = ("--set", "privacy.mode=none", "--set", "privacy.secure_aggregation=true")
@@ -61,6 +63,24 @@ def test_a_run_ends_with_frozen_tensors_unchanged_and_passes_the_audit(tmp_path,
         assert len(sums) == len(rounds) > 1, "every round is in a sum of its own"
         assert {line["steps"] for line in lines if line["event"] == "rounds.shortened"} == {1}
         assert len({each.shard_tokens for each in genesis.initial_members}) == 1
+
+
+def test_with_privacy_a_classifier_does_not_choose_by_its_own_loss(tmp_path, monkeypatch):
+    async def evaluate(self, tag, weights, *, full=False):
+        # The first checkpoints lean toward this node's labels.
+        return Evaluated(Score({"loss": 0.1 + int(tag)}, count=1000), 0.0)
+
+    monkeypatch.setattr(MadeUpTraining, "evaluate", evaluate)
+    directories = create(tmp_path, *SECURE)
+
+    async def run():
+        async with running(directories, rounds=0) as nodes:
+            best = nodes[0].node.state.best
+            await until(lambda: len(best.stored) > 1 and best.height == max(best.stored), nodes)
+            return best.own, best.height
+
+    losses, height = asyncio.run(run())
+    assert losses[height] > min(loss for each, loss in losses.items() if each) + 0.5
 
 
 def test_a_wrong_number_of_frozen_tensors_is_refused(tmp_path):
