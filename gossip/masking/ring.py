@@ -78,7 +78,13 @@ def unpack(data: bytes, count: int, width: int) -> Levels:
     groups = -(-count // 8)
     # Overlapping words, each of which begins with one group of eight values.
     words = np.ndarray(groups, "<u8", data.ljust(groups * width + 8, b"\0"), strides=(width,))
-    levels = np.empty((groups, 8), dtype=np.uint8)
-    for index in range(8):
-        levels[:, index] = words >> np.uint64(index * width)
-    return levels.reshape(-1)[:count] & np.uint8((1 << width) - 1)
+    words, high = words.copy(), np.empty(groups, "<u8")
+    # Move the upper four values to the word's upper half, and so on, until each has its own byte.
+    for half in (4, 2, 1):
+        mask = np.uint64(sum(((1 << half * width) - 1) << at for at in range(0, 64, 16 * half)))
+        np.right_shift(words, np.uint64(half * width), out=high)
+        high &= mask
+        high <<= np.uint64(8 * half)
+        words &= mask
+        words |= high
+    return words.view(np.uint8)[:count]
