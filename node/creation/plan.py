@@ -154,6 +154,7 @@ def _with_secure_aggregation(
     # A finite run waits for each sum, so longer rounds would only cost accuracy.
     steps = USUAL_STEPS if values["ends"] else SECURE_STEPS
     if values["ends"] and values.get("short_rounds"):
+        # Only the automatic length can be shortened.
         steps = 0
     return {"local_steps": steps, **values, "rounds_per_checkpoint": 1, **SECURE_PARAMETERS}
 

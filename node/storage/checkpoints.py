@@ -23,6 +23,7 @@ against the certificate before using it.
 import json
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -120,15 +121,13 @@ def _write(path: Path, data: bytes | memoryview) -> None:
         sync(file.fileno())
 
 
-def _link_if_equal(source: Path, target: Path, data: memoryview) -> bool:
-    """Make `target` a hard link to `source` if that file has this content and can be linked."""
-    try:
-        if source.read_bytes() != bytes(data):
-            return False
-        target.hardlink_to(source)
-    except OSError:
-        return False
-    return True
+def _link_or_write(path: Path, data: memoryview, older: Path) -> None:
+    """Link to `older` if it has this content, as most chunks of a partly frozen model do."""
+    with suppress(OSError):
+        if older.read_bytes() == bytes(data):
+            path.hardlink_to(older)
+            return
+    _write(path, data)
 
 
 def _write_list(path: Path, items: Sequence[bytes]) -> None:
@@ -292,7 +291,13 @@ class CheckpointStore:
         temporary = self._directory / f".{files.height}.new"
         shutil.rmtree(temporary, ignore_errors=True)
         (temporary / "chunks").mkdir(parents=True)
-        self._write_chunks(temporary / "chunks", manifest, files.anchor)
+        # Consecutive checkpoints share no file, so that one bad sector cannot damage both.
+        older = self.path(files.height - 2)
+        # Equal chunks have one file. Writing it a second time would truncate a linked one.
+        pieces = dict(zip(manifest.addresses, split(files.anchor), strict=True))
+        for address, piece in pieces.items():
+            chunk = Path("chunks", address.hex())
+            _link_or_write(temporary / chunk, piece, older / chunk)
         contents = {
             "genesis.json": genesis,
             "operation.bin": files.operation,
@@ -316,18 +321,3 @@ class CheckpointStore:
             sync_directory(folder)
         temporary.rename(final)
         sync_directory(self._directory)
-
-    def _write_chunks(
-        self, folder: Path, manifest: Manifest, anchor: bytes | bytearray | memoryview
-    ) -> None:
-        """Link the unchanged chunks, which are most of a partly frozen model, and write the rest.
-
-        They are shared with the second newest checkpoint, so that one bad sector cannot damage two
-        consecutive ones.
-        """
-        older = [self.path(height) / "chunks" for height in self.heights()[-2:-1]]
-        # Equal chunks have one file. Writing it a second time would truncate a linked one.
-        for address, piece in dict(zip(manifest.addresses, split(anchor), strict=True)).items():
-            path = folder / address.hex()
-            if not any(_link_if_equal(each / path.name, path, piece) for each in older):
-                _write(path, piece)

@@ -109,6 +109,7 @@ def _round_length(members: Sequence[Sequence[Example]], member_steps: int) -> di
         return {"short_rounds": True}
     short = shortened(MeshParameters(), steps)
     return {
+        # Listed although it is the default, so that secure aggregation knows that it may apply.
         "short_rounds": False,
         "local_steps": steps,
         "rounds_per_checkpoint": short.rounds_per_checkpoint,
