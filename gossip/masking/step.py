@@ -96,8 +96,7 @@ def step_of(sums: Sequence[Sum], limits: Sequence[float], schema: ModelSchema) -
     count = len(members)
     votes = np.full(len(sums[0].quantized.levels), -LEVEL_MAX * count, np.int32)
     for each in sums:
-        # A group's levels add up to at most 48, so twice that fits a byte.
-        votes += 2 * each.quantized.levels
+        votes += 2 * each.quantized.levels.astype(np.int32)
     totals = np.stack([each.quantized.magnitudes for each in sums]).sum(axis=0, dtype=np.uint64)
     totals, sizes = np.split(totals, [len(schema.tensors)])
     magnitudes = tuple(
