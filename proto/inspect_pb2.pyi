@@ -148,6 +148,7 @@ class StatusReply(_message.Message):
     RETENTION_FIELD_NUMBER: _builtins.int
     VALIDATION_FIELD_NUMBER: _builtins.int
     SCORES_FIELD_NUMBER: _builtins.int
+    MASKED_SCORE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """the operator's name for it"""
     node_id: _builtins.str
@@ -236,6 +237,10 @@ class StatusReply(_message.Message):
         without differential privacy or secure aggregation.
         """
 
+    @_builtins.property
+    def masked_score(self) -> Global___MaskedScore:
+        """only for other members, with privacy.sum_metrics"""
+
     def __init__(
         self,
         *,
@@ -270,10 +275,11 @@ class StatusReply(_message.Message):
         retention: _builtins.str = ...,
         validation: Global___Validation | None = ...,
         scores: _abc.Iterable[Global___Score] | None = ...,
+        masked_score: Global___MaskedScore | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "run", b"run", "training", b"training", "validation", b"validation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "run", b"run", "training", b"training", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -354,6 +360,7 @@ class Validation(_message.Message):
     LOSS_DROP_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
     ABSENT_MEMBERS_FIELD_NUMBER: _builtins.int
+    SECURE_SUM_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     full: _builtins.bool
     """scored on all validation data, not on the small sample"""
@@ -365,7 +372,7 @@ class Validation(_message.Message):
     """members that are included; 0 before the first score"""
     mesh_members: _builtins.int
     is_private: _builtins.bool
-    """the mesh uses privacy, so only this node is included"""
+    """only this node is included, because the mesh uses privacy"""
     loss_drop: _builtins.float
     """The share by which the loss fell near the end of the run, if it was still falling fast."""
     stage: _builtins.str
@@ -374,6 +381,8 @@ class Validation(_message.Message):
     """
     absent_members: _builtins.int
     """Members with data that are offline at the end of the run, and did not score its last checkpoint."""
+    secure_sum: _builtins.str
+    """With privacy.sum_metrics: "pending", then "summed", or "overdue" once the node stops waiting."""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]: ...
     @_builtins.property
@@ -395,14 +404,51 @@ class Validation(_message.Message):
         loss_drop: _builtins.float = ...,
         stage: _builtins.str = ...,
         absent_members: _builtins.int = ...,
+        secure_sum: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_members", b"absent_members", "by_member", b"by_member", "count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "is_private", b"is_private", "loss_drop", b"loss_drop", "members", b"members", "mesh_members", b"mesh_members", "metrics", b"metrics", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_members", b"absent_members", "by_member", b"by_member", "count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "is_private", b"is_private", "loss_drop", b"loss_drop", "members", b"members", "mesh_members", b"mesh_members", "metrics", b"metrics", "secure_sum", b"secure_sum", "stage", b"stage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Validation: _TypeAlias = Validation  # noqa: Y015
+
+@_typing.final
+class MaskedScore(_message.Message):
+    """A member's part in the secure sum of the final validation scores."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROOT_FIELD_NUMBER: _builtins.int
+    NONCE_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MASKED_FIELD_NUMBER: _builtins.int
+    root: _builtins.bytes
+    """the Merkle root of the scored weights"""
+    nonce: _builtins.bytes
+    """32 random bytes"""
+    masked: _builtins.bytes
+    """fixed-point totals under pairwise masks, 32 bytes each"""
+    @_builtins.property
+    def group(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """the ids of the members in the sum, once chosen; at most 16"""
+
+    def __init__(
+        self,
+        *,
+        root: _builtins.bytes = ...,
+        nonce: _builtins.bytes = ...,
+        group: _abc.Iterable[_builtins.bytes] | None = ...,
+        masked: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "masked", b"masked", "nonce", b"nonce", "root", b"root"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MaskedScore: _TypeAlias = MaskedScore  # noqa: Y015
 
 @_typing.final
 class MemberMetrics(_message.Message):

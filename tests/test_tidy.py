@@ -84,6 +84,7 @@ PROTO_USERS = {
     "node/network/channels.py",
     "node/daemon/status.py",
     "node/daemon/member_scores.py",
+    "node/daemon/score_sum.py",
     "node/daemon/mesh_validation.py",
     "node/daemon/explain_reply.py",
     "node/membership/ask_to_join.py",

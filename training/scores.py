@@ -164,6 +164,34 @@ def combine(scores: Sequence[Score]) -> Score:
     return Score(means, sum(sizes) if is_counted else 0, labels, generated)
 
 
+def totals_of(score: Score) -> dict[str, float]:
+    """Return numbers whose sums over the members give their combined score, sorted by name.
+
+    The labels are merged, because the sum for a label that one member holds would be that member's.
+    """
+    totals: dict[str, float] = {"count": score.count, "generated": score.generated or score.count}
+    totals |= _summed([LabelCounts(0, 0, 0), *score.labels.values()])._asdict()
+    for name, mean in score.means.items():
+        if name != "spearman" and not name.startswith(SIZE):
+            examples = totals["count" if name == "loss" else "generated"] or 1
+            weight = totals[f"weight/{name}"] = examples * score.means.get(SIZE + name, 1.0)
+            totals[f"sum/{name}"] = weight * (mean**2 if name == "rmse" else mean)
+    return dict(sorted(totals.items()))
+
+
+def from_totals(totals: Mapping[str, float]) -> Score:
+    """Return the score for the sums of `totals_of`. It has no macro F1 and no rank correlation."""
+    names = [name.removeprefix("sum/") for name in totals if name.startswith("sum/")]
+    means = {n: totals[f"sum/{n}"] / weight for n in names if (weight := totals[f"weight/{n}"]) > 0}
+    if "rmse" in means:
+        means["rmse"] = math.sqrt(max(0, means["rmse"]))
+    labels = LabelCounts(*(round(totals[name]) for name in LabelCounts._fields))
+    if min(labels) >= 0 and labels.references and "accuracy" not in means:
+        means = {"micro_f1": labels.f1, **means}
+    count, generated = round(totals["count"]), round(totals["generated"])
+    return Score(means, count, generated=0 if generated == count else generated)
+
+
 def finite(metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the finite metrics; raises TrainingError if the loss is not among them."""
     if not math.isfinite(metrics.get("loss", math.nan)):

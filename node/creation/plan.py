@@ -94,6 +94,13 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
         sizes = [mean if parameters.ends else SHARD_TOKENS] * request.nodes
         if parameters.ends and "weighted" not in request.privacy_table:
             privacy = replace(privacy, weighted=not privacy.has_budget)
+        if parameters.ends and "sum_metrics" not in request.privacy_table:
+            # The sample size says about as much about the members' sizes as their weights do.
+            privacy = replace(privacy, sum_metrics=privacy.weighted)
+        if privacy.sum_metrics and not parameters.ends:
+            raise UserError(
+                "privacy.sum_metrics needs a run of fixed length; remove it, or pass --epochs"
+            )
     nodes = [_plan_node(request, measured, index, size) for index, size in enumerate(sizes)]
     return MeshPlan(request.directory, nodes, parameters, privacy, measured, spending)
 

@@ -49,6 +49,10 @@ class MemberScores:
         """Record a peer's scores; raises PeerError and records none if one is invalid."""
         self._add(peer, {ScoreKey(each.height, each.full): self._read(each) for each in messages})
 
+    def own(self, key: ScoreKey) -> Score | None:
+        """Return a score of this node, if it has it."""
+        return self._scores.get(self._me, {}).get(key)
+
     def has(self, member: bytes, key: ScoreKey) -> bool:
         """Whether this score of a member is known."""
         return key in self._scores.get(member, ())

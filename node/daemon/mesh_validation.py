@@ -3,7 +3,8 @@
 During training, members score checkpoints on a small sample (evaluation.py) and fetch each other's
 scores. When the run ends, each member also scores the last checkpoint on all of its validation
 data, and then the best checkpoint if that is an earlier one. In a mesh with differential privacy or
-secure aggregation no score leaves its node, so each node shows only its own.
+secure aggregation no score leaves its node in the clear, so each node shows only its own, or at the
+end their secure sum (score_sum.py).
 """
 
 import asyncio
@@ -16,19 +17,31 @@ from typing import NamedTuple
 
 import structlog
 
+from shoal.gossip.masking.groups import MEMBERS_MIN
+from shoal.gossip.masking.messages import GROUP_MAX
 from shoal.node.common.errors import PeerError, UnreachableError
 from shoal.node.common.signals import Signal, Watch
 from shoal.node.daemon.best_checkpoint import NEAR, Losses
 from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
+from shoal.node.daemon.score_sum import ScoreSum
 from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainingFailed
+from shoal.node.identity.identity import Identity
 from shoal.node.network.transfers import FetchFailed
 from shoal.node.storage.checkpoints import model_file
 from shoal.node.telemetry.mesh_view import clean
 from shoal.node.telemetry.run_events import Row
 from shoal.node.telemetry.status_client import StatusReply, ask_status
-from shoal.node.telemetry.validation_text import COLLECTED, COLLECTING, EXCHANGED, SCORING
+from shoal.node.telemetry.validation_text import (
+    COLLECTED,
+    COLLECTING,
+    EXCHANGED,
+    OVERDUE,
+    PENDING,
+    SCORING,
+    SUMMED,
+)
 from shoal.proto import inspect_pb2
 from shoal.training.scores import Score, combine
 
@@ -45,6 +58,8 @@ ASK_MAX_S = 900.0
 IDLE_S = 10.0
 # A peer that still trains may cause another checkpoint, so the full evaluation waits this long.
 STRAGGLER_S = 15.0
+# A secure sum is overdue this long after the node's own score. A running node keeps trying.
+SUM_FOR_S = 55.0
 # The loss is falling fast if it dropped by this share during about the last quarter of the run.
 FAST_DROP, LAST_PART = 0.05, 0.25
 MEMBERS_SHOWN = 1024
@@ -128,6 +143,7 @@ class MeshValidation:
         tell: Callable[[Row], None],
         remember: Callable[[str, bytes], Awaitable[None]],
         fetch: Callable[[int, Sequence[bytes]], Awaitable[None]],
+        identity: Identity,
     ) -> None:
         """`fetch` downloads the checkpoint of a height from some peers; it raises FetchFailed."""
         self._state, self._remember, self._fetch = state, remember, fetch
@@ -140,7 +156,8 @@ class MeshValidation:
             questions=state.questions,
         )
         self.scores = MemberScores(state.node_id, state.genesis)
-        self._shares = state.genesis.privacy is None
+        self.sum, privacy = ScoreSum(identity, remember), state.genesis.privacy
+        self._shares, self._sums = privacy is None, privacy is not None and privacy.sum_metrics
         self._peers: dict[bytes, PeerProgress] = {}
         self._asked_at = self._news_at = self._ended_at = 0.0
         self._has_ended = False
@@ -184,11 +201,34 @@ class MeshValidation:
                 with suppress(TrainingFailed):
                     await self._score_fully(height, last)
                 self._summarise()
+            await self._advance_sum(last)
             if self._is_ending(now):
                 await asyncio.sleep(state.scaled(TICK_S))
             else:
                 idle_s = ASK_S if self._is_recent(now) else IDLE_S
                 await watch.wait(state.scaled(idle_s), settle_s=TICK_S)
+
+    def _root(self, height: int) -> bytes:
+        known = self._state.checkpoints.get(height)
+        return known.root if known else b""
+
+    def _score_to_sum(self, last: int) -> Score | None:
+        """Return this node's final score while its secure sum is possible but still missing."""
+        if not (self._sums and (root := self._root(last))) or self.sum.total(root):
+            return None
+        is_possible = MEMBERS_MIN <= len(self._state.model.terms.members) <= GROUP_MAX
+        return self.scores.own(ScoreKey(last, True)) if is_possible else None
+
+    def _awaits_sum(self, last: int) -> bool:
+        is_timely = asyncio.get_running_loop().time() < self._news_at + SUM_FOR_S
+        return is_timely and self._score_to_sum(last) is not None
+
+    async def _advance_sum(self, last: int) -> None:
+        if own := self._score_to_sum(last):
+            root, members = self._root(last), self._state.model.terms.members
+            replies = await self._replies(self._state.links.connected)
+            await self.sum.advance(root, own, members, replies, asyncio.get_running_loop().time())
+            self._summarise()
 
     async def _fetch_best(self) -> None:
         """Download the best checkpoint if only other members still have it."""
@@ -284,7 +324,7 @@ class MeshValidation:
             return ""
         if self._unscored(last):
             return SCORING
-        if any(self._awaited(height, last) for height in self._wanted(last)):
+        if self._awaits_sum(last) or any(self._awaited(h, last) for h in self._wanted(last)):
             return COLLECTING
         progress, state = self._progress(), self._state
         # A member that has reported its score and disconnected has stopped.
@@ -320,11 +360,13 @@ class MeshValidation:
 
     async def _ask_peers(self, peers: list[bytes]) -> None:
         state, version = self._state, self.scores.version
-        replies = await asyncio.gather(*map(self._ask, peers))
-        answered = {peer: each for peer, each in zip(peers, replies, strict=True) if each}
-        await state.best.add_reported(answered, state.model.height)
+        await state.best.add_reported(await self._replies(peers), state.model.height)
         if self.scores.version != version and self._last_height():
             await self._remember(STORED, self.scores.to_bytes())
+
+    async def _replies(self, peers: list[bytes]) -> dict[bytes, StatusReply]:
+        replies = await asyncio.gather(*map(self._ask, peers))
+        return {peer: each for peer, each in zip(peers, replies, strict=True) if each}
 
     async def _ask(self, peer: bytes) -> StatusReply | None:
         state = self._state
@@ -332,6 +374,8 @@ class MeshValidation:
             reply = await ask_status(state.links.channel(peer), peer.hex(), brief=True)
         except UnreachableError:
             return None
+        if not self._shares:
+            return reply
         state.names[peer], self._peers[peer] = clean(reply.node), PeerProgress.of(reply)
         if reply.training.dominant_label in state.genesis.workload.labels:
             state.dominant_labels[peer] = reply.training.dominant_label
@@ -361,20 +405,26 @@ class MeshValidation:
         state, last = self._state, self._last_height()
         members, stage = state.member.replica.ledger.members, self._stage(last)
         newest, best = state.model.height, state.best.height or 0
-        absent = self._absent(last)
-        inputs = (self.scores.version, newest, best, stage, len(members), absent)
+        absent, summed = self._absent(last), self.sum.total(self._root(last))
+        inputs = (self.scores.version, newest, best, stage, len(members), absent, bool(summed))
         if inputs == self._summarised:
             return
         self._summarised = inputs
         summary = inspect_pb2.Validation(
             stage=stage,
             mesh_members=len(members),
-            is_private=not self._shares,
+            is_private=not (self._shares or summed),
             absent_members=absent,
         )
         groups = self.scores.by_checkpoint(members)
-        if shown := shown_checkpoint(groups, newest=newest, best=best, has_ended=bool(last)):
-            self._describe(summary, shown, groups[shown])
+        if self._sums:
+            is_over = stage in (COLLECTED, EXCHANGED)
+            summary.secure_sum = SUMMED if summed else OVERDUE if is_over else PENDING
+        if summed:
+            _describe(summary, ScoreKey(last, True), *summed)
+        elif shown := shown_checkpoint(groups, newest=newest, best=best, has_ended=bool(last)):
+            _describe(summary, shown, combine([*groups[shown].values()]), len(groups[shown]))
+            self._add_members(summary, groups[shown])
         if last and best in (0, last):
             start = state.run_span().start
             known = state.checkpoints.items()
@@ -388,15 +438,9 @@ class MeshValidation:
             sizes = {"count": summary.count, "members": summary.members}
             log.info("mesh.evaluated", height=summary.height, **sizes, **metrics)
 
-    def _describe(
-        self, summary: inspect_pb2.Validation, shown: ScoreKey, scores: Mapping[bytes, Score]
-    ) -> None:
-        state, total = self._state, combine([*scores.values()])
+    def _add_members(self, summary: inspect_pb2.Validation, scores: Mapping[bytes, Score]) -> None:
+        state = self._state
         names = {**state.names, state.node_id: state.settings.node.name}
-        summary.height, summary.full = shown
-        summary.count, summary.generated = total.count, total.generated
-        summary.members = len(scores)
-        summary.metrics.extend(metric_messages(total.summary))
         for member, score in [*scores.items()][: MEMBERS_SHOWN if self._shares else 0]:
             summary.by_member.add(
                 node_id=member.hex(),
@@ -404,3 +448,9 @@ class MeshValidation:
                 count=score.count,
                 metrics=metric_messages(score.summary),
             )
+
+
+def _describe(summary: inspect_pb2.Validation, shown: ScoreKey, total: Score, members: int) -> None:
+    summary.height, summary.full = shown
+    summary.count, summary.generated, summary.members = total.count, total.generated, members
+    summary.metrics.extend(metric_messages(total.summary))

@@ -2,7 +2,7 @@
 
 It is written beside the checkpoints, because `shoal verify` rejects files in a checkpoint that the
 mesh has not certified. Cards get published, so with privacy a card holds nothing that was computed
-from private data.
+from private data, apart from metrics that the members have summed.
 """
 
 import json
@@ -19,6 +19,7 @@ from shoal.node.daemon.status import NodeState, StatusReply, status_reply
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.status_client import CheckpointReply
 from shoal.node.telemetry.validation_text import (
+    SUMMED,
     member_rows,
     metric_title,
     metrics_of,
@@ -81,6 +82,10 @@ def model_card(genesis: Genesis, reply: StatusReply, sizes: Sequence[int]) -> st
     return "\n".join(lines) + "\n"
 
 
+def _has_metrics(genesis: Genesis, reply: StatusReply) -> bool:
+    return genesis.privacy is None or reply.validation.secure_sum == SUMMED
+
+
 def _metadata(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply) -> dict[str, Any]:
     header: dict[str, Any] = {"tags": ["shoal", "federated-learning"]}
     if task := genesis.workload.pipeline:
@@ -89,7 +94,7 @@ def _metadata(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply)
     if genesis.lora and re.fullmatch(r"[\w.-]+/[\w.-]+", genesis.lora.base):
         header["base_model"] = genesis.lora.base
     validation = reply.validation
-    if task and genesis.privacy is None and validation.height == checkpoint.height:
+    if task and _has_metrics(genesis, reply) and validation.height == checkpoint.height:
         result = {
             "task": {"type": task},
             "dataset": {"type": "private", "name": "Members' validation data"},
@@ -139,7 +144,7 @@ def _data(
 
 def _evaluation(genesis: Genesis, reply: StatusReply) -> Iterator[str]:
     yield "## Evaluation"
-    if genesis.privacy is not None:
+    if not _has_metrics(genesis, reply):
         yield (
             "Validation metrics are left out, because the privacy guarantee does not cover them. "
             "Use `shoal evaluate CHECKPOINT --data FILE` to score the model on public data."
@@ -155,7 +160,8 @@ def _evaluation(genesis: Genesis, reply: StatusReply) -> Iterator[str]:
     )
     if rows := member_rows(reply):
         yield _table(rows)
-    if reply.validation.loss_drop:
+    # With privacy, this follows from the losses of this node alone.
+    if reply.validation.loss_drop and genesis.privacy is None:
         yield "The validation loss was still falling fast when training ended."
 
 

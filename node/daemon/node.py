@@ -42,6 +42,7 @@ from shoal.node.daemon.questions import ANSWERS, Questions
 from shoal.node.daemon.round import RoundLoop
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.run_extension import set_epochs
+from shoal.node.daemon.score_sum import STORED_SUM
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text
 from shoal.node.daemon.spot_checks import SpotChecks
@@ -139,7 +140,7 @@ class Node:
             identity, model, stored.replica, self.state.strikes, self.driver.submit
         )
         self._validation = MeshValidation(
-            self.state, self.rows.tell, database.put_meta, self._worker.fetch_earlier
+            self.state, self.rows.tell, database.put_meta, self._worker.fetch_earlier, identity
         )
         self._evaluation = self._validation.evaluation
 
@@ -269,6 +270,7 @@ class Node:
         await self.state.best.restore(self._database)
         self.state.questions.restore(await self._database.get_meta(ANSWERS))
         self._validation.scores.restore(await self._database.get_meta(STORED))
+        self._validation.sum.restore(await self._database.get_meta(STORED_SUM))
         self.state.facts.evaluations.update(self.state.best.own)
         height = self._model.height
         recent = await self._database.cuts(height - CHECKPOINTS_SHOWN + 1, height)
@@ -436,6 +438,8 @@ class Node:
         """Return the status without this node's data or anything derived from private data."""
         reply = without_text(status_reply(self.state, brief=brief))
         if self._genesis.privacy is not None:
+            if self._genesis.privacy.sum_metrics:
+                reply.masked_score.CopyFrom(self._validation.sum.message)
             return without_private_facts(reply)
         # Each member builds its own table from the scores.
         del reply.validation.by_member[:]

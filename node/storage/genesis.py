@@ -59,8 +59,8 @@ FORMAT_TUNING = 5
 # Adds built-in tasks other than language modelling.
 FORMAT_KINDS = 6
 # Adds training in shuffled epochs, frozen tensors that are left out of deltas, new data rules,
-# weighted secure aggregation, stages of a run, weights that shrink in a new stage, and rounds
-# that shorten with label skew.
+# weights and metrics in secure aggregation, stages of a run, weights that shrink in a new stage,
+# and rounds that shorten with label skew.
 FORMAT_EPOCHS = 7
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
@@ -302,8 +302,8 @@ def _format(
 ) -> int:
     """The oldest format that can represent the mesh, so that older versions can join if
     possible."""
-    is_weighted = privacy is not None and privacy.weighted
-    has_new_setting = is_weighted or parameters.version >= STAGES_VERSION
+    sums_more = privacy is not None and (privacy.weighted or privacy.sum_metrics)
+    has_new_setting = sums_more or parameters.version >= STAGES_VERSION
     if schema.frozen or is_by_epochs(model) or not has_legacy_data_rules(model) or has_new_setting:
         return FORMAT_EPOCHS
     if describe(model).predicts:

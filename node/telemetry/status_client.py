@@ -60,6 +60,7 @@ STATUSES = Screen(
         "Score.metrics": 17,
         # The most labels of a classifier.
         "Score.labels": 4096,
+        "MaskedScore.group": 16,
         "Validation.metrics": 19,
         "Validation.by_member": 1024,
         "MemberMetrics.metrics": 19,

@@ -7,6 +7,13 @@ from shoal.node.telemetry.status_client import MetricReply, StatusReply
 
 # The stages of the final evaluation, as `Validation.stage` in inspect.proto describes them.
 SCORING, COLLECTING, COLLECTED, EXCHANGED = "scoring", "collecting", "collected", "exchanged"
+# The values of `Validation.secure_sum`.
+PENDING, SUMMED, OVERDUE = "pending", "summed", "overdue"
+WHY_PRIVATE = {
+    PENDING: "the members' metrics are combined at the end of the run",
+    OVERDUE: "combining the metrics privately needs a mesh of 3 to 16 members, of which more than "
+    "two thirds have finished the final evaluation and are still running",
+}
 # The upper limit of the mesh parameter `epochs`.
 EPOCHS_MAX = 1000
 
@@ -44,7 +51,10 @@ def validation_scope(reply: StatusReply) -> str:
         data = f"a sample of {data}"
     owners = f"{validation.members} of {validation.mesh_members} members"
     if validation.is_private:
-        owners = "this node only (a mesh with privacy does not share metrics)"
+        why = WHY_PRIVATE.get(validation.secure_sum, "a mesh with privacy does not share metrics")
+        owners = f"this node only ({why})"
+    elif validation.secure_sum == SUMMED:
+        owners += ", combined by secure aggregation"
     generated = f", with text generated for {validation.generated:,}" * bool(validation.generated)
     return f"checkpoint {validation.height} on {data} from {owners}{generated}"
 

@@ -10,10 +10,12 @@ from structlog.testing import capture_logs
 from shoal.node.commands.main import main
 from shoal.node.common.errors import PeerError
 from shoal.node.common.free_ports import free_ports
+from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.trainer import Evaluated
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.genesis import load_genesis, parse_document
+from shoal.node.telemetry.validation_text import validation_state
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.scores import Score
 from testing.mesh import MadeUpTraining, running, until
@@ -81,6 +83,35 @@ def test_with_privacy_a_classifier_does_not_choose_by_its_own_loss(tmp_path, mon
 
     losses, height = asyncio.run(run())
     assert losses[height] > min(loss for each, loss in losses.items() if each) + 0.5
+
+
+@pytest.mark.parametrize("sums", [True, False])
+def test_with_secure_aggregation_the_final_metrics_cover_all_members(tmp_path, monkeypatch, sums):
+    scores, unused = {}, [(0.0, 10), (0.5, 20), (1.0, 70)]
+
+    async def evaluate(self, tag, weights, *, full=False):
+        accuracy, count = scores[self] = scores.get(self) or unused.pop()
+        return Evaluated(Score({"loss": 1.0, "accuracy": accuracy}, count), 0.0)
+
+    monkeypatch.setattr(MadeUpTraining, "evaluate", evaluate)
+    options = [] if sums else ["--set=privacy.sum_metrics=false"]
+    directories = create(tmp_path, *SECURE, "--epochs", 2, *options)
+
+    async def run(directories):
+        async with running(directories, rounds=0) as nodes:
+            states = [each.node.state for each in nodes]
+            await until(lambda: all(each.validation.stage == "collected" for each in states), nodes)
+            return [(each.node.status(), each.node.status_for_others()) for each in nodes]
+
+    # The second run restarts one node, which must know the result without the others.
+    for own, shared in asyncio.run(run(directories)) + asyncio.run(run(directories[:1])):
+        text = validation_state(own)
+        assert not (shared.HasField("validation") or shared.scores or own.validation.by_member)
+        assert bool(shared.masked_score.masked) == sums == ("this node only" not in text)
+        assert (
+            text.startswith("accuracy 0.8,") and "100 validation examples from 3" in text
+        ) == sums
+    assert ("| accuracy | 0.8 |" in (directories[1] / CARD).read_text()) == sums
 
 
 def test_a_wrong_number_of_frozen_tensors_is_refused(tmp_path):

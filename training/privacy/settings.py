@@ -19,6 +19,8 @@ SHARED_DATA_CONFLICT = (
     "?split=members cannot be combined with [privacy], because members then do not disclose the "
     "size of their data; remove ?split=members"
 )
+# The settings that add something to the sums of secure aggregation, and what they add.
+ALSO_SUMMED = {"weighted": "dataset sizes", "sum_metrics": "validation metrics"}
 # Inclusive ranges. A setting is an integer if both bounds are.
 RANGES: dict[str, tuple[float, float]] = {
     "epsilon": (0.01, 100.0),
@@ -54,6 +56,8 @@ class Privacy:
     """number of steps that each member can train before its privacy budget is spent"""
     weighted: bool = False
     """weight members by dataset size under secure aggregation; fixed-length runs default to true"""
+    sum_metrics: bool = False
+    """securely sum the final validation metrics; weighted fixed-length runs default to true"""
 
     @classmethod
     def from_json(cls, content: object) -> Self:
@@ -76,13 +80,14 @@ class Privacy:
                 'mode "none" without secure aggregation protects nothing; set '
                 "privacy.secure_aggregation = true, or remove [privacy]"
             )
-        if not isinstance(privacy.weighted, bool):
-            raise TrainingError(f"weighted must be true or false, not {privacy.weighted!r:.60}")
-        if privacy.weighted and privacy.has_budget:
-            raise TrainingError(
-                "weighted cannot be combined with differential privacy, whose guarantee does not "
-                'cover dataset sizes; remove it, or set privacy.mode = "none"'
-            )
+        for name, summed in ALSO_SUMMED.items():
+            if not isinstance(value := getattr(privacy, name), bool):
+                raise TrainingError(f"{name} must be true or false, not {value!r:.60}")
+            if value and privacy.has_budget:
+                raise TrainingError(
+                    f"{name} cannot be combined with differential privacy, whose guarantee does "
+                    f'not cover {summed}; remove it, or set privacy.mode = "none"'
+                )
         for name, (low, high) in RANGES.items():
             value = getattr(privacy, name)
             types = int if isinstance(low, int) and isinstance(high, int) else (int, float)
@@ -103,7 +108,9 @@ class Privacy:
         """The mesh's privacy guarantees, as a sentence."""
         sums = "members see only sums of three or more updates" if self.masked_sums else ""
         if not self.has_budget:
-            return f"{sums}, and of their rounded dataset sizes" if self.weighted else sums
+            further = ["rounded dataset sizes"] * self.weighted
+            further += ["final validation metrics"] * self.sum_metrics
+            return f"{sums}, and of their {' and '.join(further)}" if further else sums
         budget = (
             f"each record has differential privacy with epsilon {self.epsilon:g} (delta "
             f"{self.delta:g}); the budget covers {self.steps:,} steps of {self.lot} records each"
@@ -117,11 +124,8 @@ class Privacy:
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
-        content = asdict(self)
-        if not self.weighted:
-            # Older versions refuse names that they do not know.
-            del content["weighted"]
-        return content
+        # Older versions refuse names that they do not know.
+        return {key: each for key, each in asdict(self).items() if each or key not in ALSO_SUMMED}
 
 
 def coarse(count: int) -> int:

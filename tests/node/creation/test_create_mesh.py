@@ -373,6 +373,7 @@ def test_secure_aggregation_is_stored_as_masked_and_a_flag_overrides_a_preset(
         ({"privacy.aggregation": "hidden"}, 'aggregation must be "clear" or "masked"'),
         ({"privacy.secure_aggregation": False}, "contradicts privacy.aggregation"),
         ({"privacy.secure_aggregation": "yes"}, "must be true or false, not 'yes'"),
+        ({"privacy.sum_metrics": True, "privacy.mode": "examples"}, "does not cover validation"),
         ({"privacy.weighted": "yes"}, "weighted must be true or false"),
         ({"privacy.weighted": True, "privacy.mode": "examples"}, "does not cover dataset sizes"),
         ({"privacy.secure_agregation": True}, "did you mean secure_aggregation"),

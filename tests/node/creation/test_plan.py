@@ -103,7 +103,20 @@ def test_secure_aggregation_is_weighted_in_a_run_of_fixed_length(tmp_path, flags
     measured = replace(MEASURED, config=MEASURED.config | {BY_EPOCHS: True})
     plan = plan_mesh(MeshRequest(tmp_path, nodes=2, flags=flags), measured)
     assert plan.privacy.weighted == is_weighted == ("dataset sizes" in plan.privacy.guarantee)
+    assert plan.privacy.sum_metrics == is_weighted == ("metrics" in plan.privacy.guarantee)
     assert not {1234, 5000} & {node.size for node in plan.nodes}
+
+
+def test_the_sum_of_metrics_can_be_chosen_in_a_run_of_fixed_length(tmp_path):
+    def privacy(flags):
+        flags = {"privacy.mode": "none", "privacy.secure_aggregation": True, **flags}
+        measured = replace(MEASURED, config=MEASURED.config | {BY_EPOCHS: True})
+        return plan_mesh(MeshRequest(tmp_path, nodes=2, flags=flags), measured).privacy
+
+    assert "sum_metrics" not in privacy({"privacy.sum_metrics": False}).to_json()
+    assert privacy({"privacy.sum_metrics": True, "privacy.weighted": False}).sum_metrics
+    with pytest.raises(UserError, match="needs a run of fixed length"):
+        privacy({"privacy.sum_metrics": True, "train.max_rounds": 9})
 
 
 def test_a_single_node_advertises_the_measured_address(tmp_path):

@@ -176,8 +176,9 @@ def test_a_peer_that_does_not_evaluate_is_asked_ever_more_rarely(monkeypatch):
     monkeypatch.setattr(mesh_validation, "ask_status", ask_status)
     monkeypatch.setattr(mesh_validation, "asyncio", SimpleNamespace(get_running_loop=lambda: clock))
     state = MagicMock(neighbours=[A, B], scaled=lambda seconds: seconds)
+    state.genesis.privacy = None
     state.links.channel, state.best.losses = lambda peer: peer, {}
-    validation = mesh_validation.MeshValidation(state, MagicMock(), MagicMock(), MagicMock())
+    validation = mesh_validation.MeshValidation(state, *[MagicMock()] * 4)
     for now in range(5, 200, 5):
         validation.news()
         for peer in validation._peers_to_ask(0, now):
