@@ -92,8 +92,9 @@ def advice_to_continue(reply: StatusReply, directory: object = "DIR") -> str:
             "offline, so the model may not have learned their data, or may have forgotten it."
         )
     elif validation.loss_drop > 0:
+        whose = "This node's" if validation.is_private or validation.secure_sum else "The"
         why = (
-            "The validation loss was still falling fast at the end of the run (by "
+            f"{whose} validation loss was still falling fast at the end of the run (by "
             f"{validation.loss_drop:.0%} in its last part), so more training will probably help."
         )
     else:

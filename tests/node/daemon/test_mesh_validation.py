@@ -16,6 +16,7 @@ from shoal.node.daemon.mesh_validation import recent_drop, shown_checkpoint
 from shoal.node.daemon.model_card import CARD
 from shoal.node.storage.checkpoint_dirs import best_height
 from shoal.node.telemetry.status_client import STATUSES, StatusReply
+from shoal.node.telemetry.validation_text import advice_to_continue, validation_scope
 from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import LabelCounts, Score
@@ -191,3 +192,14 @@ def test_the_score_of_an_old_best_checkpoint_is_kept_after_newer_ones():
     for height in (1, 2, 3, 4, 5, 6, 1):
         scores.add_own(ScoreKey(height, True), Score({"loss": 1.0}, count=10))
     assert scores.has(A, ScoreKey(1, True)) and scores.has(A, ScoreKey(6, True))
+
+
+def test_the_text_says_which_figures_cover_only_this_node():
+    def status(**fields):
+        return StatusReply(validation={"loss_drop": 0.1, **fields}, run={"done": True, "epochs": 3})
+
+    assert advice_to_continue(status()).startswith("The validation loss")
+    assert advice_to_continue(status(secure_sum="summed")).startswith("This node's validation loss")
+    for stage, why in (("pending", "at the end of the run"), ("overdue", "are still running")):
+        scope = validation_scope(status(is_private=True, secure_sum=stage))
+        assert "this node only" in scope and why in scope
