@@ -235,7 +235,7 @@ class MaskedTally:
         """
         plans: dict[bytes, RoundIntent] = {}
         sent: set[bytes] = set()
-        # A node that restarts sends new keys, with a different intent.
+        # A node that restarts or resumes training sends keys again, with a different intent.
         for header, message in sorted(self._messages.values(), key=lambda each: each[0].key):
             if header.height == self.index.height and isinstance(message, Keys):
                 plans[header.sender] = message.plan

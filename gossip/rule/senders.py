@@ -7,6 +7,7 @@ once the sum that contains it is known.
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -19,7 +20,7 @@ from shoal.compression.vectors import Array
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.masking import step as sums
 from shoal.gossip.masking.member import Masker
-from shoal.gossip.masking.messages import RoundIntent
+from shoal.gossip.masking.messages import Keys, RoundIntent
 from shoal.gossip.masking.ring import Levels
 from shoal.gossip.masking.round import Round
 from shoal.gossip.masking.weighting import Weighting
@@ -80,7 +81,7 @@ class Sender(Protocol):
     def start(self, share: float, out: Array) -> None:
         """Write a starting point: the live anchor with a share of the residual."""
 
-    def owes_keys(self) -> bool:
+    def owes_keys(self, *, trains: bool) -> bool:
         """Whether other members are waiting for this member's `keys`."""
 
     def keys(self, *, trains: bool) -> Draft | None:
@@ -132,7 +133,7 @@ class ClearSender:
     def start(self, share: float, out: Array) -> None:
         self._tally.live.write_start(out, self.residual.error, share)
 
-    def owes_keys(self) -> bool:
+    def owes_keys(self, *, trains: bool) -> bool:
         return False
 
     def keys(self, *, trains: bool) -> None:
@@ -155,6 +156,7 @@ class MaskedSender:
         self.residual, self.local_update = Residual(_zeros(tally), 1.0), _zeros(tally)
         # In earlier runs, every second delta was an update.
         self.keys_made, self._keys_height = made - made // 2, -1
+        self._keys: Keys | None = None
         # By the height of the round.
         self._sent_levels: dict[int, Levels] = {}
         self._steps = self._tokens = 0
@@ -205,17 +207,23 @@ class MaskedSender:
         # A large member's weight must not move its own start further than its steps would.
         self._tally.live.write_start(out, self.residual.error, share / max(1.0, self._weight))
 
-    def owes_keys(self) -> bool:
+    def owes_keys(self, *, trains: bool) -> bool:
         terms = self._tally.terms
-        return terms.height != self._keys_height and self.member.me in terms.members
+        # No checkpoint is due while all members only follow, so each announces when it resumes.
+        resumes = trains and self._keys is not None and self._keys.plan is RoundIntent.FOLLOW
+        return (terms.height != self._keys_height or resumes) and self.member.me in terms.members
 
     def keys(self, *, trains: bool) -> Draft | None:
-        if not self.owes_keys():
+        if not self.owes_keys(trains=trains):
             return None
         tally, terms = self._tally, self._tally.terms
         opened = next((each for each in tally.opening if self.member.me in each.group), None)
         plan = RoundIntent.SEND if any(map(self.member.is_able, tally.begun)) else RoundIntent.WAIT
         plan = plan if trains else RoundIntent.FOLLOW
-        keys = self.member.keys(terms.height, terms.members, opened, plan)
+        if self._keys is None or terms.height != self._keys_height:
+            self._keys = self.member.keys(terms.height, terms.members, opened, plan)
+        else:
+            # Only a member's first keys for a height count, so it must keep their secrets.
+            self._keys = replace(self._keys, plan=plan)
         self._keys_height = terms.height
-        return Draft(keys.to_bytes(), terms.height, 1, KEYS_TOKENS)
+        return Draft(self._keys.to_bytes(), terms.height, 1, KEYS_TOKENS)

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -16,6 +17,9 @@ from shoal.node.identity.identity import Identity
 from shoal.node.telemetry.run_events import Stages
 
 log = structlog.get_logger()
+
+# How often to check whether a finished run has been extended.
+POLL_S = 1.0
 
 
 @dataclass(slots=True)
@@ -46,22 +50,33 @@ class Publisher:
         with stages("publish"):
             await self.model.add(delta, own=True, sparse=draft.sparse)
 
+    async def wait_for_change(self, limit_s: float = POLL_S) -> None:
+        """Wait until the model or the length of the run may have changed."""
+        # A new member triggers a checkpoint, but new parameters do not, so poll as well.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(limit_s, POLL_S)):
+                await self.model.wait_for_change()
+
     async def send_keys(self, *, trains: bool, length: Callable[[], int]) -> None:
         """Publish secure-aggregation keys after each checkpoint, if required, until cancelled.
 
         `length` returns the tokens after which the run ends, or 0.
         """
+
+        def still_trains() -> bool:
+            state, end = self.facts.state, length()
+            is_over = self.model.terms.tokens >= end if end else state == "finished"
+            return trains and not is_over and not state.startswith("failed")
+
+        if self.model.tally.cuts_freely:
+            return
         await self.certain.wait()
         while True:
-            while not self.sender.owes_keys():
-                await self.model.wait_for_change()
-            is_over = (
-                self.model.terms.tokens >= length() if length() else self.facts.state == "finished"
-            )
-            still_training = trains and not is_over and not self.facts.state.startswith("failed")
+            while not self.sender.owes_keys(trains=still_trains()):
+                await self.wait_for_change()
             try:
                 if draft := await self.model.compute(
-                    partial(self.sender.keys, trains=still_training)
+                    partial(self.sender.keys, trains=still_trains())
                 ):
                     self.sender.keys_made += 1
                     await self.publish(draft, Stages())

@@ -58,8 +58,6 @@ PROGRAM_FOLDS, FIRST_ROUND_S = 10, 5.0
 # Nor are they prepared during this share of the shortest of the last few rounds.
 PROGRAM_QUIET, ROUNDS_REMEMBERED = 0.85, 4
 ROUNDS_IN_FLIGHT = 2
-# How often to check whether a finished run has been extended.
-LOOK_FOR_TEXT_S = 1.0
 
 
 class RoundLoop:
@@ -224,7 +222,7 @@ class RoundLoop:
         """Idle until the run is extended, then resume from the mesh's current weights."""
         await self._finish()
         while self._run_is_complete:
-            await self._wait_for_change()
+            await self._publisher.wait_for_change()
         facts = self.facts
         facts.state = "training"
         facts.began_at += asyncio.get_running_loop().time() - facts.ended_at
@@ -240,7 +238,7 @@ class RoundLoop:
     async def _wait_for_turn(self) -> None:
         """Wait for secure aggregation or for slower members, then start from the new weights."""
         while not (self._may_train or self._run_is_complete):
-            await self._wait_for_change(self._wait_for_others_s() or math.inf)
+            await self._publisher.wait_for_change(self._wait_for_others_s() or math.inf)
         await self._start_from_anchor()
         self._order_rounds()
 
@@ -254,13 +252,7 @@ class RoundLoop:
             wait_s = self._barrier.wait_s(pending, limit_s=limit_s, began_s=began_s, now_s=now_s)
             if not wait_s:
                 return
-            await self._wait_for_change(wait_s)
-
-    async def _wait_for_change(self, limit_s: float = math.inf) -> None:
-        # A new member triggers a checkpoint, but new parameters do not, so poll as well.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(min(limit_s, LOOK_FOR_TEXT_S)):
-                await self._model.wait_for_change()
+            await self._publisher.wait_for_change(wait_s)
 
     @property
     def _waits_for_sums(self) -> bool:

@@ -114,6 +114,35 @@ def test_with_secure_aggregation_the_final_metrics_cover_all_members(tmp_path, m
     assert ("| accuracy | 0.8 |" in (directories[1] / CARD).read_text()) == sums
 
 
+@pytest.mark.parametrize("restarts", [True, False])
+def test_a_finished_run_with_secure_aggregation_continues_with_more_epochs(tmp_path, restarts):
+    directories = create(tmp_path, *SECURE, "--epochs", 2)
+
+    async def finish(nodes, after=0):
+        def is_summed(node):
+            validation = node.node.state.validation
+            return validation.secure_sum == "summed" and validation.height > after
+
+        await until(lambda: all(map(is_summed, nodes)), nodes)
+        # Once a node may sign, its keys announce that it no longer trains.
+        await until(lambda: all(each.node.publisher.certain.is_set() for each in nodes), nodes)
+        return nodes[0].node.status()
+
+    async def extend(nodes):
+        before = await finish(nodes)
+        await asyncio.gather(*(each.node.set_epochs(4) for each in nodes))
+        return before.run, (await finish(nodes, before.validation.height)).run
+
+    async def run(story):
+        async with running(directories, rounds=0) as nodes:
+            return await story(nodes)
+
+    if restarts:
+        asyncio.run(run(finish))
+    before, after = asyncio.run(run(extend))
+    assert after.done and after.tokens == 2 * before.tokens
+
+
 def test_a_wrong_number_of_frozen_tensors_is_refused(tmp_path):
     content = json.loads((create(tmp_path)[0] / "genesis/genesis.json").read_bytes())
     for frozen in (-1, len(content["schema"]), True, "2", None):
