@@ -2,8 +2,8 @@
 
 Each member first publishes a nonce, which says that its numbers are ready. It then publishes the
 numbers under pairwise masks, which cancel in the sum of a group. A member does so for only one
-group, so two sums never differ by one member. Unlike with updates (round.py), no key is shared in
-advance, so the sum is lost if a member drops out between the two steps.
+group, so two sums of the same numbers never differ by one member. Unlike with updates (round.py),
+the keys are not secret-shared, so the sum is lost if a member drops out between the two steps.
 """
 
 from collections.abc import Callable, Mapping, Sequence
