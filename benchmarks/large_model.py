@@ -75,7 +75,7 @@ def train(folder: Path, model: str, epochs: float) -> Path:
     with mesh.stack:
         mesh.finish(members := [mesh.node(node, "run", node, "--until-done") for node in nodes])
     for site, member in zip(SITES, members, strict=True):
-        status = mesh.statuses[member]
+        status = mesh.status(member) or {}
         training = {key: status["training"][key] for key in ("steps", "tokens", "computing_share")}
         sent = sum(status["sent_bytes"].values())
         report("run", member, began, site=site, **training, sent_bytes=sent)

@@ -9,8 +9,8 @@ The datasets are downloaded from GitHub or Debian and checked against their hash
 FOLDER, those in FOLDER/banking77 and so on are read from there instead (see federated/sources.py).
 
 Each result and each learning-rate trial is appended to the results file as one line of JSON, and
-is not measured again; --again repeats Shoal's runs. Runs with --set or --init are recorded too,
-but stay out of the table. The nodes' directories, logs and last status stay in the work directory.
+is not measured again; --again repeats Shoal's runs. Runs with --set, --init or --one-command are
+recorded too, but stay out of the table. The nodes' logs and last status stay in the work directory.
 
 FedAvg needs Flower, which pins other versions of protobuf and typer than Shoal does. Its strategy
 works without them: pip install --no-deps flwr==1.41.0 pycryptodome iterators tomli tomli-w
@@ -27,7 +27,7 @@ import torch
 
 from benchmarks.federated.baselines import Baselines
 from benchmarks.federated.experiment import Experiment
-from benchmarks.federated.nodes import run_shoal
+from benchmarks.federated.nodes import ONE_COMMAND, run_shoal
 from benchmarks.federated.processes import ROOT, exit_on_signals
 from benchmarks.federated.results import METHODS, Results, current_commit, key_of
 from benchmarks.federated.rows import ROWS, Row
@@ -42,6 +42,7 @@ def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespa
     results = Results(arguments.results)
     baselines = Baselines(experiment, results)
     options = [*(f"--set={each}" for each in arguments.set), *shlex.split(arguments.init)]
+    options += [ONE_COMMAND] if arguments.one_command else []
     for method, row, seed in product(arguments.methods, rows, arguments.seeds):
         key = key_of(row, method, options) | {"seed": seed}
         if results.find(**key) and not (arguments.again and method == "shoal"):
@@ -85,6 +86,11 @@ def parser() -> argparse.ArgumentParser:
     )
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of Shoal")
     add("--init", default="", metavar="OPTIONS", help='for shoal init, as in --init="--layers 3"')
+    add(
+        ONE_COMMAND,
+        action="store_true",
+        help="start the initial nodes of a finite run with one `shoal run`, sharing their imports",
+    )
     add("--again", action="store_true", help="run Shoal even where it has a result")
     add("--keep", action="store_true", help="keep Shoal's node directories after scoring")
     add(

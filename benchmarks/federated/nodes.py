@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -21,6 +21,7 @@ from benchmarks.federated.results import Result
 from benchmarks.federated.rows import MEMBERS, Row
 from benchmarks.federated.text_tasks import Regression
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS
+from shoal.node.commands.local_nodes import node_directories
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, chosen_checkpoint
@@ -33,6 +34,15 @@ STATUS_S, ENDING_STATUS_S = 2.0, 0.75
 # After its last checkpoint, a mesh gets this long to validate it.
 QUIET_S = 8.0
 RUN_MAX_S = 3600
+# Recorded with the options for `shoal init`, but not passed to it.
+ONE_COMMAND = "--one-command"
+
+
+class Node(NamedTuple):
+    """One run of a node. A restarted node counts its traffic from zero again."""
+
+    process: Process
+    directory: Path
 
 
 class Mesh:
@@ -44,12 +54,12 @@ class Mesh:
     def __init__(self, folder: Path, *, keeps_checkpoints: bool) -> None:
         self.folder, self._keeps_checkpoints = folder, keeps_checkpoints
         self.nodes = [folder / "mesh" / f"node{index}" for index in range(MEMBERS)]
-        self.statuses: dict[Process, dict[str, Any]] = {}
+        self.statuses: dict[Node, dict[str, Any]] = {}
         # The CPU seconds of all processes when each checkpoint appeared.
         self.checkpoints: dict[Path, float] = {}
         self.stack = ExitStack()
         self._processes: list[Process] = []
-        self._running: dict[Process, Path] = {}
+        self._started: list[Node] = []
         self._deadline, self._asked = time.monotonic() + RUN_MAX_S, 0.0
 
     @property
@@ -64,10 +74,14 @@ class Mesh:
         return process.log.read_text()
 
     def node(self, directory: Path, *words: object) -> Process:
-        """Start a command that runs the node in `directory`."""
+        """Start a command that runs the node, or the nodes, in `directory`."""
         process = self._start(self.folder / f"{directory.name}.log", *words)
-        self._running[process] = directory
+        self._started += [Node(process, n) for n in node_directories(directory) or [directory]]
         return process
+
+    def status(self, process: Process) -> dict[str, Any] | None:
+        """The last status of a process's node, if it has answered yet."""
+        return next((each for node, each in self.statuses.items() if node.process is process), None)
 
     def finish(self, processes: Sequence[Process]) -> None:
         """Wait until these processes have ended."""
@@ -77,7 +91,7 @@ class Mesh:
         """Wait until nodes whose run has no end have stopped training and committed all deltas."""
 
         def has_finished(process: Process) -> bool:
-            status = self.statuses.get(process)
+            status = self.status(process)
             if status is None or status["training"]["state"] != "finished":
                 return False
             return not status["gossip"]["pending_deltas"]
@@ -99,14 +113,15 @@ class Mesh:
                 raise SystemExit(f"the run in {self.folder} did not end within {RUN_MAX_S} s")
             time.sleep(POLL_S)
             is_met = condition()
-            running = [process for process in self._processes if process.is_running()]
+            alive = [process for process in self._processes if process.is_running()]
+            running = [node for node in self._started if node.process in alive]
             for process in self._processes:
                 process.check()
             self._keep_checkpoints()
             # A node that is done exits soon, and its last status has the final figures.
-            is_ending = any(self.statuses[p]["run"]["done"] for p in running if p in self.statuses)
+            is_ending = any(self.statuses[n]["run"]["done"] for n in running if n in self.statuses)
             if time.monotonic() - self._asked >= (ENDING_STATUS_S if is_ending else STATUS_S):
-                self._ask([process for process in running if process in self._running])
+                self._ask(running)
 
     def remove_models(self) -> None:
         """Delete the node directories and checkpoints, which take gigabytes. The logs stay."""
@@ -118,12 +133,12 @@ class Mesh:
         self.stack.callback(process.stop)
         return process
 
-    def _ask(self, processes: Sequence[Process]) -> None:
-        for process in processes:
+    def _ask(self, nodes: Sequence[Node]) -> None:
+        for node in nodes:
             with suppress(UnreachableError, UserError):
-                status = as_plain(asyncio.run(fetch_status(str(self._running[process]))))
-                self.statuses[process] = status
-                process.log.with_suffix(".json").write_text(json.dumps(status))
+                status = as_plain(asyncio.run(fetch_status(str(node.directory))))
+                self.statuses[node] = status
+                (self.folder / f"{node.directory.name}.json").write_text(json.dumps(status))
         self._asked = time.monotonic()
 
     def _keep_checkpoints(self) -> None:
@@ -179,6 +194,8 @@ def run_shoal(
 
 def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: list[str]) -> None:
     learner, first = experiment.learner, mesh.nodes[0]
+    is_one_command = ONE_COMMAND in options
+    options = [each for each in options if each != ONE_COMMAND]
     options = [*(f"--set={each}" for each in ("train.threads=1", *row.settings)), *options]
     initial, ports = row.early if row.joins_late else MEMBERS, free_ports(MEMBERS)
     # A mesh needs its labels named if not all data is there yet, or if the data is private.
@@ -199,11 +216,12 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         limit = [] if is_private else [f"--set=train.max_rounds={rounds}"]
         mesh.wait_until_idle([mesh.node(node, "run", node, *limit) for node in mesh.nodes])
         return
-    mesh.finish([mesh.node(node, "run", node, "--until-done") for node in mesh.nodes[:initial]])
+    directories = [first.parent] if is_one_command else mesh.nodes[:initial]
+    mesh.finish([mesh.node(each, "run", each, "--until-done") for each in directories])
     if not row.joins_late:
         return
     hosts = [mesh.node(node, "run", node) for node in mesh.nodes[:initial]]
-    mesh.wait(lambda: all(host in mesh.statuses for host in hosts))
+    mesh.wait(lambda: all(map(mesh.status, hosts)))
     invitation = mesh.command("invite", first, "--role", "validator", "--uses", MEMBERS - 1)
     token = next(word for word in invitation.split() if word.startswith("shoal1."))
     own_settings = [each for each in options if each.startswith("--set=train.")]

@@ -1,21 +1,16 @@
 """The `shoal` command.
 
 Heavy modules are imported inside the commands that need them, so that `shoal status` responds at
-once and never loads torch. main() turns errors into one line on stderr and an exit code from
-common/errors.py; tracebacks go to a file.
+once and never loads torch.
 """
 
 import asyncio
 import json
-import os
 import sys
-import tempfile
-import traceback
-import warnings
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Annotated, Any, cast
+from typing import Annotated
 
 import typer
 
@@ -33,11 +28,13 @@ from shoal.node.commands import (
     membership,
     peers,
     proofs,
+    run,
     runs,
     serve,
 )
 from shoal.node.commands.demo import command as demo
 from shoal.node.commands.doctor import command as doctor
+from shoal.node.commands.exit_codes import exit_code_of
 from shoal.node.commands.help import Commands
 from shoal.node.commands.options import (
     AsJson,
@@ -45,23 +42,15 @@ from shoal.node.commands.options import (
     Overrides,
     PresetFile,
     Target,
-    UntilDone,
     answer,
     parse_overrides,
 )
 from shoal.node.commands.simulate import command as simulate
 from shoal.node.common import errors
 from shoal.node.common.addresses import DEFAULT_INSPECT
-from shoal.node.common.disk_fault import disk_fault
-from shoal.node.common.errors import UserError
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.progress import progress_bar
-from shoal.node.common.proxy import without_passwords
-from shoal.node.settings.node_settings import load_settings
-from shoal.training.process import avoid_spinning, loading
-
-# Newer versions of typer bundle their own click, so its usage errors have no stable import path.
-_USAGE_ERROR = cast(type[Exception], typer.BadParameter.__mro__[1])
+from shoal.training.process import avoid_spinning
 
 app = typer.Typer(
     name="shoal",
@@ -72,10 +61,6 @@ app = typer.Typer(
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-
-Listen = Annotated[
-    str | None, typer.Option(help="The host:port on which to listen for other members.")
-]
 
 
 def _print_version(wanted: bool) -> None:
@@ -250,78 +235,7 @@ def init(
     answer(facts, lines, as_json=as_json)
 
 
-@app.command()
-def run(
-    directory: Annotated[Path | None, typer.Argument(help="A node directory.")] = None,
-    program: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[-- PROGRAM]",
-            help="A command that does the training for this node. It must read the weights "
-            "from the file {weights} and write the trained weights to the file {result}.",
-        ),
-    ] = None,
-    config: Annotated[
-        Path | None,
-        typer.Option(help="Path of the node's node.toml, as an alternative to DIRECTORY."),
-    ] = None,
-    listen: Listen = None,
-    device: Device = None,
-    until_done: UntilDone = False,
-    epochs: Annotated[
-        float | None,
-        typer.Option(
-            min=0.001,
-            max=1000,
-            help="Vote to change the run's total number of epochs, for example to continue a "
-            "finished run. The change takes effect when a quorum of the validators has voted "
-            "for the same number.",
-        ),
-    ] = None,
-    settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
-) -> None:
-    """Run a node until Ctrl-C or SIGTERM.
-
-    Example: shoal run runs/mesh/node0 --device cpu
-    """
-    if (directory is None) == (config is None):
-        raise UserError(
-            "specify exactly one node; use `shoal run DIR` or `shoal run --config node.toml`"
-        )
-    if program and not {"{weights}", "{result}"} <= {*program}:
-        raise UserError(
-            "`shoal run` starts one node, so the arguments after its directory are read "
-            "as a training command. That command must contain {weights} and {result}, the "
-            "files that it reads and writes"
-        )
-    overrides = {
-        "node.listen": listen,
-        "train.device": device,
-        "train.program": True if program else None,
-        **parse_overrides(settings),
-    }
-    from shoal.node.common.refusal import kept_in
-
-    home = directory or (config or Path()).parent
-    with kept_in(home.parent if home.is_file() else home):
-        loaded = load_settings(config or directory, overrides)
-        from shoal.node.daemon.trainer_process import training_child
-
-        with training_child(loaded.train) as child:
-            with loading():
-                from shoal.node.daemon.daemon import run as run_daemon
-
-            with _running_program(loaded.node.directory, program) as process:
-                code = run_daemon(
-                    loaded, child, until_done=until_done, epochs=epochs, program=process
-                )
-                raise typer.Exit(code)
-
-
-def _running_program(directory: Path, program: Sequence[str] | None) -> AbstractContextManager[Any]:
-    from shoal.training.client.command import running_command
-
-    return running_command(directory, program) if program else nullcontext()
+app.command()(run.run)
 
 
 @app.command()
@@ -526,89 +440,11 @@ async def _watch(address: str, member: Path | None, *, as_json: bool) -> None:
             live.update(fitted(status_view(reply), console), refresh=True)
 
 
-def _format_warning(message: Warning | str, category: type[Warning], *where: Any) -> str:
-    """A fallback is a message for the user, so it needs no source location."""
-    if category.__name__ == "FallbackWarning":
-        return f"warning: {message}\n"
-    return _PYTHON_FORMAT(message, category, *where)
-
-
-_PYTHON_FORMAT = warnings.formatwarning
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit code and never prints a traceback."""
     configure_grpc()
-    warnings.formatwarning = _format_warning  # type: ignore[assignment]
-    try:
-        command_line = list(sys.argv[1:] if arguments is None else arguments)
-        # `shoal join` needs the arguments to suggest a corrected command.
-        result = app(
-            args=command_line or ["--help"],
-            prog_name="shoal",
-            standalone_mode=False,
-            obj=command_line,
-        )
-        return result if isinstance(result, int) else errors.OK
-    except UserError as error:
-        return _print_error(str(error), error.exit_code)
-    except _USAGE_ERROR as error:
-        return _print_error(_usage_message(error), errors.BAD_INPUT)
-    except (KeyboardInterrupt, typer.Abort, asyncio.CancelledError):
-        return errors.INTERRUPTED
-    except ModuleNotFoundError as error:
-        if error.name is None or error.name.startswith("shoal"):
-            return _explain_unexpected(error)
-        needs = f"this command needs {error.name}, which is not installed here; "
-        needs += "run `pip install .` in a clone of Shoal"
-        return _print_error(needs, errors.BAD_INPUT)
-    except BrokenPipeError:
-        # The reader has gone (`shoal status | head`).
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return errors.OK
-    except Exception as error:
-        return _explain_unexpected(error)
-
-
-def _explain_unexpected(error: Exception) -> int:
-    fault = disk_fault(error)
-    training = sys.modules.get("shoal.training.errors")
-    if training is not None and isinstance(error, training.TrainingError):
-        return _print_error(str(error), errors.NO_SPACE if fault else errors.BAD_INPUT)
-    if fault:
-        return _print_error(fault, errors.NO_SPACE)
-    if isinstance(error, OSError) and error.filename is not None:
-        return _print_error(f"{error.filename}: {error.strerror}", errors.BAD_INPUT)
-    text = "".join(traceback.format_exception(error))
-    try:
-        path = _write_traceback(text)
-    except OSError:
-        print(text, file=sys.stderr)
-        path = "the lines above"
-    name = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-    return _print_error(
-        f"unexpected {name}; this is a bug in Shoal, and the traceback is in {path}",
-        errors.INTERNAL,
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    # `shoal join` needs the arguments to suggest a corrected command.
+    return exit_code_of(
+        lambda: app(args=words or ["--help"], prog_name="shoal", standalone_mode=False, obj=words)
     )
-
-
-def _write_traceback(text: str) -> str:
-    with tempfile.NamedTemporaryFile(
-        "w", prefix="shoal-error-", suffix=".log", encoding="utf-8", delete=False
-    ) as file:
-        file.write(f"shoal {shoal.__version__}\n{' '.join(without_passwords(sys.argv))}\n{text}")
-    return file.name
-
-
-def _usage_message(error: Any) -> str:
-    context = error.ctx
-    command = context.command_path if context is not None else "shoal"
-    if type(error).__name__ == "NoArgsIsHelpError":
-        verbs = ", ".join(context.command.list_commands(context))
-        return f"`{command}` needs a subcommand: {verbs}; see `{command} --help`"
-    return f"{error.format_message().rstrip('.')}; see `{command} --help`"
-
-
-def _print_error(message: str, exit_code: int) -> int:
-    print(f"error: {' '.join(message.split())}", file=sys.stderr)
-    return exit_code

@@ -47,7 +47,7 @@ def summary_lines(created: CreatedMesh) -> list[str]:
     facts, plan = summary_facts(created), created.plan
     first, savings = plan.nodes[0], _assignments(plan.measured.train.savings)
     where = f"others reach {first.directory.name} at {first.address}; --host changes this address"
-    if all(is_loopback(node.address) for node in plan.nodes):
+    if is_local := all(is_loopback(node.address) for node in plan.nodes):
         where = "on this machine only; to let other machines join, pass its address as --host"
     threads = f"each node trains with {facts['threads']} CPU threads; train.threads changes that"
     memory = f"a node needs about {gib(facts['memory_bytes'])}"
@@ -70,6 +70,7 @@ def summary_lines(created: CreatedMesh) -> list[str]:
         *(f"{node['name']} {node['node_id']}" for node in facts["nodes"]),
         *lines,
         *(f"start:  shoal run {node.directory}" for node in plan.nodes),
+        *([f"or all: shoal run {first.directory.parent}"] if is_local and plan.nodes[1:] else []),
         f"invite: shoal invite {first.directory} (while it runs) prints an invitation for "
         "another node",
         f"backup: shoal identity export {first.directory} FILE saves its key; do this for each "

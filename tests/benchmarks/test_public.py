@@ -297,10 +297,11 @@ def test_a_terminated_benchmark_cleans_up():
     assert (done.returncode, done.stdout) == (143, "cleaned\n")
 
 
-def test_real_nodes_train_a_row(experiment, monkeypatch):
+@pytest.mark.parametrize("start", [[], ["--one-command"]])
+def test_real_nodes_train_a_row(experiment, monkeypatch, start):
     monkeypatch.setattr(processes, "SHOAL", SHOAL)
     row = Row("things", "IID", experiment.workload, "iid")
-    result = run_shoal(experiment, row, 0, ["--epochs=2", "--set=train.nice=0"])
+    result = run_shoal(experiment, row, 0, ["--epochs=2", "--set=train.nice=0", *start])
     assert result["bytes"] > 0 and result["height"] >= 1
     assert 0 < result["worst_member"] <= result["value"] <= 1
     assert result["milestone_cpu_s"] <= result["cpu_s"]

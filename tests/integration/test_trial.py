@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("processes")]
 
 
 def train(nodes, *options):
-    """Run the nodes until they stop; returns the validation line that each one prints."""
+    """Run the nodes until they stop; returns the validation lines that they print."""
     with ExitStack() as stack:
         running = []
         for node in nodes:
@@ -27,7 +27,7 @@ def train(nodes, *options):
             stack.callback(running[-1].kill)
         printed = [each.communicate(timeout=400)[0].decode() for each in running]
         assert [each.returncode for each in running] == [0] * len(nodes)
-    return [re.search(r"^Validation: .*", each, re.MULTILINE)[0] for each in printed]
+    return re.findall(r"^Validation: .*", "".join(printed), re.MULTILINE)
 
 
 def test_members_report_the_same_metrics_over_all_validation_data(tmp_path, capsys):
@@ -41,8 +41,8 @@ def test_members_report_the_same_metrics_over_all_validation_data(tmp_path, caps
     first, second = train(nodes)
     assert first == second and f"on {count} validation examples from 2 of 2 members" in first
     last = max(int(each.name) for each in (nodes[0] / "checkpoints").glob("[0-9]*"))
-    first, second = train(nodes, "--epochs", "24")
-    assert first == second
+    (both,) = train([tmp_path / "mesh"], "--epochs", "24")
+    assert f"on {count} validation examples from 2 of 2 members" in both
     assert any(int(each.name) > last for each in (nodes[0] / "checkpoints").glob("[0-9]*"))
 
     assert main(["verify", str(nodes[0])]) == 0

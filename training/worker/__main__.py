@@ -46,7 +46,7 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
     importing = None
     if configuration.get("cmd") == "prepare":
         limit_threads(configuration["threads"])
-        importing = threading.Thread(target=_load, name="loading", daemon=True)
+        importing = threading.Thread(target=load_libraries, name="loading", daemon=True)
         importing.start()
         configuration = inbox.next()
     while configuration.get("cmd") == "suggest":
@@ -128,7 +128,7 @@ def _suggest(request: Mapping[str, Any], outbox: Outbox) -> None:
     outbox.send("suggested", **found._asdict())
 
 
-def _load() -> None:
+def load_libraries() -> None:
     """Import slow modules before the configuration arrives."""
     with transformers_lock, loading():
         # Imported first, because it is all that reading the data needs.

@@ -10,7 +10,7 @@ import pytest
 import typer
 from safetensors import SafetensorError
 
-from shoal.node.commands import main
+from shoal.node.commands import main, run
 from shoal.node.commands.options import parse_overrides
 from shoal.node.common.errors import (
     BAD_INPUT,
@@ -270,7 +270,7 @@ def test_expected_errors_end_in_one_line(
     def fail(*_: object, **__: object) -> None:
         raise error
 
-    monkeypatch.setattr(main, "load_settings", fail)
+    monkeypatch.setattr(run, "load_settings", fail)
     outcome = shoal("run", "anything")
     assert outcome.code == code
     assert outcome.complaint() == expected
@@ -280,7 +280,7 @@ def test_control_c_is_quiet(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> No
     def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(main, "load_settings", interrupt)
+    monkeypatch.setattr(run, "load_settings", interrupt)
     outcome = shoal("run", "anything")
     assert (outcome.code, outcome.out, outcome.err) == (INTERRUPTED, "", "")
 
@@ -291,7 +291,7 @@ def test_a_fault_of_ours_is_one_line_and_its_traceback_is_in_a_file(
     def fail(*_: object, **__: object) -> None:
         raise KeyError("surprise")
 
-    monkeypatch.setattr(main, "load_settings", fail)
+    monkeypatch.setattr(run, "load_settings", fail)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     outcome = shoal("run", "anything")
     assert outcome.code == INTERNAL
@@ -306,7 +306,7 @@ def test_a_traceback_without_room_for_a_file_is_printed(
     def fail(*_: object, **__: object) -> None:
         raise KeyError("surprise")
 
-    monkeypatch.setattr(main, "load_settings", fail)
+    monkeypatch.setattr(run, "load_settings", fail)
     monkeypatch.setattr("tempfile.tempdir", "/nonexistent")
     outcome = shoal("run", "anything")
     assert outcome.code == INTERNAL

@@ -1,0 +1,101 @@
+"""Turns a command's errors into one line on stderr and an exit code. Tracebacks go to a file."""
+
+import asyncio
+import os
+import sys
+import tempfile
+import traceback
+import warnings
+from collections.abc import Callable
+from typing import Any, cast
+
+import typer
+
+import shoal
+from shoal.node.common import errors
+from shoal.node.common.disk_fault import disk_fault
+from shoal.node.common.errors import UserError
+from shoal.node.common.proxy import without_passwords
+
+# Newer versions of typer bundle their own click, so its usage errors have no stable import path.
+_USAGE_ERROR = cast(type[Exception], typer.BadParameter.__mro__[1])
+
+
+def _format_warning(message: Warning | str, category: type[Warning], *where: Any) -> str:
+    """A fallback is a message for the user, so it needs no source location."""
+    if category.__name__ == "FallbackWarning":
+        return f"warning: {message}\n"
+    return _PYTHON_FORMAT(message, category, *where)
+
+
+_PYTHON_FORMAT = warnings.formatwarning
+
+
+def exit_code_of(command: Callable[[], object]) -> int:
+    """Run a command, print its error if it fails, and return its exit code."""
+    warnings.formatwarning = _format_warning  # type: ignore[assignment]
+    try:
+        result = command()
+        return result if isinstance(result, int) else errors.OK
+    except UserError as error:
+        return _print_error(str(error), error.exit_code)
+    except _USAGE_ERROR as error:
+        return _print_error(_usage_message(error), errors.BAD_INPUT)
+    except (KeyboardInterrupt, typer.Abort, asyncio.CancelledError):
+        return errors.INTERRUPTED
+    except ModuleNotFoundError as error:
+        if error.name is None or error.name.startswith("shoal"):
+            return _explain_unexpected(error)
+        needs = f"this command needs {error.name}, which is not installed here; "
+        needs += "run `pip install .` in a clone of Shoal"
+        return _print_error(needs, errors.BAD_INPUT)
+    except BrokenPipeError:
+        # The reader has gone (`shoal status | head`).
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return errors.OK
+    except Exception as error:
+        return _explain_unexpected(error)
+
+
+def _explain_unexpected(error: Exception) -> int:
+    fault = disk_fault(error)
+    training = sys.modules.get("shoal.training.errors")
+    if training is not None and isinstance(error, training.TrainingError):
+        return _print_error(str(error), errors.NO_SPACE if fault else errors.BAD_INPUT)
+    if fault:
+        return _print_error(fault, errors.NO_SPACE)
+    if isinstance(error, OSError) and error.filename is not None:
+        return _print_error(f"{error.filename}: {error.strerror}", errors.BAD_INPUT)
+    text = "".join(traceback.format_exception(error))
+    try:
+        path = _write_traceback(text)
+    except OSError:
+        print(text, file=sys.stderr)
+        path = "the lines above"
+    name = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+    return _print_error(
+        f"unexpected {name}; this is a bug in Shoal, and the traceback is in {path}",
+        errors.INTERNAL,
+    )
+
+
+def _write_traceback(text: str) -> str:
+    with tempfile.NamedTemporaryFile(
+        "w", prefix="shoal-error-", suffix=".log", encoding="utf-8", delete=False
+    ) as file:
+        file.write(f"shoal {shoal.__version__}\n{' '.join(without_passwords(sys.argv))}\n{text}")
+    return file.name
+
+
+def _usage_message(error: Any) -> str:
+    context = error.ctx
+    command = context.command_path if context is not None else "shoal"
+    if type(error).__name__ == "NoArgsIsHelpError":
+        verbs = ", ".join(context.command.list_commands(context))
+        return f"`{command}` needs a subcommand: {verbs}; see `{command} --help`"
+    return f"{error.format_message().rstrip('.')}; see `{command} --help`"
+
+
+def _print_error(message: str, exit_code: int) -> int:
+    print(f"error: {' '.join(message.split())}", file=sys.stderr)
+    return exit_code
