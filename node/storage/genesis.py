@@ -200,7 +200,7 @@ class Genesis:
         members = [(f.node_id, f.shard_tokens, f.share_permille) for f in self.initial_members]
         return self.rule.first_terms(Roster(self.parameters, members))
 
-    def read_anchor(self, data: bytes) -> Anchor:
+    def read_anchor(self, data: bytes | memoryview) -> Anchor:
         """Decode `anchor.bin`; raises PeerError if it does not match the document."""
         anchor = anchor_from_bytes(self.schema, data)
         if anchor.root() != self.anchor_root:
@@ -459,7 +459,8 @@ def load_genesis(directory: Path) -> tuple[Genesis, Anchor, dict[str, bytes]]:
     """Read and check a genesis from disk; raises DamagedError."""
     genesis, tokenizer = load_document(directory)
     with _damage_named(directory):
-        anchor = genesis.read_anchor((directory / "anchor.bin").read_bytes())
+        # The anchor takes over writable memory, whereas it would have to copy bytes.
+        anchor = genesis.read_anchor(np.fromfile(directory / "anchor.bin", np.uint8).data)
     return genesis, anchor, tokenizer
 
 
