@@ -20,6 +20,7 @@ from shoal.training.models.inspection import assuming_padding, evaluating, is_fr
 from shoal.training.scores import SIZE, Score, finite
 from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
+from shoal.training.tasks.length_groups import length_groups
 
 # Every n-th frozen weight is sampled to detect that the weights have changed.
 SAMPLE_EVERY = 1009
@@ -166,7 +167,10 @@ class BuiltinModel(FlatModel):
             self._fingerprint, self._sampled_at = sample, self.replacements
 
         def compute(rows: list[int]) -> list[torch.Tensor]:
-            return self._recorded(cache, {name: each[rows] for name, each in tensors.items()})
+            states: dict[int, torch.Tensor] = {}
+            for group, inputs in length_groups(tensors, rows):
+                states.update(zip(group, self._recorded(cache, inputs), strict=True))
+            return [states[row] for row in rows]
 
         return self._padded(cache.get(self.task.row_keys(examples), compute))
 

@@ -1,0 +1,34 @@
+"""Splits a padded batch into groups of rows of similar length, so that a CPU skips most padding."""
+
+from collections.abc import Iterator, Sequence
+
+from shoal.training.tasks.base import Tensors
+
+# Each group reads all weights again, so a split must save at least this many tokens.
+SAVED_TOKENS_MIN = 64
+# The inputs that have a value for each token. They are padded on the right.
+TOKEN_INPUTS = ("input_ids", "attention_mask", "token_type_ids")
+
+
+def length_groups(tensors: Tensors, rows: Sequence[int]) -> Iterator[tuple[list[int], Tensors]]:
+    """Yield groups of these rows, each with its inputs. Images and audio form one group."""
+    is_text = {"input_ids", "attention_mask"} <= tensors.keys()
+    # A GPU is faster with one large batch.
+    if not (is_text and tensors["input_ids"].is_cpu):
+        yield [*rows], {name: each[[*rows]] for name, each in tensors.items()}
+        return
+    lengths = tensors["attention_mask"].sum(1).clamp(min=1).tolist()
+    for group in _split(sorted(rows, key=lengths.__getitem__), lengths):
+        inputs = {name: each[group] for name, each in tensors.items()}
+        for name in inputs.keys() & TOKEN_INPUTS:
+            inputs[name] = inputs[name][:, : lengths[group[-1]]].contiguous()
+        yield group, inputs
+
+
+def _split(rows: list[int], lengths: Sequence[int]) -> list[list[int]]:
+    """Split rows of ascending length where that saves the most padding, while it is worthwhile."""
+    longest = lengths[rows[-1]]
+    saved, at = max((n * (longest - lengths[row]), n) for n, row in enumerate(rows, 1))
+    if saved < SAVED_TOKENS_MIN:
+        return [rows]
+    return _split(rows[:at], lengths) + _split(rows[at:], lengths)
