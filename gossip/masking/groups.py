@@ -15,6 +15,11 @@ def needed(members: int) -> int:
     return members - (members - 1) // 3
 
 
+def summands_min(members: int) -> int:
+    """Return how many of a group's members a sum must include before it may be revealed."""
+    return max(MEMBERS_MIN, needed(members))
+
+
 def groups_of(members: Iterable[bytes], height: int) -> list[Group]:
     """Divide the members into groups of at most GROUP_MAX, of equal size or one less.
 

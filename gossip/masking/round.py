@@ -30,7 +30,7 @@ from shoal.gossip.masking.ciphers import (
     public_key,
     shared_key,
 )
-from shoal.gossip.masking.groups import MEMBERS_MIN, Group, groups_of, needed
+from shoal.gossip.masking.groups import Group, groups_of, needed, summands_min
 from shoal.gossip.masking.messages import PRINT_BYTES, Keys, Message, Update
 from shoal.gossip.masking.ring import LEVEL_MAX, QuantizedUpdate, mask_of, total, width_for
 from shoal.gossip.masking.shares import combine
@@ -101,7 +101,7 @@ class Round:
     @property
     def begins(self) -> bool:
         """Whether enough members are able to take part."""
-        return len(self.able) >= max(MEMBERS_MIN, needed(len(self.group)))
+        return len(self.able) >= summands_min(len(self.group))
 
     @cached_property
     def senders(self) -> tuple[int, ...]:
@@ -113,7 +113,7 @@ class Round:
     @property
     def counts(self) -> bool:
         """Whether enough members took part for the sum to be unmasked."""
-        return self.begins and len(self.senders) >= max(MEMBERS_MIN, needed(len(self.group)))
+        return self.begins and len(self.senders) >= summands_min(len(self.group))
 
     def keys_at(self, place: int) -> Keys:
         """The keys of a member that is able to take part."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from shoal.gossip.masking.ciphers import derived_key, key_stream
-from shoal.gossip.masking.groups import MEMBERS_MIN, Group, needed
+from shoal.gossip.masking.groups import Group, summands_min
 
 NONCE_BYTES = 32
 # Fixed-point numbers that are wide enough for both very small and very large squared errors.
@@ -29,7 +29,7 @@ class Summand(NamedTuple):
 
 def is_large_enough(group: Group, members: int) -> bool:
     """Whether this group's sum hides a member as well as a sum of updates does."""
-    return len({*group}) == len(group) >= max(MEMBERS_MIN, needed(members))
+    return len({*group}) == len(group) >= summands_min(members)
 
 
 def masked(

@@ -14,7 +14,7 @@ from shoal.compression.codec import SparseDelta
 from shoal.compression.layout import CHUNK
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader, Verify
-from shoal.gossip.masking.groups import MEMBERS_MIN, needed
+from shoal.gossip.masking.groups import summands_min
 from shoal.gossip.masking.messages import (
     GROUP_MAX,
     Keys,
@@ -241,7 +241,7 @@ class MaskedTally:
                 plans[header.sender] = message.plan
             elif header.height == self.index.height:
                 sent.add(header.sender)
-        enough = max(MEMBERS_MIN, needed(len(self.terms.members)))
+        enough = summands_min(len(self.terms.members))
         expected = {member for member, plan in plans.items() if plan is RoundIntent.SEND}
         expected -= set(away) - sent
         if len(plans) < enough:
