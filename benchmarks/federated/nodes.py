@@ -21,9 +21,9 @@ from benchmarks.federated.results import Result
 from benchmarks.federated.rows import MEMBERS, Row
 from benchmarks.federated.text_tasks import Regression
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS
-from shoal.node.commands.local_nodes import node_directories
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.free_ports import free_ports
+from shoal.node.settings.node_settings import node_directories
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, chosen_checkpoint
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.telemetry.status_client import as_plain, fetch_status

@@ -21,7 +21,7 @@ from typing import NoReturn, cast
 from shoal.node.commands.exit_codes import exit_code_of
 from shoal.node.common.addresses import is_loopback, split_address
 from shoal.node.common.errors import INTERNAL, OK, UserError
-from shoal.node.settings.node_settings import CONFIG_NAME, Settings
+from shoal.node.settings.node_settings import Settings
 from shoal.training.process import limit_threads, loading
 
 # Runs the node of a directory and returns its exit code. It calls the function once it may have
@@ -29,13 +29,6 @@ from shoal.training.process import limit_threads, loading
 RunNode = Callable[[Path, Callable[[], None]], int]
 # A node that has not stopped after this time is killed.
 STOP_S = 30.0
-
-
-def node_directories(directory: Path) -> list[Path]:
-    """Return the node directories in a directory, or none if it is a node directory itself."""
-    if os.path.exists(directory / CONFIG_NAME):
-        return []
-    return sorted(each.parent for each in directory.glob(f"[!.]*/{CONFIG_NAME}"))
 
 
 def run_nodes(nodes: Mapping[Path, Settings], run_node: RunNode) -> int:

@@ -8,11 +8,11 @@ from typing import Annotated, Any
 
 import typer
 
-from shoal.node.commands.local_nodes import node_directories, run_nodes
+from shoal.node.commands.local_nodes import run_nodes
 from shoal.node.commands.options import Device, Overrides, UntilDone, parse_overrides
 from shoal.node.common.errors import UserError
 from shoal.node.common.refusal import kept_in
-from shoal.node.settings.node_settings import load_settings
+from shoal.node.settings.node_settings import load_settings, node_directories
 from shoal.training.process import loading
 
 Listen = Annotated[

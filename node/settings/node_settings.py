@@ -269,6 +269,21 @@ def nearest(unknown: str, known: Iterable[str]) -> str:
     return (same_key or difflib.get_close_matches(unknown, names, n=1, cutoff=0.0))[0]
 
 
+def node_directories(directory: Path) -> list[Path]:
+    """Return the node directories in a directory, or none if it is a node directory itself."""
+    if os.path.exists(directory / CONFIG_NAME):
+        return []
+    return sorted(each.parent for each in directory.glob(f"[!.]*/{CONFIG_NAME}"))
+
+
+def require_one_node(directory: Path) -> None:
+    """Raise UserError for a directory of nodes, which `shoal run` accepts unlike most commands."""
+    if nodes := node_directories(directory):
+        raise UserError(
+            f"{directory} is not a node directory; pass one of the nodes in it, such as {nodes[0]}"
+        )
+
+
 def load_settings(path: Path | None, overrides: Mapping[str, object] | None = None) -> Settings:
     """Load the settings of one node.
 
@@ -277,6 +292,7 @@ def load_settings(path: Path | None, overrides: Mapping[str, object] | None = No
     Raises UserError for an unreadable file, an unknown key or an invalid value.
     """
     if path is not None and path.is_dir():
+        require_one_node(path)
         path = path / CONFIG_NAME
     from_file = _from_file(path) if path is not None else {}
     flags = nested({name: value for name, value in (overrides or {}).items() if value is not None})

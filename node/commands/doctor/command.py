@@ -11,7 +11,7 @@ from shoal.node.commands.doctor.findings import Finding, Report, problem
 from shoal.node.commands.options import AsJson, answer
 from shoal.node.common.errors import OK, PROBLEMS
 from shoal.node.common.progress import progress_bar
-from shoal.node.settings.node_settings import CONFIG_NAME
+from shoal.node.settings.node_settings import CONFIG_NAME, require_one_node
 
 
 def doctor(
@@ -47,7 +47,9 @@ def doctor(
     """
     if accelerator:
         raise typer.Exit(_self_test(as_json=as_json))
-    if directory is None and Path(CONFIG_NAME).is_file():
+    if directory is not None:
+        require_one_node(directory)
+    elif Path(CONFIG_NAME).is_file():
         directory = Path()
     with progress_bar("checking"):
         report = _examine(directory)

@@ -11,7 +11,7 @@ import pytest
 from shoal.node.commands import local_nodes
 from shoal.node.commands.main import main
 from shoal.node.common.addresses import split_address
-from shoal.node.settings.node_settings import load_settings
+from shoal.node.settings.node_settings import load_settings, node_directories
 from testing.mesh import found_mesh
 from testing.processes import SHOAL, materialised_height, run_node, wait_until
 
@@ -88,10 +88,10 @@ def test_a_node_that_cannot_start_is_named_after_its_error(tmp_path):
 def test_a_node_directory_is_never_searched_for_further_nodes(tmp_path):
     write_nodes(tmp_path, b="localhost", a="localhost", **{".backup": "localhost"})
     (tmp_path / "data").mkdir()
-    assert local_nodes.node_directories(tmp_path) == [tmp_path / "a", tmp_path / "b"]
+    assert node_directories(tmp_path) == [tmp_path / "a", tmp_path / "b"]
     (tmp_path / "node.toml").touch()
     for each in (tmp_path, tmp_path / "node.toml", tmp_path / "missing"):
-        assert local_nodes.node_directories(each) == []
+        assert node_directories(each) == []
 
 
 @pytest.mark.parametrize(
@@ -107,6 +107,13 @@ def test_mistakes_are_refused_before_any_node_starts(tmp_path, capsys, words, me
     write_nodes(tmp_path, a="a.invalid", b="b.invalid")
     assert main(["run", str(tmp_path), *words]) == 2
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["status", "invite", "doctor"])
+def test_commands_for_one_node_suggest_its_directory(tmp_path, capsys, command):
+    write_nodes(tmp_path, a="localhost", b="localhost")
+    assert main([command, str(tmp_path)]) == 2
+    assert f"such as {tmp_path / 'a'}" in capsys.readouterr().err
 
 
 def test_nodes_are_not_forked_on_a_machine_with_a_gpu(monkeypatch):
