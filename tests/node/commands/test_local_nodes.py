@@ -4,13 +4,16 @@ import signal
 import socket
 import sys
 from contextlib import contextmanager, suppress
+from unittest.mock import Mock
 
 import psutil
 import pytest
+import structlog
 
 from shoal.node.commands import local_nodes
 from shoal.node.commands.main import main
 from shoal.node.common.addresses import split_address
+from shoal.node.common.log import configure_logging
 from shoal.node.settings.node_settings import load_settings, node_directories
 from testing.mesh import found_mesh
 from testing.processes import SHOAL, materialised_height, run_node, wait_until
@@ -114,6 +117,19 @@ def test_commands_for_one_node_suggest_its_directory(tmp_path, capsys, command):
     write_nodes(tmp_path, a="localhost", b="localhost")
     assert main([command, str(tmp_path)]) == 2
     assert f"such as {tmp_path / 'a'}" in capsys.readouterr().err
+
+
+def test_a_log_line_is_one_write_so_that_nodes_can_share_an_unbuffered_stream(monkeypatch):
+    monkeypatch.setattr(sys, "stderr", stream := Mock())
+    previous = structlog.get_config()
+    try:
+        configure_logging(level="info", output_format="json", node="node0")
+        structlog.get_logger().info("round.published")
+    finally:
+        structlog.configure(**previous)
+        structlog.contextvars.clear_contextvars()
+    (write,) = stream.write.call_args_list
+    assert write.args[0].endswith("}\n")
 
 
 def test_nodes_are_not_forked_on_a_machine_with_a_gpu(monkeypatch):
