@@ -50,8 +50,8 @@ import sys, threading, time
 from pathlib import Path
 import shoal.training.session
 from shoal.training.lm.chat_template import open_template
-from shoal.training.worker.__main__ import _load
-threading.Thread(target=_load, daemon=True).start()
+from shoal.training.worker.__main__ import load_libraries
+threading.Thread(target=load_libraries, daemon=True).start()
 while "transformers" not in sys.modules:
     time.sleep(0.001)
 assert open_template(Path(sys.argv[1]))([{"role": "user", "content": "Hi"}], None, True) == "Hi"
