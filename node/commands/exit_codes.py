@@ -97,5 +97,6 @@ def _usage_message(error: Any) -> str:
 
 
 def _print_error(message: str, exit_code: int) -> int:
-    print(f"error: {' '.join(message.split())}", file=sys.stderr)
+    # The newline is part of the same write, since several nodes may share the stream.
+    print(f"error: {' '.join(message.split())}\n", end="", file=sys.stderr)
     return exit_code
