@@ -41,9 +41,11 @@ def test_members_report_the_same_metrics_over_all_validation_data(tmp_path, caps
     first, second = train(nodes)
     assert first == second and f"on {count} validation examples from 2 of 2 members" in first
     last = max(int(each.name) for each in (nodes[0] / "checkpoints").glob("[0-9]*"))
-    (both,) = train([tmp_path / "mesh"], "--epochs", "24")
-    assert f"on {count} validation examples from 2 of 2 members" in both
+    first, second = train(nodes, "--epochs", "24")
+    assert first == second
     assert any(int(each.name) > last for each in (nodes[0] / "checkpoints").glob("[0-9]*"))
+    (both,) = train([tmp_path / "mesh"], "--epochs", "48")
+    assert f"on {count} validation examples from 2 of 2 members" in both
 
     assert main(["verify", str(nodes[0])]) == 0
     assert main(["export", str(nodes[0]), "--transformers", str(tmp_path / "model")]) == 0
