@@ -24,8 +24,8 @@ from shoal.node.common.errors import INTERNAL, OK, UserError
 from shoal.node.settings.node_settings import Settings
 from shoal.training.process import limit_threads, loading
 
-# Runs the node of a directory and returns its exit code. It calls the function once it may have
-# several threads.
+# Runs the node of a directory and returns its exit code. The callback runs after the training
+# process is forked, so it may start threads.
 RunNode = Callable[[Path, Callable[[], None]], int]
 # A node that has not stopped after this time is killed.
 STOP_S = 30.0
@@ -75,7 +75,7 @@ def _prepare_fork(nodes: Collection[Settings]) -> bool:
             from shoal.training.device import accelerator
             from shoal.training.worker.__main__ import load_libraries
 
-        # Nor does a GPU driver, which any library may initialise.
+        # Any import may initialise a GPU driver, which does not survive a fork.
         if accelerator():
             return False
         load_libraries()

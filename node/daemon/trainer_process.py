@@ -1,6 +1,6 @@
 """The training process, started before its configuration is known.
 
-Only this process loads torch and transformers. That takes seconds, during which the node starts.
+Only this process needs torch and transformers. They take seconds to load, while the node starts.
 The fork comes first, while there is only one thread and gRPC is not in use, because it does not
 survive a fork. The system libraries of macOS are not safe to fork at all, so there the child is a
 new interpreter.

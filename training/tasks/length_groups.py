@@ -13,7 +13,7 @@ TOKEN_INPUTS = ("input_ids", "attention_mask", "token_type_ids")
 def length_groups(tensors: Tensors, rows: Sequence[int]) -> Iterator[tuple[list[int], Tensors]]:
     """Yield groups of these rows, each with its inputs. Images and audio form one group."""
     is_text = {"input_ids", "attention_mask"} <= tensors.keys()
-    # A GPU is faster with one large batch.
+    # On a GPU, reading the lengths would wait for the device.
     if not (is_text and tensors["input_ids"].is_cpu):
         yield [*rows], {name: each[[*rows]] for name, each in tensors.items()}
         return
