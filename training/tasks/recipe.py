@@ -77,9 +77,9 @@ def task_recipe(
         "budget": ADAPTERS_BUDGET if trains == "adapters" else BUDGET,
         # The number follows from the data of all members, including those that join later.
         "epochs": 0.0,
-        # Honest members with different labels pull in opposite directions. Trust scores would mute
-        # one of them, and the model would forget its labels.
-        "trust": not task.labels,
+        # In fine-tuning, honest members' updates are nearly orthogonal, or opposed if their labels
+        # differ. Trust scores would take such members for attackers (docs/adr/0023).
+        "trust": False,
         "warmup_tokens": WARMUP_EXAMPLES,
     }
     has_single_labels = all(isinstance(each.target, str) for each in chain(*members))

@@ -127,6 +127,7 @@ def test_the_validation_loss_does_not_depend_on_batches_or_members(tmp_path, nam
 def test_it_begins_as_the_pretrained_model_learns_and_opens_in_transformers(tmp_path, name, task):
     member = Member(tmp_path, name, task)
     assert member.genesis.workload.task == task
+    assert not member.genesis.parameters.trust, "it would mute honest members"
     factory = getattr(transformers, member.model.task.auto_model)
     own = member.model.module.base_model.state_dict()
     for key, value in factory.from_pretrained(tmp_path / "base").base_model.state_dict().items():

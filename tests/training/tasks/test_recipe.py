@@ -60,7 +60,6 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     assert not any("classifier" in each.name for each in schema.trainable.tensors)
     assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total
     assert json.loads(member.genesis.document)["format"] == 7
-    assert not member.genesis.parameters.trust, "it would mute members with other labels"
 
 
 @pytest.mark.parametrize("name", ["t5", "bart"])
