@@ -23,8 +23,8 @@ FULL_EXAMPLES_MAX = 10_000
 # The means of x, y, xx, yy and xy for predictions x and references y. Unlike Pearson's correlation,
 # which follows from them, they can be averaged across members. They are not shown as metrics.
 MOMENTS = tuple(f"moment/{name}" for name in ("x", "y", "xx", "yy", "xy"))
-# The mean "size/NAME" is the number of tokens or words per example that the metric NAME averages
-# over. It weights that metric across members, and is not shown either.
+# The mean "size/NAME" is the number of tokens, words or queries per example that the metric NAME
+# averages over. It weights that metric across members, and is not shown either.
 SIZE = "size/"
 # A variance below this share of the mean square is a rounding error.
 VARIANCE_MIN = 1e-12

@@ -1,5 +1,6 @@
 """What the benchmark needs to know about a task: its model, loss, metric and file format."""
 
+import random
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -17,6 +18,8 @@ from shoal.training.optim.normalised_steps import NormalisedSteps
 Tensors = dict[str, torch.Tensor]
 # The label of padding and of other positions that have no loss.
 IGNORED = -100
+# Examples are sorted by length within so many batches, as `group_by_length` of transformers does.
+GROUPED_BATCHES = 20
 
 
 @dataclass(frozen=True)
@@ -68,6 +71,10 @@ class Learner(ABC):
     def score_checkpoint(self, checkpoint: Path, examples: Sequence[Example]) -> np.ndarray:
         """Like `score`, for a checkpoint of Shoal."""
 
+    def training_batches(self, encoded: Sequence[Tensors], seed: int) -> Iterator[Tensors]:
+        """Yield batches without end."""
+        return batches(encoded, self.batch, random.Random(seed))
+
     def output_optimiser(
         self, model: Any, encoded: Sequence[Tensors], *, has_peers: bool
     ) -> NormalisedSteps | None:
@@ -98,6 +105,19 @@ class Learner(ABC):
         """Order values of the metric so that the best is the smallest; NaN is the worst."""
         is_error = self.metric in ("loss", "RMSE", "WER")
         return np.inf if np.isnan(value) else value if is_error else -value
+
+
+def batches(encoded: Sequence[Tensors], size: int, generator: random.Random) -> Iterator[Tensors]:
+    """Yield batches without end. Each epoch has every example once."""
+    while True:
+        order = generator.sample(range(len(encoded)), len(encoded))
+        epoch = [
+            indices
+            for group in chunks(order, GROUPED_BATCHES * size)
+            for indices in chunks(sorted(group, key=lambda index: length(encoded[index])), size)
+        ]
+        generator.shuffle(epoch)
+        yield from (collate([encoded[index] for index in indices]) for indices in epoch)
 
 
 def length(example: Tensors) -> int:

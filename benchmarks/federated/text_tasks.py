@@ -1,6 +1,6 @@
 """Sentence pairs, multi-label classification, regression, retrieval and summarisation."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from benchmarks.federated.pretrained import (
     train_top_layers,
     write_lines,
 )
+from shoal.training.tasks.negatives import hard_batches, other_positives, without_false_negatives
 
 # The default of sentence-transformers for in-batch negatives.
 SIMILARITY_SCALE = 20.0
@@ -80,7 +81,7 @@ class TextPairs(Pretrained):
 
 
 class Retrieval(TextPairs):
-    """Mean-pooled embeddings, trained with in-batch negatives.
+    """Mean-pooled embeddings, trained with the same in-batch negatives as in Shoal.
 
     A question counts if its own passage is the nearest of all passages that are scored.
     """
@@ -100,14 +101,19 @@ class Retrieval(TextPairs):
         return [*map(text_tensors, questions, passages)]
 
     def loss(self, model: Any, batch: Tensors) -> torch.Tensor:
-        return self.judge(model, batch)[:, 2].mean()
+        is_positive = other_positives(batch["input_ids"], batch["labels"])
+        cosines = self._cosines(model, batch).masked_fill(is_positive, -torch.inf)
+        logits = SIMILARITY_SCALE * without_false_negatives(cosines)
+        return functional.cross_entropy(logits, torch.arange(len(logits)))
+
+    def training_batches(self, encoded: Sequence[Tensors], seed: int) -> Iterator[Tensors]:
+        tokens = [(tuple(n["input_ids"].tolist()), tuple(n["labels"].tolist())) for n in encoded]
+        random = np.random.default_rng(seed)
+        for indices in hard_batches(len(encoded), self.batch, tokens.__getitem__, random):
+            yield collate([encoded[index] for index in indices])
 
     def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
-        passages = batch["labels"]
-        similarities = (
-            self._embedded(model, batch["input_ids"], batch["attention_mask"])
-            @ self._embedded(model, passages.clamp(min=0), passages != IGNORED).T
-        )
+        passages, similarities = batch["labels"], self._cosines(model, batch)
         # A copy of a question's own passage is not a wrong answer.
         is_copy = (passages[:, None] == passages).all(-1).fill_diagonal_(False)
         logits = SIMILARITY_SCALE * similarities.masked_fill(is_copy, -torch.inf)
@@ -121,6 +127,13 @@ class Retrieval(TextPairs):
 
     def write(self, examples: Sequence[Example], path: Path) -> None:
         write_lines(path, ({"query": each.input, "positive": each.target} for each in examples))
+
+    def _cosines(self, model: Any, batch: Tensors) -> torch.Tensor:
+        passages = batch["labels"]
+        return (
+            self._embedded(model, batch["input_ids"], batch["attention_mask"])
+            @ self._embedded(model, passages.clamp(min=0), passages != IGNORED).T
+        )
 
     def _embedded(self, model: Any, ids: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
         sums = [

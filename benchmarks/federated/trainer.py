@@ -1,21 +1,18 @@
 """The training loop of all baselines: AdamW, linear warm-up and decay, batches of like length."""
 
 import math
-import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 
-from benchmarks.federated.learner import Learner, Tensors, chunks, collate, length
+from benchmarks.federated.learner import Learner, Tensors
 from shoal.training.optim.local_steps import damping, has_one_label
 from shoal.training.optim.optimiser import relative_groups, set_learning_rate
 
 WARMUP_SHARE = 0.05
 WEIGHT_DECAY = 0.01
 GRADIENT_NORM_MAX = 1.0
-# Examples are sorted by length within so many batches, as `group_by_length` of transformers does.
-GROUPED_BATCHES = 20
 
 
 class Trainer:
@@ -36,7 +33,7 @@ class Trainer:
         self._is_damped = is_damped
         self.steps = steps or learner.epochs * math.ceil(len(encoded) / learner.batch)
         self._learner, self._model, self._rate, self._done = learner, model, rate, 0
-        self._batches = batches(encoded, learner.batch, random.Random(seed))
+        self._batches = learner.training_batches(encoded, seed)
         self._parameters = [*trainable(model).values()]
         groups = (
             relative_groups(self._parameters) if learner.has_relative_rates else self._parameters
@@ -69,19 +66,6 @@ class Trainer:
             self._optimizer.step()
             self._optimizer.zero_grad()
             self._done += 1
-
-
-def batches(encoded: Sequence[Tensors], size: int, generator: random.Random) -> Iterator[Tensors]:
-    """Yield batches without end. Each epoch has every example once."""
-    while True:
-        order = generator.sample(range(len(encoded)), len(encoded))
-        epoch = [
-            indices
-            for group in chunks(order, GROUPED_BATCHES * size)
-            for indices in chunks(sorted(group, key=lambda index: length(encoded[index])), size)
-        ]
-        generator.shuffle(epoch)
-        yield from (collate([encoded[index] for index in indices]) for indices in epoch)
 
 
 def trainable(model: Any) -> Tensors:

@@ -33,6 +33,7 @@ def metric_title(name: str) -> str:
     titles = {"macro_f1": "macro F1", "micro_f1": "micro F1", "chrf": "chrF"}
     titles |= {"pearson": "Pearson", "spearman": "Spearman", "exact_match": "exact match"}
     titles |= {"mean_spearman": "mean Spearman of members"}
+    titles |= {"ndcg_at_10": "nDCG@10", "mrr_at_10": "MRR@10", "recall_at_10": "recall@10"}
     return name.upper() if name in ("bleu", "wer", "cer", "rmse", "mae") else titles.get(name, name)
 
 

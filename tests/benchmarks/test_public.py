@@ -23,7 +23,7 @@ from benchmarks.federated.activations import cached, skip_frozen_layers
 from benchmarks.federated.baselines import DAMPED, RATES, SERVER_RATES, Baselines, search
 from benchmarks.federated.datasets import Example, divided
 from benchmarks.federated.experiment import Experiment
-from benchmarks.federated.learner import IGNORED
+from benchmarks.federated.learner import IGNORED, batches
 from benchmarks.federated.nodes import run_shoal
 from benchmarks.federated.pretrained import (
     ImageClassifier,
@@ -34,7 +34,7 @@ from benchmarks.federated.pretrained import (
 from benchmarks.federated.results import Results, key_of
 from benchmarks.federated.rows import SMALL_FIRST, Row, Workload
 from benchmarks.federated.table import table
-from benchmarks.federated.trainer import Trainer, batches
+from benchmarks.federated.trainer import Trainer
 from shoal.training.optim.local_steps import ONE_LABEL_LOSS
 from testing.processes import SHOAL
 from tests.training.tasks.tiny import PHRASES, THINGS, pretrained

@@ -1,17 +1,19 @@
 """Interface for built-in Transformers tasks: data columns, loss and metrics."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Mapping, Sequence
-from functools import cached_property
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, ClassVar
 
+import numpy as np
 import torch
 
 from shoal.training.data.conversations import as_seen
 from shoal.training.data.examples import Columns, Example
 from shoal.training.models.config import labels_of
 from shoal.training.scores import Score
+from shoal.training.tasks.shuffled_examples import shuffled_batches
 
 # Longer texts are truncated, because attention memory grows quadratically.
 TOKENS_MAX = 512
@@ -53,6 +55,9 @@ class BuiltinTask(ABC):
     aligns_output: ClassVar[bool] = False
     # Whether a new output layer on the top layers is trained instead of fixed.
     learns_output: ClassVar[bool] = False
+    # Whether a batch mixes short and long texts, and the task reads only `last_hidden_state`. A CPU
+    # then runs all layers on groups of similar length.
+    splits_batches: ClassVar[bool] = False
 
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:
         """`files` is the directory that contains the processor's files."""
@@ -113,6 +118,19 @@ class BuiltinTask(ABC):
         """Return the model's output classes for these labels."""
         return [*labels]
 
+    def batches(
+        self, examples: Sequence[Example], size: int, random: np.random.Generator
+    ) -> Iterator[list[int]]:
+        """Yield the indices of training batches without end, in shuffled epochs."""
+
+        @cache
+        def length(index: int) -> int:
+            # Images and audio are resized or padded to one shape, so only text has a length.
+            text = examples[index].inputs
+            return len(self.processor.tokenize(text)) if isinstance(text, str) else 0
+
+        return shuffled_batches(len(examples), size, length, random)
+
     @abstractmethod
     def encode(self, inputs: Sequence[Any], targets: Sequence[Any]) -> Tensors:
         """Return the model inputs for a batch of examples, padded on the right."""
@@ -125,6 +143,10 @@ class BuiltinTask(ABC):
         """Return the mean loss, given the model's output for the batch."""
         loss: torch.Tensor = output.loss
         return loss
+
+    def training_loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
+        """Return the loss to minimise. Validation uses `loss`."""
+        return self.loss(output, tensors)
 
     @abstractmethod
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:

@@ -1,22 +1,31 @@
 """Text embeddings for retrieval: related texts get similar vectors.
 
-The loss uses in-batch negatives (Henderson et al., 2017). A text's embedding is pooled as the
-model declares (sentence_modules.py).
+The loss uses in-batch negatives (Henderson et al., 2017), chosen in negatives.py. A text's
+embedding is pooled as the model declares (sentence_modules.py).
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+import numpy as np
 import torch
 from torch.nn import functional
 
 from shoal.training.data.column_names import COMPLETION, NAMES, PROMPT
 from shoal.training.data.examples import Columns, Example
 from shoal.training.device import to_device
+from shoal.training.models.config import is_by_epochs
 from shoal.training.scores import Score
 from shoal.training.tasks.base import BuiltinTask, Tensors
+from shoal.training.tasks.negatives import (
+    TokenPair,
+    hard_batches,
+    other_positives,
+    without_false_negatives,
+)
+from shoal.training.tasks.ranking_metrics import Embedded, Pair, ranking_metrics
 from shoal.training.tasks.sentence_modules import SentenceModules
 
 TEMPERATURE = 0.05
@@ -34,6 +43,7 @@ class Embedder(BuiltinTask):
     )
     # The other examples of a batch are the negatives, so small batches train poorly.
     batch_range = (16, 32)
+    splits_batches = True
 
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:
         super().__init__(config, files)
@@ -51,6 +61,16 @@ class Embedder(BuiltinTask):
         texts = [each.lower() for each in texts or ()] if self._modules.is_lowercase else texts
         return super().tokenized(texts, max_length=self._modules.max_length, **options)
 
+    def batches(
+        self, examples: Sequence[Example], size: int, random: np.random.Generator
+    ) -> Iterator[list[int]]:
+        def tokens(index: int) -> TokenPair:
+            example = examples[index]
+            query, passage = _unpadded(self.encode([example.inputs], [example.target]))
+            return query, passage
+
+        return hard_batches(len(examples), size, tokens, random)
+
     def encode(self, inputs: Sequence[str], targets: Sequence[str]) -> Tensors:
         return dict(self.tokenized(self._prompted(inputs, targets)))
 
@@ -63,23 +83,25 @@ class Embedder(BuiltinTask):
         return [*(query + each for each in queries), *(passage + each for each in passages)]
 
     def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
-        similarities = self._similarities(output, tensors) / TEMPERATURE
-        return functional.cross_entropy(
-            similarities, torch.arange(len(similarities), device=similarities.device)
-        )
+        return _cross_entropy(_cosines(self._vectors(output, tensors), tensors))
 
-    def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[int, int]]:
-        nearest = self._similarities(output, tensors).argmax(-1).tolist()
-        return [(found, own) for own, found in enumerate(nearest)]
+    def training_loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
+        cosines = _cosines(self._vectors(output, tensors), tensors)
+        # Older meshes sample random batches, which have few false negatives.
+        has_hard_batches = is_by_epochs(self.config)
+        return _cross_entropy(without_false_negatives(cosines) if has_hard_batches else cosines)
 
-    def metrics(self, predictions: Sequence[int], references: Sequence[int]) -> Score:
-        return Score(
-            {
-                "accuracy": fmean(
-                    one == other for one, other in zip(predictions, references, strict=True)
-                )
-            }
-        )
+    def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[bool, Pair]]:
+        """Return whether each query's positive is the nearest of the batch, and both embeddings."""
+        vectors = self._vectors(output, tensors)
+        nearest = _cosines(vectors, tensors).argmax(-1).tolist()
+        keys = map(hash, _unpadded(tensors))
+        rows = [*map(Embedded, keys, functional.normalize(vectors).cpu())]
+        pairs = zip(rows[: len(nearest)], rows[len(nearest) :], strict=True)
+        return [(nearest[own] == own, pair) for own, pair in enumerate(pairs)]
+
+    def metrics(self, predictions: Sequence[bool], references: Sequence[Pair]) -> Score:
+        return Score({"accuracy": fmean(predictions), **ranking_metrics(references)})
 
     def predict(self, module: Any, inputs: str) -> list[float]:
         tensors = to_device(self.tokenized([self._modules.prompts[0] + inputs]), module.device)
@@ -88,9 +110,19 @@ class Embedder(BuiltinTask):
     def _vectors(self, output: Any, tensors: Tensors) -> torch.Tensor:
         return self._modules(output.last_hidden_state, tensors["attention_mask"])
 
-    def _similarities(self, output: Any, tensors: Tensors) -> torch.Tensor:
-        """Return the queries' cosines to the passages, without duplicates of a query's positive."""
-        queries, passages = functional.normalize(self._vectors(output, tensors)).chunk(2)
-        tokens = tensors["input_ids"][len(queries) :]
-        is_copy = (tokens[:, None] == tokens).all(-1).fill_diagonal_(False)
-        return (queries @ passages.T).masked_fill(is_copy, -torch.inf)
+
+def _cosines(vectors: torch.Tensor, tensors: Tensors) -> torch.Tensor:
+    """Return the queries' cosines to the passages, without each query's other positives."""
+    queries, passages = functional.normalize(vectors).chunk(2)
+    is_positive = other_positives(*tensors["input_ids"].chunk(2))
+    return (queries @ passages.T).masked_fill(is_positive, -torch.inf)
+
+
+def _cross_entropy(cosines: torch.Tensor) -> torch.Tensor:
+    positives = torch.arange(len(cosines), device=cosines.device)
+    return functional.cross_entropy(cosines / TEMPERATURE, positives)
+
+
+def _unpadded(tensors: Tensors) -> list[tuple[int, ...]]:
+    rows, lengths = tensors["input_ids"].tolist(), tensors["attention_mask"].sum(1).tolist()
+    return [tuple(row[:length]) for row, length in zip(rows, lengths, strict=True)]

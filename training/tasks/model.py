@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -70,7 +71,7 @@ class BuiltinModel(FlatModel):
         parts: int = 1,
     ) -> torch.Tensor:
         with self._forward(batch[part::parts]) as (output, tensors):
-            return self.task.loss(output, tensors)
+            return self.task.training_loss(output, tensors)
 
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
         """If `predicted` is set, metrics other than the loss cover only that many examples."""
@@ -97,8 +98,22 @@ class BuiltinModel(FlatModel):
         """Yield the output and the inputs. In this context, further calls use the cache too."""
         with task_errors(self.task.name):
             tensors = self.encode(examples)
-            with self._precision(), self.replaying(self.cached_states(examples, tensors)):
-                yield self._output(tensors), tensors
+            with self._precision():
+                states = self.cached_states(examples, tensors)
+                if self.task.splits_batches and self.device.type == "cpu":
+                    yield self._output_by_length(tensors, states), tensors
+                else:
+                    with self.replaying(states):
+                        yield self._output(tensors), tensors
+
+    def _output_by_length(self, tensors: Tensors, states: torch.Tensor | None) -> Any:
+        """Return the last hidden states of a batch, without computing most of its padding."""
+        rows: dict[int, torch.Tensor] = {}
+        for group, inputs in length_groups(tensors, range(len(tensors["input_ids"]))):
+            length = inputs["input_ids"].shape[1]
+            with self.replaying(None if states is None else states[group, :length]):
+                rows.update(zip(group, self._output(inputs).last_hidden_state, strict=True))
+        return SimpleNamespace(last_hidden_state=self._padded([rows[at] for at in sorted(rows)]))
 
     def _output(self, tensors: Tensors) -> Any:
         if self.device.type == "cpu":

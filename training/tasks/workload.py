@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Iterator, Sequence
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -47,7 +46,6 @@ from shoal.training.tasks.output_steps import output_steps
 from shoal.training.tasks.recipe import Trains, batch_bounds, output_factor, task_recipe
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
-from shoal.training.tasks.shuffled_examples import shuffled_batches
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
 
 # Generation is slow, so a full evaluation generates only this many times the usual number of texts.
@@ -233,12 +231,6 @@ class BuiltinWorkload(Workload):
         if is_plain and isinstance(self.task, Classifier):
             model.skip_unread_tokens(extremes)
 
-        @cache
-        def length(index: int) -> int:
-            # Images and audio are resized or padded to one shape, so only text has a length.
-            text = examples[index].inputs
-            return len(self.task.processor.tokenize(text)) if isinstance(text, str) else 0
-
         in_epochs = is_by_epochs(self.task.config)
 
         def is_damped(batch: list[Example]) -> bool:
@@ -248,7 +240,7 @@ class BuiltinWorkload(Workload):
 
         def sampler(size: int) -> Sampler:
             shuffled = in_sequence(
-                lambda seed: shuffled_batches(len(examples), size, length, default_rng(seed))
+                lambda seed: self.task.batches(examples, size, default_rng(seed))
             )
 
             def draw(cursor: Cursor) -> list[Example]:
