@@ -97,3 +97,6 @@ NAMES = {
     purpose: tuple(dict.fromkeys(plain(name) for name in names.split(",")))
     for purpose, names in _NAMES.items()
 }
+PASSAGES = ("positive", "passage", "document")
+# Names that mean a passage only beside a certain input column, as in FlagEmbedding and SQuAD.
+PASSAGE_NAMES = {"query": (*PASSAGES, "pos"), "question": (*PASSAGES, "context")}

@@ -16,6 +16,7 @@ from shoal.training.data.column_names import (
     LABEL,
     MESSAGES,
     NAMES,
+    PASSAGE_NAMES,
     PROMPT,
     REJECTED,
     SCORE_NAMES,
@@ -196,13 +197,17 @@ class ExampleColumns(NamedTuple):
     targets: Sequence[str]
     # As in DataSource.
     legacy: bool = False
+    # Whether the target is a passage for retrieval.
+    has_passages: bool = False
 
     def by_name(self, names: Sequence[str]) -> tuple[str, str]:
         """Return the input and target columns, each "" if not found; raises NoColumns."""
         selected = self.selected.get
         inputs = pick_column(selected(TEXT) or selected(PROMPT), self.inputs, names)
         others = [name for name in names if plain(name) != plain(inputs)]
-        return inputs, pick_column(self.label or selected(COMPLETION), self.targets, others)
+        preferred = PASSAGE_NAMES.get(plain(inputs), ()) if self.has_passages else ()
+        targets = (*preferred, *self.targets)
+        return inputs, pick_column(self.label or selected(COMPLETION), targets, others)
 
     def select(self, names: Sequence[str]) -> list[str]:
         """Return the columns with known names; raises NoColumns if there are none."""

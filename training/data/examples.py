@@ -15,7 +15,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal.training.data import annotations, label_folders
+from shoal.training.data import annotations, label_folders, passages
 from shoal.training.data.column_names import LABEL, ignored_note
 from shoal.training.data.columns import ExampleColumns, cell, find_column, is_prose
 from shoal.training.data.layout import HEAD_ROWS, are_entity_tags
@@ -57,12 +57,14 @@ class Columns(NamedTuple):
 
     `media` lists the extensions of the files that the input column refers to; it is empty for text.
     `arrange` is for tasks that need more than two cells: it chooses a layout from the first rows.
+    With `has_passages`, a row yields one example for each relevant passage (passages.py).
     """
 
     inputs: Sequence[str]
     target: Sequence[str]
     media: Sequence[str] = ()
     arrange: Callable[[Sequence[Row], DataSource], Layout] | None = None
+    has_passages: bool = False
 
 
 class ExampleReader:
@@ -81,8 +83,14 @@ class ExampleReader:
         # The media files of splits that are not read.
         self._other_splits: set[Path] = set()
         self._media, self._arrange = columns.media, columns.arrange
+        self._has_passages = columns.has_passages and not parsed.legacy
         self._columns = ExampleColumns(
-            parsed.columns, parsed.label, columns.inputs, columns.target, parsed.legacy
+            parsed.columns,
+            parsed.label,
+            columns.inputs,
+            columns.target,
+            parsed.legacy,
+            self._has_passages,
         )
 
     def __iter__(self) -> Iterator[Example]:
@@ -267,7 +275,8 @@ class ExampleReader:
             record = record and find_column(record, tuple(dict.fromkeys(chain(*first))))
         except NoColumns as error:
             raise TrainingError(f"{path}: {error}") from None
-        inputs, target, note = self._layout(first, record)
+        relevance = passages.relevance_column(first) if self._has_passages else ""
+        inputs, target, note = self._layout(first, record, relevance)
         if self._media and not any(_exists(resolve_media(inputs(row), path)) for row in first):
             raise Unreadable(
                 f'it names no existing files (the first is "{inputs(first[0])!s:.60}"); select the '
@@ -283,18 +292,22 @@ class ExampleReader:
         self.report.files += 1
         for number, listed in chain(head, rows):
             row = annotations.unwrapped(listed, lists) if lists else listed
+            if relevance and passages.is_irrelevant(row.get(relevance)):
+                self.report.left_out[f'{name}, column "{relevance}"'] = passages.SKIPPED
+                continue
             value = resolve_media(inputs(row), path) if self._media else inputs(row)
             label = target(row)
             if source.label_names:
                 label = annotations.with_names(label, source.label_names)
-            yield Example(value, label, path, number, record and f"={cell(row, record)}")
+            for each in passages.passages_in(label) if self._has_passages else [label]:
+                yield Example(value, each, path, number, record and f"={cell(row, record)}")
 
-    def _layout(self, rows: Sequence[Row], record: str) -> Layout:
+    def _layout(self, rows: Sequence[Row], record: str, relevance: str) -> Layout:
         if self._arrange:
             return self._arrange(rows, self._source)
         inputs, target, note = self._columns.detect(rows, record)
         filled = {name: None for row in rows for name in row if row[name] not in (None, "", [])}
-        notes = filter(None, (note, ignored_note(filled, (inputs, target, record))))
+        notes = filter(None, (note, ignored_note(filled, (inputs, target, record, relevance))))
         return Layout(partial(cell, name=inputs), partial(cell, name=target), "; ".join(notes))
 
     def _media_example(self, path: Path, split: str) -> Example:

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from shoal.training.data.column_names import COMPLETION, NAMES, PROMPT
+from shoal.training.data.column_names import COMPLETION, NAMES, PASSAGES, PROMPT
 from shoal.training.data.examples import Columns, Example
 from shoal.training.device import to_device
 from shoal.training.models.config import is_by_epochs
@@ -39,7 +39,7 @@ class Embedder(BuiltinTask):
     name = "feature-extraction"
     auto_model = "AutoModel"
     columns = Columns(
-        ("anchor", *NAMES[PROMPT]), ("positive", "passage", "document", *NAMES[COMPLETION])
+        ("anchor", *NAMES[PROMPT]), (*PASSAGES, *NAMES[COMPLETION]), has_passages=True
     )
     # The other examples of a batch are the negatives, so small batches train poorly.
     batch_range = (16, 32)

@@ -1,0 +1,67 @@
+"""Retrieval datasets yield their queries with the relevant passages."""
+
+import csv
+import json
+
+import pytest
+
+from shoal.training.tasks.dataset import describe
+from shoal.training.tasks.detection import detect_task
+from tests.training.tasks.test_builtin_tasks import EMBED
+from tests.training.tasks.test_published_data import ENCODER, pairs, read, remarks, write
+
+PAIRS = [(f"Where is parcel {n}?", f"[1] Parcel {n} is in the van, by the door.") for n in range(9)]
+OTHER = "It's on its way."
+
+
+@pytest.fixture(params=["csv", "jsonl"])
+def table(request, tmp_path):
+    def written(names, rows):
+        path = tmp_path / f"data.{request.param}"
+        if request.param == "jsonl":
+            lines = (json.dumps(dict(zip(names, row, strict=True))) for row in rows)
+            return str(write(path, "\n".join(lines)))
+        with path.open("w", newline="") as file:
+            csv.writer(file).writerows([names, *rows])
+        return str(path)
+
+    return written
+
+
+def test_each_listed_passage_is_an_example(table):
+    path = table(("query", "pos", "neg"), [(q, [p, OTHER], ["No idea."]) for q, p in PAIRS])
+    assert detect_task(ENCODER, path) == EMBED
+    data = read(EMBED, path)
+    assert pairs(data.examples) == [(q, each) for q, p in PAIRS for each in (p, OTHER)]
+    assert 'unused columns: "neg"' in remarks(data)
+
+
+def test_the_context_of_a_question_is_its_passage(table):
+    path = table(("question", "context", "answer"), [(*each, "the van") for each in PAIRS])
+    assert pairs(read(EMBED, path).examples) == PAIRS
+    for data in (read(EMBED, f"{path}?label=answer"), read(EMBED, path, legacy=True)):
+        assert {each.target for each in data.examples} == {"the van"}
+
+
+@pytest.mark.parametrize(
+    ("name", "yes", "no"),
+    [
+        ("label", 1, 0),
+        ("Score", "1,00", "0.0E+00"),
+        ("is_relevant", True, False),
+        ("relevance", 3, -1),
+    ],
+)
+def test_irrelevant_passages_are_skipped(table, name, yes, no):
+    rows = [row for q, p in PAIRS for row in ((q, p, yes), (q, OTHER, no))]
+    rows[0] = (*PAIRS[0], "n/a")
+    data = read(EMBED, path := table(("query", "passage", name), rows))
+    assert pairs(data.examples) == PAIRS
+    assert f'"{name}": rows that it marks as irrelevant' in describe([data])[1]
+    assert not data.report.notes
+    assert len(read(EMBED, path, legacy=True).examples) == len(rows)
+
+
+def test_numbered_topics_are_not_relevance_labels(table):
+    path = table(("query", "passage", "label"), [(*each, n % 3) for n, each in enumerate(PAIRS)])
+    assert pairs(read(EMBED, path).examples) == PAIRS
