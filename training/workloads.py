@@ -211,7 +211,7 @@ def with_known_loss(
 ) -> Mapping[str, Any]:
     """Assign one of Shoal's own workloads to a plain transformers model or a program's model.
 
-    `task` names a built-in task; by default the model's class decides, and for sentence pairs the
+    `task` names a built-in task; by default the model's class decides, and if it is ambiguous, the
     data whose path `source` returns. Raises TrainingError.
     """
     described = describe(config)
@@ -229,9 +229,15 @@ def with_known_loss(
 
             detected = detect_table_task(config, source()) or ""
             usual = detected if detected.replace("-pair", "") == usual else usual
+    is_language_model = architecture.endswith(("LM", "LMHeadModel"))
+    is_generic = architecture.endswith(("Model", "ForConditionalGeneration"))
+    if source and is_generic and not (described.task or task or usual or is_language_model):
+        from shoal.training.tasks.detection import detect_task
+
+        usual = detect_task(config, source())
     if task := described.task or task or usual:
         # A model from outside a mesh has no earlier rules to keep.
         return {**config, BUILTIN_TASK: task} | ({} if described.task else {DATA_RULES: True})
-    if architecture.endswith(("LM", "LMHeadModel")):
+    if is_language_model:
         return {name: value for name, value in config.items() if name != BY_PROGRAMS}
     return config

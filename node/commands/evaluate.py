@@ -1,5 +1,6 @@
 """`shoal evaluate`: score a checkpoint on a data file."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated
 
@@ -13,8 +14,8 @@ def evaluate(
     checkpoint: Annotated[
         Path,
         typer.Argument(
-            help="A checkpoint or a transformers model. Given a node directory, the command "
-            "evaluates that node's best checkpoint."
+            help="A checkpoint or a transformers model, also as hub:NAME. Given a node directory, "
+            "the command evaluates that node's best checkpoint."
         ),
     ],
     data: Annotated[
@@ -51,9 +52,13 @@ def evaluate(
 
     Example: shoal evaluate runs/mesh/node0 --data test.csv
     """
-    from shoal.node.storage.checkpoint_dirs import reading
+    from shoal.node.settings.hub import local_model
+    from shoal.node.storage.checkpoint_dirs import is_certified, reading
 
-    with reading(checkpoint) as chosen, progress_bar("loading"):
+    directory = local_model(checkpoint) or checkpoint
+    # Unlike a checkpoint, a plain model may have its weights in several files.
+    opened = reading(directory) if is_certified(directory) else nullcontext(directory)
+    with opened as chosen, progress_bar("loading"):
         from shoal.node.models.evaluate import evaluate as score
         from shoal.training.device import pick_device
 

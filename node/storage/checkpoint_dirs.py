@@ -47,6 +47,10 @@ def newest_checkpoint(directory: Path) -> Path:
         return directory.resolve() if directory.is_symlink() else directory
     found = checkpoint_directories(directory)
     if not found:
+        # The settings are slow to import, and only this message needs them.
+        from shoal.node.settings.node_settings import require_one_node
+
+        require_one_node(directory)
         raise UserError(
             f"{directory} contains no checkpoint; pass a node directory that has at least one "
             "checkpoint, or one of its checkpoints/HEIGHT directories"

@@ -309,6 +309,11 @@ class BuiltinWorkload(Workload):
     def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
         with task_errors(self.task.name):
             data = read_examples(self.task, source, for_test=True)
+        if data.labels and not self.task.labels:
+            raise TrainingError(
+                f"the model has no labels for {self.task.name} (id2label in config.json); "
+                "fine-tune it first, or choose another --task"
+            )
         model = BuiltinModel(self.task, module, device, has_adapters=False)
         with evaluating(module):
             score = model.score(batched(sorted(data.examples, key=_length), self.task.batch))

@@ -7,7 +7,7 @@ import torch
 import transformers
 
 from shoal.node.commands.main import main
-from tests.training.tasks.test_builtin_tasks import METRICS, SORT, USUAL, Member
+from tests.training.tasks.test_builtin_tasks import EMBED, METRICS, SORT, USUAL, WRITE, Member
 from tests.training.tasks.tiny import PHRASES, WORDS, examples, pretrained
 
 
@@ -48,6 +48,26 @@ def test_a_plain_transformers_classifier_needs_no_options(tmp_path, capsys):
         base := pretrained(tmp_path / "base", "bert"), id2label={0: "red", 1: "green", 2: "blue"}
     ).save_pretrained(base)
     assert evaluated(capsys, base, tmp_path / "data")["count"] == len(PHRASES)
+
+
+def bare_encoder(place):
+    transformers.AutoModel.from_pretrained(pretrained(place, "bert")).save_pretrained(place)
+    return place
+
+
+def test_the_task_of_a_base_model_is_detected(tmp_path, capsys):
+    examples(pairs := tmp_path / "pairs", EMBED)
+    examples(texts := tmp_path / "texts", WRITE)
+    assert "ndcg_at_10" in evaluated(capsys, bare_encoder(tmp_path / "bert"), pairs)["metrics"]
+    assert "chrf" in evaluated(capsys, pretrained(tmp_path / "t5", "t5"), texts)["metrics"]
+
+
+@pytest.mark.parametrize("targets", [("red", "blue"), (0.25, 1.75)])
+def test_a_model_without_a_head_cannot_be_scored_on_labels(tmp_path, capsys, targets):
+    rows = "".join(f"my tent {n},{targets[n % 2]}\n" for n in range(20))
+    (data := tmp_path / "test.csv").write_text(f"text,label\n{rows}")
+    assert main(["evaluate", str(bare_encoder(tmp_path / "bert")), "--data", str(data)]) == 2
+    assert "fine-tune it first" in capsys.readouterr().err
 
 
 def test_a_language_model_is_scored_on_each_token(tmp_path, capsys):

@@ -11,6 +11,7 @@ from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError
 from huggingface_hub.utils import filter_repo_objects
 
 from shoal.node.commands.doctor.directory_checks import judge_text, text_facts
+from shoal.node.commands.main import main
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
@@ -80,6 +81,21 @@ def test_adapters_name_their_base_as_the_hub_does(tmp_path: Path) -> None:
     genesis, _, _ = load_genesis(made.plan.nodes[0].directory / "genesis")
     assert genesis.adapter_config is not None
     assert json.loads(genesis.adapter_config)["base_model_name_or_path"] == "org/tiny"
+
+
+def test_a_model_is_evaluated_by_name_also_with_sharded_weights(tmp_path, capsys):
+    from transformers import AutoModelForCausalLM
+
+    (data := tmp_path / "test.txt").write_text("The parcel is in the van. " * 20)
+
+    def metrics(model):
+        assert main(["evaluate", str(model), "--data", str(data), "--json"]) == 0
+        return json.loads(capsys.readouterr().out)["metrics"]
+
+    expected = metrics(directory := local_model(Path("hub:org/tiny")))
+    AutoModelForCausalLM.from_pretrained(directory).save_pretrained(directory, max_shard_size="9KB")
+    (directory / "model.safetensors").unlink(missing_ok=True)
+    assert metrics("hub:org/tiny") == pytest.approx(expected)
 
 
 def test_a_revision_may_be_named_and_a_path_is_left_alone(tmp_path: Path) -> None:
