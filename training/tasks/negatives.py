@@ -36,7 +36,7 @@ def hard_batches(
             random.shuffle(pairs)
             order += [candidates[at] for at in chain(*pairs, rest)]
         for batch in batched(order, size):
-            # Each of n processes takes every n-th example, which would separate neighbours.
+            # Each of n processes takes every n-th example, so partners are half a batch apart.
             yield batch[::2] + batch[1::2]
 
 
