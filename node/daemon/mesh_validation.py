@@ -272,8 +272,9 @@ class MeshValidation:
 
     def _is_over(self) -> bool:
         state = self._state
-        if (length := state.run_tokens()) and state.model.has_committed(length):
-            return True
+        if 0 < (length := state.run_tokens()) <= state.model.terms.tokens:
+            # With secure aggregation, one more checkpoint unmasks the last sum.
+            return state.model.has_committed(length)
         # A private run has no agreed end. Each member stops when its budget or rounds are used up.
         return not self._shares and state.facts.state == "finished"
 

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from structlog.testing import capture_logs
 
+from shoal.gossip.rule.senders import MaskedSender
 from shoal.node.commands.main import main
 from shoal.node.common.errors import PeerError
 from shoal.node.common.free_ports import free_ports
@@ -18,7 +19,7 @@ from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.telemetry.validation_text import validation_state
 from shoal.node.verify.verify import verify_checkpoint
 from shoal.training.scores import Score
-from testing.mesh import MadeUpTraining, running, until
+from testing.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.training.tasks.tiny import examples, pretrained
 
 SECURE = ("--set", "privacy.mode=none", "--set", "privacy.secure_aggregation=true")
@@ -112,6 +113,29 @@ def test_with_secure_aggregation_the_final_metrics_cover_all_members(tmp_path, m
             text.startswith("accuracy 0.8,") and "100 validation examples from 3" in text
         ) == sums
     assert ("| accuracy | 0.8 |" in (directories[1] / CARD).read_text()) == sums
+
+
+def test_the_final_evaluation_waits_until_the_last_sum_is_unmasked(tmp_path, monkeypatch):
+    owes_keys = MaskedSender.owes_keys
+    # The keys that unmask the last sum are those of members that no longer train.
+    monkeypatch.setattr(
+        MaskedSender, "owes_keys", lambda self, *, trains: trains and owes_keys(self, trains=True)
+    )
+
+    directories = create(tmp_path, *SECURE, "--epochs", 2)
+
+    async def run():
+        async with running(directories, rounds=0) as nodes:
+            states = [each.node.state for each in nodes]
+            await until(lambda: all(each.facts.state == "finished" for each in states), nodes)
+            masked = await until_rebuilt(nodes, nodes[0].height)
+            with pytest.raises(TimeoutError):
+                await until(lambda: any(each.validation.stage for each in states), nodes, seconds=3)
+            monkeypatch.setattr(MaskedSender, "owes_keys", owes_keys)
+            await until(lambda: all(each.validation.stage == "collected" for each in states), nodes)
+            assert {each.validation.height for each in states} == {masked + 1}
+
+    asyncio.run(run())
 
 
 @pytest.mark.parametrize("restarts", [True, False])
