@@ -83,6 +83,14 @@ DISTILBERT = Workload(
     TextClassifier("distilbert/distilbert-base-uncased", epochs=3, batch=16),
     first_rate=1e-3,
 )
+DISTILBERT_FULL = Workload(
+    "banking77-distilbert-full",
+    "Banking77, DistilBERT",
+    "banking77",
+    datasets.banking77,
+    DISTILBERT.learner,
+    first_rate=3e-4,
+)
 PAIRS = Workload(
     "pairs",
     "Banking77 (3,000 sentence pairs), MiniLM",
@@ -249,6 +257,7 @@ ROWS = {
             early=MEMBERS_MIN,
         ),
         Row("banking77-dp", "IID, Shoal with epsilon 8", BANKING77, IID, ("privacy.epsilon=8",)),
+        Row("banking77-distilbert-full", "disjoint labels", DISTILBERT_FULL, BY_GROUP),
         Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
         Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
         Row("pairs-late", "Dirichlet 0.1, three join late", PAIRS, DIRICHLET, (), True),
