@@ -42,6 +42,8 @@ class Example(NamedTuple):
     record: str = ""
     # The publisher's split, if the data has one.
     split: str = ""
+    # For retrieval: passages that do not answer the query.
+    negatives: tuple[str, ...] = ()
 
 
 class Layout(NamedTuple):
@@ -50,6 +52,8 @@ class Layout(NamedTuple):
     inputs: Callable[[Row], Any]
     target: Callable[[Row], Any]
     note: str = ""
+    # The columns with hard negatives.
+    negatives: Sequence[str] = ()
 
 
 class Columns(NamedTuple):
@@ -57,7 +61,8 @@ class Columns(NamedTuple):
 
     `media` lists the extensions of the files that the input column refers to; it is empty for text.
     `arrange` is for tasks that need more than two cells: it chooses a layout from the first rows.
-    With `has_passages`, a row yields one example for each relevant passage (passages.py).
+    With `has_passages`, a row yields one example for each relevant passage, or else one whose
+    target is `passages.IRRELEVANT`.
     """
 
     inputs: Sequence[str]
@@ -276,7 +281,7 @@ class ExampleReader:
         except NoColumns as error:
             raise TrainingError(f"{path}: {error}") from None
         relevance = passages.relevance_column(first) if self._has_passages else ""
-        inputs, target, note = self._layout(first, record, relevance)
+        inputs, target, note, negative_columns = self._layout(first, record, relevance)
         if self._media and not any(_exists(resolve_media(inputs(row), path)) for row in first):
             raise Unreadable(
                 f'it names no existing files (the first is "{inputs(first[0])!s:.60}"); select the '
@@ -294,21 +299,29 @@ class ExampleReader:
             row = annotations.unwrapped(listed, lists) if lists else listed
             if relevance and passages.is_irrelevant(row.get(relevance)):
                 self.report.left_out[f'{name}, column "{relevance}"'] = passages.SKIPPED
+                wrong = passages.texts_in([target(row)])
+                yield Example(inputs(row), passages.IRRELEVANT, path, number, negatives=wrong)
                 continue
             value = resolve_media(inputs(row), path) if self._media else inputs(row)
             label = target(row)
             if source.label_names:
                 label = annotations.with_names(label, source.label_names)
+            owner = record and f"={cell(row, record)}"
+            wrong = passages.texts_in(map(row.get, negative_columns)) if negative_columns else ()
             for each in passages.passages_in(label) if self._has_passages else [label]:
-                yield Example(value, each, path, number, record and f"={cell(row, record)}")
+                yield Example(value, each, path, number, owner, negatives=wrong)
+                # A query's examples share their negatives later, so one copy is enough.
+                wrong = ()
 
     def _layout(self, rows: Sequence[Row], record: str, relevance: str) -> Layout:
         if self._arrange:
             return self._arrange(rows, self._source)
         inputs, target, note = self._columns.detect(rows, record)
         filled = {name: None for row in rows for name in row if row[name] not in (None, "", [])}
-        notes = filter(None, (note, ignored_note(filled, (inputs, target, record, relevance))))
-        return Layout(partial(cell, name=inputs), partial(cell, name=target), "; ".join(notes))
+        used = (inputs, target, record, relevance)
+        negatives = passages.negative_columns(rows, used) if self._has_passages else []
+        note = "; ".join(filter(None, (note, ignored_note(filled, (*used, *negatives)))))
+        return Layout(partial(cell, name=inputs), partial(cell, name=target), note, negatives)
 
     def _media_example(self, path: Path, split: str) -> Example:
         """Pair a media file with its folder's name if the task has labels, else its transcript."""

@@ -144,7 +144,15 @@ class BuiltinTask(ABC):
         loss: torch.Tensor = output.loss
         return loss
 
-    def training_loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
+    def extra_rows(
+        self, batch: Sequence[Example], random: np.random.Generator | None
+    ) -> list[Example]:
+        """Return further examples that a training step encodes after those of its batch."""
+        return []
+
+    def training_loss(
+        self, output: Any, tensors: Tensors, batch: Sequence[Example]
+    ) -> torch.Tensor:
         """Return the loss to minimise. Validation uses `loss`."""
         return self.loss(output, tensors)
 

@@ -1,6 +1,6 @@
 """Validate and count a member's examples, and split them into training and held-out sets."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from shoal.training.data.conversations import format_names
 from shoal.training.data.examples import Example, ExampleReader
+from shoal.training.data.passages import IRRELEVANT
 from shoal.training.data.published_splits import VALIDATION
 from shoal.training.data.report import Report
 from shoal.training.data.spellings import Spellings
@@ -15,6 +16,7 @@ from shoal.training.data.split import EXAMPLES_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import has_legacy_data_rules
 from shoal.training.tasks.base import BuiltinTask
+from shoal.training.tasks.negatives import ListedNegatives
 from shoal.training.workload import Preview
 
 # All examples are kept in memory, except images and audio that are stored in separate files.
@@ -62,7 +64,11 @@ def read_examples(task: BuiltinTask, source: str, *, for_test: bool = False) -> 
     prefix = task.outputs_for([""])[-1] if len(task.labels) > 1 else ""
     spellings = Spellings(each.removeprefix(prefix) for each in ([] if legacy else task.labels))
     dataset, refused, first = Dataset(reader.report), Counter[Path](), dict[Path, str]()
+    negatives = ListedNegatives()
     for example in reader:
+        negatives.add(example)
+        if example.target is IRRELEVANT:
+            continue
         try:
             inputs, target = task.validated(example.inputs, example.target)
             if task.labels_in(target):
@@ -85,6 +91,7 @@ def read_examples(task: BuiltinTask, source: str, *, for_test: bool = False) -> 
             raise TrainingError(
                 f"{source} has more than {EXAMPLES_MAX:,} examples; split it across several nodes"
             )
+    dataset.examples = negatives.attached(dataset.examples)
     for file, count in refused.items():
         dataset.report.left_out[str(file)] = (
             f"{count} rows: {first[file]}" if count > 1 else first[file]
@@ -129,10 +136,10 @@ def describe(sources: Sequence[Dataset]) -> tuple[str, ...]:
     labels = sum((each.labels for each in sources), Counter[str]())
     counted = ", ".join(f"{label} {count:,}" for label, count in labels.most_common(LABELS_SHOWN))
     left_out = [f"{file}: {why}" for each in sources for file, why in each.report.left_out.items()]
-    notes = [f"{file}: {note}" for each in sources for file, note in each.report.notes.items()]
+    notes = _merged_notes(sources)
     usable, unusable = (sum(len(n.examples) for n in sources), sum(n.unusable for n in sources))
     found = f"; {len(labels)} label{'s' * (len(labels) > 1)}: {counted}" if labels else ""
-    lines = [f"{usable:,} examples{found}"]
+    lines = [f"{usable:,} examples{_negatives_text(sources)}{found}"]
     if unusable:
         unknown = sum((each.unknown_labels for each in sources), Counter[str]())
         names = format_names([f"{name:.60} ({count:,})" for name, count in unknown.most_common()])
@@ -145,13 +152,31 @@ def describe(sources: Sequence[Dataset]) -> tuple[str, ...]:
     return tuple(lines)
 
 
+def _negatives_text(sources: Sequence[Dataset]) -> str:
+    count = sum(bool(each.negatives) for source in sources for each in source.examples)
+    return f" ({count:,} with hard negatives)" if count else ""
+
+
+def _merged_notes(sources: Sequence[Dataset]) -> list[str]:
+    """Return each note once, since the files of all members often have the same one."""
+    files = defaultdict[str, list[str]](list)
+    for source in sources:
+        for file, note in source.report.notes.items():
+            files[note].append(file)
+    return [
+        f"{first} and {len(others):,} more: {note}" if others else f"{first}: {note}"
+        for note, (first, *others) in files.items()
+    ]
+
+
 def preview(task: BuiltinTask, source: str, count: int) -> Preview:
     """Return the statistics of a source and its first `count` examples, for `shoal data`."""
     data = read_examples(task, source)
     merge_spellings(task, [data])
     lines = [
         f"task:      {task.name}",
-        f"examples:  {len(data.examples):,}, of which {len(data.held_out):,} are held out",
+        f"examples:  {len(data.examples):,}{_negatives_text([data])}, of which "
+        f"{len(data.held_out):,} are held out",
         *(f"label:     {label}: {number:,}" for label, number in data.labels.most_common()),
     ]
     facts = {"task": task.name, "documents": len(data.examples), "labels": dict(data.labels)}

@@ -78,18 +78,34 @@ class Embedder(BuiltinTask):
         queries, passages = [each.inputs for each in examples], [each.target for each in examples]
         return self._prompted(queries, passages)
 
-    def _prompted(self, queries: Sequence[str], passages: Sequence[str]) -> list[str]:
+    def _prompted(self, queries: Sequence[str | None], passages: Sequence[str]) -> list[str]:
         _, query, passage = self._modules.prompts
-        return [*(query + each for each in queries), *(passage + each for each in passages)]
+        prompted = [query + each for each in queries if each is not None]
+        return [*prompted, *(passage + each for each in passages)]
+
+    def extra_rows(
+        self, batch: Sequence[Example], random: np.random.Generator | None
+    ) -> list[Example]:
+        """Return one listed negative of each example, if any, as a passage without a query."""
+        choose = (random or np.random.default_rng(0)).integers
+        return [
+            each._replace(inputs=None, target=each.negatives[choose(len(each.negatives))])
+            for each in batch
+            if each.negatives
+        ]
 
     def loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
         return _cross_entropy(_cosines(self._vectors(output, tensors), tensors))
 
-    def training_loss(self, output: Any, tensors: Tensors) -> torch.Tensor:
-        cosines = _cosines(self._vectors(output, tensors), tensors)
+    def training_loss(
+        self, output: Any, tensors: Tensors, batch: Sequence[Example]
+    ) -> torch.Tensor:
+        owners = [row for row, each in enumerate(batch) if each.negatives]
+        cosines = _cosines(self._vectors(output, tensors), tensors, len(owners))
         # Older meshes sample random batches, which have few false negatives.
-        has_hard_batches = is_by_epochs(self.config)
-        return _cross_entropy(without_false_negatives(cosines) if has_hard_batches else cosines)
+        if is_by_epochs(self.config):
+            cosines = without_false_negatives(cosines, owners)
+        return _cross_entropy(cosines)
 
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[bool, Pair]]:
         """Return whether each query's positive is the nearest of the batch, and both embeddings."""
@@ -111,10 +127,14 @@ class Embedder(BuiltinTask):
         return self._modules(output.last_hidden_state, tensors["attention_mask"])
 
 
-def _cosines(vectors: torch.Tensor, tensors: Tensors) -> torch.Tensor:
-    """Return the queries' cosines to the passages, without each query's other positives."""
-    queries, passages = functional.normalize(vectors).chunk(2)
-    is_positive = other_positives(*tensors["input_ids"].chunk(2))
+def _cosines(vectors: torch.Tensor, tensors: Tensors, negatives: int = 0) -> torch.Tensor:
+    """Return the queries' cosines to the passages, without each query's other positives.
+
+    The rows are the queries, their positives, and then this many listed negatives.
+    """
+    count = (len(vectors) - negatives) // 2
+    queries, passages = functional.normalize(vectors).tensor_split([count])
+    is_positive = other_positives(*tensors["input_ids"].tensor_split([count]))
     return (queries @ passages.T).masked_fill(is_positive, -torch.inf)
 
 

@@ -70,8 +70,9 @@ class BuiltinModel(FlatModel):
         part: int = 0,
         parts: int = 1,
     ) -> torch.Tensor:
-        with self._forward(batch[part::parts]) as (output, tensors):
-            return self.task.training_loss(output, tensors)
+        own = batch[part::parts]
+        with self._forward([*own, *self.task.extra_rows(own, random)]) as (output, tensors):
+            return self.task.training_loss(output, tensors, own)
 
     def score(self, batches: Iterable[Sequence[Example]], predicted: int | None = None) -> Score:
         """If `predicted` is set, metrics other than the loss cover only that many examples."""

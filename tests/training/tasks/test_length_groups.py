@@ -38,7 +38,7 @@ def test_the_loss_is_that_of_the_whole_batch(tmp_path, monkeypatch, name, task):
         for each, count in zip(member.batch, (9, 1, 20, 4), strict=True)
     ]
     tensors = model.encode(batch)
-    expected = model.task.training_loss(model.module.eval()(**tensors), tensors)
+    expected = model.task.training_loss(model.module.eval()(**tensors), tensors, batch)
     lowest = model._cache.layers[0]
     lowest.register_forward_pre_hook(lambda _, inputs: lengths.append(inputs[0].shape[1]))
     torch.testing.assert_close(model.loss(batch), expected)

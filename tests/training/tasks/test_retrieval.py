@@ -70,6 +70,38 @@ def test_only_training_in_new_meshes_ignores_probable_false_negatives(tmp_path, 
     assert model.loss(batch) == 20
 
 
+@pytest.mark.parametrize("options", [("--layers", 1), ("--lora",)])
+def test_listed_negatives_are_candidates_for_all_queries(tmp_path, monkeypatch, options):
+    monkeypatch.setattr(negatives, "FALSE_NEGATIVE_MARGIN", 2)
+    member = Member(tmp_path, "bert", EMBED, *options)
+    model = member.model
+    model.in_bfloat16 = False
+    batch = [
+        member.batch[0]._replace(inputs="red", target="my red tent"),
+        member.batch[0]._replace(inputs="blue", target="kayak", negatives=("loom", "the green")),
+    ]
+
+    def expected(negative):
+        texts = ("red", "blue", "my red tent", "kayak", negative)
+        vectors = torch.tensor([model.task.predict(model.module.eval(), each) for each in texts])
+        return functional.cross_entropy(20 * vectors[:2] @ vectors[2:].T, torch.arange(2)).item()
+
+    wanted = sorted(map(expected, batch[1].negatives))
+    losses = [model.loss(batch, np.random.default_rng(seed)).item() for seed in range(8)]
+    assert [min(losses), max(losses)] == pytest.approx(wanted, abs=1e-3)
+    assert wanted[1] - wanted[0] > 0.01
+
+
+def test_a_listed_negative_counts_for_its_own_query_however_similar():
+    cosines = torch.tensor([[0.0, 0, 1], [0, 0, 1]])
+    assert negatives.without_false_negatives(cosines, [1]).isinf().nonzero().tolist() == [[0, 2]]
+
+
+def test_a_listed_negative_is_masked_for_a_query_that_it_answers():
+    masked = other_positives(torch.tensor([[1], [2]]), torch.tensor([[7], [8], [7]]))
+    assert masked.nonzero().tolist() == [[0, 2]]
+
+
 def test_the_ranking_metrics_do_not_depend_on_the_batch_size(tmp_path):
     member = Member(tmp_path, "bert", EMBED)
     member.model.in_bfloat16 = False
