@@ -61,6 +61,7 @@ def verify(
     if (directory / FACTS).is_file():
         _verify_compressed(directory, checkpoint, mesh_id, as_json=as_json)
         return
+    _refuse_mesh_directory(directory)
     is_of_node = (directory / "checkpoints").is_dir() or directory.match(BEST)
     try:
         with (
@@ -119,6 +120,14 @@ def _verify_compressed(
         )
 
 
+def _refuse_mesh_directory(directory: Path) -> None:
+    # The settings are slow to import, and verifying a checkpoint does not need them.
+    if any(directory.glob("*/*.toml")):
+        from shoal.node.settings.node_settings import require_one_node
+
+        require_one_node(directory)
+
+
 def audit(
     directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
     previous: Annotated[
@@ -137,6 +146,7 @@ def audit(
 
     Example: shoal audit runs/mesh/node0
     """
+    _refuse_mesh_directory(directory)
     with progress_bar("loading"):
         from shoal.node.storage.audit import audit_all
 

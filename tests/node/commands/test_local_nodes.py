@@ -112,7 +112,9 @@ def test_mistakes_are_refused_before_any_node_starts(tmp_path, capsys, words, me
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("command", ["status", "invite", "doctor", "evaluate --data a.csv"])
+@pytest.mark.parametrize(
+    "command", ["status", "invite", "doctor", "verify", "audit", "evaluate --data a.csv"]
+)
 def test_commands_for_one_node_suggest_its_directory(tmp_path, capsys, command):
     write_nodes(tmp_path, a="localhost", b="localhost")
     assert main([*command.split(), str(tmp_path)]) == 2
