@@ -765,6 +765,7 @@ class Training(_message.Message):
     UNIT_FIELD_NUMBER: _builtins.int
     FALLBACKS_FIELD_NUMBER: _builtins.int
     DOMINANT_LABEL_FIELD_NUMBER: _builtins.int
+    METRICS_HEIGHT_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """starting, training, finished, failed: MESSAGE"""
     device: _builtins.str
@@ -796,6 +797,8 @@ class Training(_message.Message):
     """what all fields named "tokens" count: tokens or examples"""
     dominant_label: _builtins.str
     """the label of most examples here; only with short_rounds"""
+    metrics_height: _builtins.int
+    """the checkpoint that the held_out_* metrics describe"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
         """this node's newest metrics other than the loss; at most 16"""
@@ -832,12 +835,15 @@ class Training(_message.Message):
         unit: _builtins.str = ...,
         fallbacks: _abc.Iterable[_builtins.str] | None = ...,
         dominant_label: _builtins.str = ...,
+        metrics_height: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["trend", b"trend"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "metrics_height", b"metrics_height", "trend", b"trend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "metrics_height", b"metrics_height", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__metrics_height: _TypeAlias = _typing.Literal["metrics_height"]  # noqa: Y015
+    _WhichOneofArgType__metrics_height: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__metrics_height) -> _WhichOneofReturnType__metrics_height | None: ...
 
 Global___Training: _TypeAlias = Training  # noqa: Y015
 

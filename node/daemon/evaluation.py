@@ -18,6 +18,7 @@ from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.storage.checkpoints import model_file
+from shoal.node.telemetry.learning_state import HELD_OUT
 from shoal.node.telemetry.run_events import Evaluated, Row, loss_or_none, other_metrics
 from shoal.training.scores import Score
 
@@ -143,11 +144,11 @@ class Evaluation:
         self._facts.evaluations[height] = score["loss"] or math.ulp(0)
         held_out = loss_or_none(score["loss"])
         metrics = other_metrics(score)
-        prefixed = {f"held_out_{name}": value for name, value in metrics.items()}
+        prefixed = {HELD_OUT + name: value for name, value in metrics.items()}
         logged = {"held_out_loss": score["loss"], **prefixed}
         rounded = {name: round(value, 4) for name, value in logged.items()}
         log.info("checkpoint.evaluated", height=height, **rounded)
-        self._facts.metrics = other_metrics(self._facts.metrics | prefixed)
+        self._facts.held_out_metrics, self._facts.held_out_height = prefixed, height
         self._tell(
             Evaluated(time_s=time.time(), height=height, held_out_loss=held_out, metrics=metrics)
         )

@@ -183,7 +183,7 @@ def _privacy(genesis: Genesis) -> Iterator[str]:
 
 def _table(rows: Sequence[Sequence[str]]) -> str:
     def cell(text: str) -> str:
-        is_plain = re.fullmatch(r"[A-Za-z0-9 ]*|[-+\d.,e]*", text)
+        is_plain = re.fullmatch(r"[A-Za-z0-9 ]*(@10)?|[-+\d.,e]*", text)
         return text if is_plain else _code(text).replace("|", "\\|")
 
     header, *body = (f"| {' | '.join(map(cell, row))} |" for row in rows)

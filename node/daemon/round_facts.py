@@ -34,8 +34,11 @@ class RoundFacts:
     values_dense: int = 0
     residual_norm: float = 0.0
     evaluations: dict[int, float] = field(default_factory=dict)
-    # The latest values of other metrics, by name.
+    # The latest values of other training metrics, by name.
     metrics: dict[str, float] = field(default_factory=dict)
+    # The metrics of the latest evaluation, and its checkpoint.
+    held_out_metrics: dict[str, float] = field(default_factory=dict)
+    held_out_height: int | None = None
     # The privacy budget spent, and the steps that remain.
     epsilon: float = 0.0
     steps_left: int = 0

@@ -42,6 +42,7 @@ from shoal.node.settings.parameters_in_force import ParametersInForce
 from shoal.node.settings.run_length import seconds_to_checkpoint
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.genesis import Genesis
+from shoal.node.telemetry.run_events import other_metrics
 from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2 import StatusReply
 
@@ -260,6 +261,7 @@ def without_private_facts(reply: StatusReply) -> StatusReply:
     reply.training.loss = 0.0
     reply.training.ClearField("trend")
     del reply.training.metrics[:]
+    reply.training.ClearField("metrics_height")
     reply.training.residual_norm = 0.0
     reply.training.shard_tokens = 0
     for checkpoint in reply.checkpoints:
@@ -297,7 +299,11 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         residual_norm=facts.residual_norm,
         by_program=settings.train.program,
         unit=state.unit,
-        metrics=[inspect_pb2.Metric(name=n, value=value) for n, value in facts.metrics.items()],
+        metrics=[
+            inspect_pb2.Metric(name=n, value=value)
+            for n, value in other_metrics(facts.metrics | facts.held_out_metrics).items()
+        ],
+        metrics_height=facts.held_out_height,
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
         fallbacks=state.trainer.fallbacks if state.trainer is not None else (),
         dominant_label=state.dominant_labels.get(state.node_id, ""),

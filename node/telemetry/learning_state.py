@@ -3,11 +3,19 @@
 import math
 
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply
+from shoal.node.telemetry.validation_text import (
+    LABEL_F1,
+    describe_metrics,
+    metrics_of,
+    worst_labels,
+)
 
 # A newer checkpoint whose validation loss is this much higher than the best one's is overfitting.
 WORSE = 0.1
 # A training loss that changes by less than this share counts as steady.
 STEADY = 0.01
+# The prefix of validation metrics in a status.
+HELD_OUT = "held_out_"
 
 
 def loss_state(reply: StatusReply) -> str:
@@ -66,10 +74,23 @@ def overfitting(reply: StatusReply) -> str:
 
 def metrics_state(reply: StatusReply) -> str:
     """Return this node's metrics other than the loss."""
-    parts = [f"{each.name} {each.value:.4g}" for each in reply.training.metrics]
-    if reply.training.by_program and not any(each.held_out_loss for each in reply.checkpoints):
+    training, metrics = reply.training, metrics_of(reply.training.metrics)
+    # Older versions do not say which checkpoint they have evaluated.
+    names = [n for n in metrics if n.startswith(HELD_OUT) and training.HasField("metrics_height")]
+    held_out = {name.removeprefix(HELD_OUT): metrics.pop(name) for name in names}
+    parts = [describe_metrics(metrics)] if metrics else []
+    if held_out:
+        parts.append(_own_validation(held_out, training.metrics_height))
+    if training.by_program and not any(each.held_out_loss for each in reply.checkpoints):
         parts.append("no validation loss, because the program has no `measure` function")
     return ", ".join(parts)
+
+
+def _own_validation(metrics: dict[str, float], height: int) -> str:
+    when = f"at checkpoint {height}" if height else "before training"
+    overall = {name: value for name, value in metrics.items() if not name.startswith(LABEL_F1)}
+    text, worst = f"validation {when}: {describe_metrics(overall)}", worst_labels(metrics)
+    return f"{text}; lowest F1: {worst}" if worst and height else text
 
 
 def is_untrained(checkpoint: CheckpointReply) -> bool:

@@ -16,6 +16,8 @@ WHY_PRIVATE = {
 }
 # The upper limit of the mesh parameter `epochs`.
 EPOCHS_MAX = 1000
+LABEL_F1 = "f1/"
+WORST_LABELS_SHOWN = 5
 
 
 def unit_of(reply: StatusReply) -> str:
@@ -34,12 +36,20 @@ def metric_title(name: str) -> str:
     titles |= {"pearson": "Pearson", "spearman": "Spearman", "exact_match": "exact match"}
     titles |= {"mean_spearman": "mean Spearman of members"}
     titles |= {"ndcg_at_10": "nDCG@10", "mrr_at_10": "MRR@10", "recall_at_10": "recall@10"}
-    return name.upper() if name in ("bleu", "wer", "cer", "rmse", "mae") else titles.get(name, name)
+    titles |= {each: each.upper() for each in ("f1", "bleu", "wer", "cer", "rmse", "mae")}
+    return titles.get(name, name)
 
 
 def describe_metrics(metrics: Mapping[str, float]) -> str:
     """Return text such as "accuracy 0.9062, loss 0.4121"."""
     return ", ".join(f"{metric_title(name)} {value:.4g}" for name, value in metrics.items())
+
+
+def worst_labels(metrics: Mapping[str, float]) -> str:
+    """Return the labels with the lowest F1, such as "refund 0.500, fee 0.750"."""
+    labels = sorted((value, name) for name, value in metrics.items() if name.startswith(LABEL_F1))
+    shown = labels[:WORST_LABELS_SHOWN] if len(labels) > 1 else []
+    return ", ".join(f"{name.removeprefix(LABEL_F1):.60} {value:.3f}" for value, name in shown)
 
 
 def validation_scope(reply: StatusReply) -> str:

@@ -18,7 +18,7 @@ from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.telemetry.validation_text import validation_state
 from shoal.node.verify.verify import verify_checkpoint
-from shoal.training.scores import Score
+from shoal.training.scores import LabelCounts, Score
 from testing.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.training.tasks.tiny import examples, pretrained
 
@@ -165,6 +165,23 @@ def test_a_finished_run_with_secure_aggregation_continues_with_more_epochs(tmp_p
         asyncio.run(run(finish))
     before, after = asyncio.run(run(extend))
     assert after.done and after.tokens == 2 * before.tokens
+
+
+def test_the_status_has_no_scores_of_labels_from_earlier_checkpoints(tmp_path, monkeypatch):
+    async def evaluate(self, tag, weights, *, full=False):
+        # The status has room for only the worst labels, and training changes which those are.
+        correct = [0] * 20 + [1] * 20 if tag == "0" else [2] * 20 + [1] * 20
+        labels = {f"label{n}": LabelCounts(each, 2, 2) for n, each in enumerate(correct)}
+        return Evaluated(Score({"loss": 1.0}, 80, labels), 0.0)
+
+    async def run(directories):
+        async with running(directories, rounds=0) as nodes:
+            await until(lambda: nodes[0].node.status().training.metrics_height > 0, nodes)
+            return nodes[0].node.status().training.metrics
+
+    monkeypatch.setattr(MadeUpTraining, "evaluate", evaluate)
+    metrics = asyncio.run(run(create(tmp_path, "--nodes", 1)[:1]))
+    assert {each.value for each in metrics if "/" in each.name} == {0.5}
 
 
 def test_a_wrong_number_of_frozen_tensors_is_refused(tmp_path):

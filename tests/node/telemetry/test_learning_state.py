@@ -71,6 +71,19 @@ def test_estimates_are_no_more_exact_than_they_are(seconds, words) -> None:
     assert about(seconds) == words
 
 
+def test_a_nodes_own_validation_metrics_name_their_checkpoint():
+    reply = StatusReply()
+    for name, value in {"accuracy": 0.8, "f1/fee": 0.75, "f1/refund": 0.5}.items():
+        reply.training.metrics.add(name=f"held_out_{name}", value=value)
+    assert metrics_state(reply).startswith("held_out_accuracy 0.8, ")
+    reply.training.metrics_height = 0
+    assert metrics_state(reply) == "validation before training: accuracy 0.8"
+    reply.training.metrics_height = 3
+    assert metrics_state(reply) == (
+        "validation at checkpoint 3: accuracy 0.8; lowest F1: refund 0.500, fee 0.750"
+    )
+
+
 def test_a_programs_metrics_are_shown_and_what_it_does_not_measure():
     reply = StatusReply()
     assert metrics_state(reply) == ""
