@@ -207,12 +207,17 @@ def for_new_mesh(request: "ModelRequest") -> tuple[type["Workload"], "ModelReque
 
 
 def with_known_loss(
-    config: Mapping[str, Any], task: str | None = None, source: Callable[[], str] | None = None
+    config: Mapping[str, Any],
+    task: str | None = None,
+    source: Callable[[], str] | None = None,
+    *,
+    is_base: bool = False,
 ) -> Mapping[str, Any]:
     """Assign one of Shoal's own workloads to a plain transformers model or a program's model.
 
     `task` names a built-in task; by default the model's class decides, and if it is ambiguous, the
-    data whose path `source` returns. Raises TrainingError.
+    data whose path `source` returns. `is_base` means that no mesh has trained the model, so that a
+    masked language model is ambiguous too. Raises TrainingError.
     """
     described = describe(config)
     if described.implementation == _CUSTOM_TASK:
@@ -231,7 +236,10 @@ def with_known_loss(
             usual = detected if detected.replace("-pair", "") == usual else usual
     is_language_model = architecture.endswith(("LM", "LMHeadModel"))
     is_generic = architecture.endswith(("Model", "ForConditionalGeneration"))
-    if source and is_generic and not (described.task or task or usual or is_language_model):
+    is_ambiguous = (
+        is_base and architecture.endswith("MaskedLM") if is_language_model else is_generic
+    )
+    if source and is_ambiguous and not (described.task or task or usual):
         from shoal.training.tasks.detection import detect_task
 
         usual = detect_task(config, source())

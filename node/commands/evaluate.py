@@ -64,6 +64,9 @@ def evaluate(
 
         where = pick_device(device or "auto")
         result = score(chosen, data, base=base, task=task, sequence=sequence, device=where)
+    if chosen == directory:
+        # A model from the Hub keeps its name, instead of its path in the cache.
+        result = result._replace(checkpoint=checkpoint)
     answer(result.as_plain(), result.lines(), as_json=as_json)
 
 

@@ -11,11 +11,10 @@ from shoal.node.common.terminal import printable
 from shoal.node.models.model_files import read_configuration
 from shoal.node.models.open_model import open_checkpoint, own_base, own_settings
 from shoal.node.settings.hub import local_data
-from shoal.node.telemetry.validation_text import describe_metrics
+from shoal.node.storage.checkpoint_dirs import is_certified
+from shoal.node.telemetry.validation_text import describe_metrics, worst_labels
 from shoal.training.scores import Score
 from shoal.training.workloads import describe, with_known_loss
-
-WORST_LABELS_SHOWN = 5
 
 
 class Result(NamedTuple):
@@ -36,16 +35,12 @@ class Result(NamedTuple):
     def lines(self) -> list[str]:
         """Describe it for the terminal."""
         context = f" (sequence length {self.sequence:,})" if self.sequence else ""
-        labels = [name for name in self.score if name.startswith("f1/")]
-        worst = ", ".join(
-            f"{name.removeprefix('f1/'):.60} {self.score[name]:.3f}"
-            for name in labels[:WORST_LABELS_SHOWN]
-        )
+        worst = worst_labels(self.score)
         size = f"{self.score.count:,} {self.unit}"
         lines = [
             f"Evaluated {self.checkpoint} on {size} of {self.data}{context}",
             describe_metrics(self.score.summary),
-            *([f"Labels with the lowest F1: {worst}"] if len(labels) > 1 else []),
+            *([f"Labels with the lowest F1: {worst}"] if worst else []),
             *(f"Not scored, in {file}: {why}" for file, why in self.skipped.items()),
         ]
         return [*map(printable, lines)]
@@ -83,7 +78,12 @@ def evaluate(
         task: A built-in task for a plain transformers model, or module:Class for a user task.
         sequence: A language model's context. By default, the length that its node trains with.
     """
-    config = with_known_loss(read_configuration(checkpoint), task, lambda: local_data(data))
+    config = with_known_loss(
+        read_configuration(checkpoint),
+        task,
+        lambda: local_data(data),
+        is_base=not is_certified(checkpoint),
+    )
     train = settings.train if (settings := own_settings(checkpoint)) else None
     options = train.model_dump(include={"sequence", "batch", "task"}) if train else {}
     options |= {"sequence": sequence} if sequence else {}

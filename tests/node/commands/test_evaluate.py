@@ -70,6 +70,16 @@ def test_a_model_without_a_head_cannot_be_scored_on_labels(tmp_path, capsys, tar
     assert "fine-tune it first" in capsys.readouterr().err
 
 
+def test_the_data_decides_the_task_of_a_pretrained_masked_language_model(tmp_path, capsys):
+    base = pretrained(tmp_path / "bert", "bert")
+    examples(pairs := tmp_path / "pairs", EMBED)
+    assert "ndcg_at_10" in evaluated(capsys, base, pairs)["metrics"]
+    (data := tmp_path / "test.csv").write_text("text,label\n" + 20 * "my tent,red\nmy loom,blue\n")
+    assert "perplexity" in evaluated(capsys, base, f"{data}?text=text")["metrics"]
+    assert main(["evaluate", str(base), "--data", str(data)]) == 2
+    assert "fine-tune it first" in capsys.readouterr().err
+
+
 def test_a_language_model_is_scored_on_each_token(tmp_path, capsys):
     place = pretrained(tmp_path / "model", "bert")
     sizes = {"n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32, "initializer_range": 0.5}
