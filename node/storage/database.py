@@ -316,8 +316,10 @@ class Database:
 
         def work() -> None:
             with transaction(self._connection):
+                # SQLite rewrites the whole blob if a row changes its size. A 0 takes no space, and
+                # nothing reads a settled delta's `height`, so clearing it usually keeps the size.
                 self._connection.executemany(
-                    "UPDATE deltas SET settled_at=? WHERE delta_id=?", bindings
+                    "UPDATE deltas SET settled_at=?, height=0 WHERE delta_id=?", bindings
                 )
                 self._connection.execute(
                     "DELETE FROM deltas WHERE settled_at>0 AND settled_at<?", (keep_from,)

@@ -37,6 +37,24 @@ def test_rows_come_back_after_a_restart(tmp_path: Path) -> None:
     assert asyncio.run(second()) == {"vote/1": b"yes", "view": b"7"}
 
 
+@pytest.mark.parametrize("height", [5, 500])
+def test_settling_a_delta_does_not_write_it_again(tmp_path, height):
+    large = delta(1 << 18, height=height)
+
+    async def run():
+        database = Database(tmp_path / "safety.db")
+        await database.put_deltas([large])
+        database._connection.status(apsw.SQLITE_DBSTATUS_CACHE_WRITE, reset=True)
+        await database.settle_deltas([large.delta_id], height + 1, keep_from=height)
+        pages, _ = database._connection.status(apsw.SQLITE_DBSTATUS_CACHE_WRITE)
+        assert await database.get_deltas([(large.member, large.sequence, b"")]) == [large.blob]
+        assert not await database.unsettled_deltas()
+        await database.close()
+        return pages
+
+    assert 0 < asyncio.run(run()) < 5
+
+
 def test_a_commit_that_waits_lets_other_threads_run(tmp_path):
     writer, reader, third = (apsw.Connection(str(tmp_path / "x.db")) for _ in range(3))
     writer.execute("CREATE TABLE t (a); INSERT INTO t VALUES (1), (2)")
