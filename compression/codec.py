@@ -23,6 +23,7 @@ from shoal.compression.frame import (
     parse_frame,
 )
 from shoal.compression.layout import CHUNK, Layout, Positions, pieces, spans
+from shoal.compression.lookup import looked_up
 from shoal.compression.streams import (
     bytes_to_gaps,
     codes_to_planes,
@@ -86,8 +87,7 @@ class SparseDelta:
 
     def _pieces(self, table: NDArray[Any]) -> Iterator[tuple[slice, NDArray[Any]]]:
         for row, (start, end) in zip(table, spans(self.counts.sum(axis=1)), strict=True):
-            for piece in pieces(start, end):
-                yield piece, row.take(self.codes[piece], mode="clip")
+            yield from looked_up(row, self.codes, start, end)
 
     def scaled(self, scales: NDArray[np.float64]) -> NDArray[np.float32]:
         """What a receiver adds for each code: float32(centroid * scale of its tensor), [T, 4]."""

@@ -185,14 +185,14 @@ def _code(values: NDArray[np.float32], codes: NDArray[np.uint8], *, split: bool)
         np.subtract(2, np.signbit(values).view(np.uint8), out=codes)
         return [total, 0.0]
     # The mean is a lower bound, because the sample may miss all large values of a sparse update.
-    threshold, sums = np.float32(max(total / values.size, _best_threshold(values))), [0.0, 0.0]
+    threshold, small_sum = np.float32(max(total / values.size, _best_threshold(values))), 0.0
     for part in parts:
         positive, magnitudes = ~np.signbit(values[part]), np.abs(values[part])
         large = magnitudes >= threshold
         codes[part] = (large == positive).view(np.uint8) | 2 * positive.view(np.uint8)
-        for side, is_there in enumerate((~large, large)):
-            sums[side] += float((magnitudes * is_there).sum(dtype=np.float64))
-    return sums
+        small_sum += float((magnitudes * ~large).sum(dtype=np.float64))
+    # The large values are above the mean, so this difference loses little precision.
+    return [small_sum, total - small_sum]
 
 
 def _best_threshold(values: NDArray[np.float32]) -> float:

@@ -113,11 +113,14 @@ def planes_to_codes(
         raise FrameError(
             "bad-padding", "the padding bits after the delta's last value are not all zero"
         )
-    codes = np.empty(kept, dtype=np.uint8)
-    for piece in pieces(0, kept):
-        large, signs = (_unpack(plane, piece) for plane in (magnitude_plane, sign_plane))
-        codes[piece] = large ^ 1 ^ 3 * signs
-    return codes
+    large, signs = (np.frombuffer(plane, dtype=np.uint8) for plane in (magnitude_plane, sign_plane))
+    # Each word holds eight codes. A code's high bit is its sign.
+    words = np.empty(signs.size, dtype=np.uint64)
+    for piece in pieces(0, signs.size):
+        low, high = _unpack(~(large[piece] ^ signs[piece])), _unpack(signs[piece])
+        high <<= np.uint64(1)
+        np.bitwise_or(low, high, out=words[piece])
+    return words.view(np.uint8)[:kept]
 
 
 def compress(stream: bytes) -> bytes:
@@ -166,6 +169,5 @@ def decompress(data: bytes | memoryview, *, at_least: int, at_most: int) -> byte
     return stream
 
 
-def _unpack(plane: bytes | memoryview, piece: slice) -> NDArray[np.uint8]:
-    packed = np.frombuffer(plane, dtype=np.uint8, offset=piece.start // 8)
-    return np.unpackbits(packed, count=piece.stop - piece.start, bitorder="little")
+def _unpack(packed: NDArray[np.uint8]) -> NDArray[np.uint64]:
+    return np.unpackbits(packed, bitorder="little").view(np.uint64)

@@ -66,8 +66,8 @@ OWN_NAMES = frozenset(
         "anchor.bin",
     }
 )
-# Values of a model to convert at a time.
-PIECE_VALUES = 1 << 20
+# Values of a model to convert at a time. They stay in the CPU cache until they are written.
+PIECE_VALUES = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
