@@ -51,6 +51,14 @@ def as_words(label: str) -> str:
     return label.replace("_", " ")[:NAME_CHARACTERS]
 
 
+def has_unbounded_features(model_type: object) -> bool:
+    """Whether a model's head ends in a new ReLU layer, where other encoders have tanh.
+
+    Such features can grow, so the rows stay short, and the model needs a higher learning rate.
+    """
+    return model_type == "distilbert"
+
+
 @torch.no_grad()
 def align(module: Any, layer: torch.nn.Linear, names: Tensors) -> None:
     """Rotate the directions towards the features of the labels' names, and keep them orthogonal.
@@ -65,7 +73,8 @@ def align(module: Any, layer: torch.nn.Linear, names: Tensors) -> None:
     mean = features.mean(0)
     # The nearest matrix with orthonormal rows, which exists even if names have equal features.
     left, _, right = torch.linalg.svd(features - mean, full_matrices=False)
-    layer.weight.copy_(ALIGNED_ROW_NORM * left @ right)
+    norm = ROW_NORM if has_unbounded_features(module.config.model_type) else ALIGNED_ROW_NORM
+    layer.weight.copy_(norm * left @ right)
     layer.bias.copy_(-layer.weight @ mean)
 
 

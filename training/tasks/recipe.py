@@ -9,6 +9,7 @@ from shoal.gossip.rule.run_plan import task_batch, task_epochs
 from shoal.gossip.rule.short_rounds import dominant_label, short_steps, shortened
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
+from shoal.training.tasks.fixed_head import has_unbounded_features
 
 Trains = Literal["all", "top", "top and output", "adapters", "output"]
 
@@ -65,6 +66,12 @@ def task_recipe(
     if trains == "top and output":
         # A convolutional network has no width.
         rate *= min(1.0, LEARNED_OUTPUT_WIDTH / width) if width else 1.0
+    elif (
+        trains == "top"
+        and task.aligns_output
+        and has_unbounded_features(task.config.get("model_type"))
+    ):
+        rate *= CLASSIFIER_FACTOR
     elif task.labels and width and trains != "adapters":
         is_aligned = task.aligns_output and trains != "output"
         factor = ALIGNED_FACTOR if is_aligned else CLASSIFIER_FACTOR
