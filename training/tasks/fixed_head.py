@@ -52,15 +52,17 @@ def as_words(label: str) -> str:
 
 
 def has_unbounded_features(model_type: object) -> bool:
-    """Whether a model's head ends in a new ReLU layer, where other encoders have tanh.
+    """Whether a model's head ends in a new ReLU layer, where BERT has tanh.
 
-    Such features can grow, so the rows stay short, and the model needs a higher learning rate.
+    It validates better with short rows and a higher learning rate (benchmarks/RESULTS.md).
     """
     return model_type == "distilbert"
 
 
 @torch.no_grad()
-def align(module: Any, layer: torch.nn.Linear, names: Tensors) -> None:
+def align(
+    module: Any, layer: torch.nn.Linear, names: Tensors, norm: float = ALIGNED_ROW_NORM
+) -> None:
     """Rotate the directions towards the features of the labels' names, and keep them orthogonal.
 
     Training then starts from a zero-shot classifier. The names are public, so this reveals no data.
@@ -73,7 +75,6 @@ def align(module: Any, layer: torch.nn.Linear, names: Tensors) -> None:
     mean = features.mean(0)
     # The nearest matrix with orthonormal rows, which exists even if names have equal features.
     left, _, right = torch.linalg.svd(features - mean, full_matrices=False)
-    norm = ROW_NORM if has_unbounded_features(module.config.model_type) else ALIGNED_ROW_NORM
     layer.weight.copy_(norm * left @ right)
     layer.bias.copy_(-layer.weight @ mean)
 

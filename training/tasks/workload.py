@@ -204,6 +204,10 @@ class BuiltinWorkload(Workload):
             names = self.task.features([*map(fixed_head.as_words, self.task.labels)])
             if layer.bias is None:
                 fixed_head.avoid_common_features(module, layer, names)
+            elif self.task.aligns_output and fixed_head.has_unbounded_features(
+                module.config.model_type
+            ):
+                fixed_head.align(module, layer, names, fixed_head.ROW_NORM)
             elif self.task.aligns_output:
                 fixed_head.align(module, layer, names)
         self.task.adjust_new_output(layer)

@@ -44,6 +44,7 @@ from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, WRITE, Membe
     [
         ("bert", SORT, ()),
         ("bert", SORT, ("--lora",)),
+        ("distilbert", SORT, ()),
         ("distilbert", TAG, ()),
         ("vit", SEE, ("--lora",)),
         ("vit", SEE, ("--layers", "0")),
@@ -53,11 +54,11 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     member = Member(tmp_path, name, task, *options)
     member.train(5)
     weight = member.model.module.classifier.weight
-    norm = ALIGNED_ROW_NORM if task == SORT else ROW_NORM
+    norm = ALIGNED_ROW_NORM if (name, task) == ("bert", SORT) else ROW_NORM
     torch.testing.assert_close(weight @ weight.T, norm**2 * torch.eye(3), atol=1e-4, rtol=0)
     member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
     schema = member.genesis.schema
-    assert not any("classifier" in each.name for each in schema.trainable.tensors)
+    assert not any("classifier" in each.name.split(".") for each in schema.trainable.tensors)
     assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total
     assert json.loads(member.genesis.document)["format"] == 7
 
@@ -300,6 +301,16 @@ def test_members_with_opposite_labels_get_short_rounds(members, times, trains, e
     assert ("round_wait_s" in mesh) == (expected[0] is not None)
     # Otherwise later members may still make them necessary.
     assert mesh.get("short_rounds", False) == (expected[0] is None and trains != "adapters")
+
+
+@pytest.mark.parametrize(
+    ("model_type", "trains", "rate"),
+    [("distilbert", "top", 7e-4), ("distilbert", "all", 8.3e-5), ("bert", "top", 2.5e-4)],
+)
+def test_the_top_layers_of_distilbert_have_a_higher_rate(model_type, trains, rate):
+    task = TextClassifier({"model_type": model_type, "id2label": {"0": "a", "1": "b"}}, None)
+    data = [[Example("x", "a", None)]]
+    assert task_recipe(task, data, width=768, trains=trains).mesh["learning_rate"] == rate
 
 
 def test_examples_with_several_labels_never_get_short_rounds():
