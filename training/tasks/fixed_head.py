@@ -51,14 +51,6 @@ def as_words(label: str) -> str:
     return label.replace("_", " ")[:NAME_CHARACTERS]
 
 
-def has_unbounded_features(model_type: object) -> bool:
-    """Whether a model's head ends in a new ReLU layer, where BERT has tanh.
-
-    It validates better with short rows and a higher learning rate (benchmarks/RESULTS.md).
-    """
-    return model_type == "distilbert"
-
-
 @torch.no_grad()
 def align(
     module: Any, layer: torch.nn.Linear, names: Tensors, norm: float = ALIGNED_ROW_NORM

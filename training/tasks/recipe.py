@@ -9,7 +9,6 @@ from shoal.gossip.rule.run_plan import task_batch, task_epochs
 from shoal.gossip.rule.short_rounds import dominant_label, short_steps, shortened
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
-from shoal.training.tasks.fixed_head import has_unbounded_features
 
 Trains = Literal["all", "top", "top and output", "adapters", "output"]
 
@@ -66,11 +65,7 @@ def task_recipe(
     if trains == "top and output":
         # A convolutional network has no width.
         rate *= min(1.0, LEARNED_OUTPUT_WIDTH / width) if width else 1.0
-    elif (
-        trains == "top"
-        and task.aligns_output
-        and has_unbounded_features(task.config.get("model_type"))
-    ):
+    elif has_short_rows(task, trains):
         rate *= CLASSIFIER_FACTOR
     elif task.labels and width and trains != "adapters":
         is_aligned = task.aligns_output and trains != "output"
@@ -94,6 +89,14 @@ def task_recipe(
         mesh |= _round_length(members, epochs * examples // (len(members) * batch))
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
+
+
+def has_short_rows(task: BuiltinTask, trains: Trains) -> bool:
+    """Whether an aligned output layer keeps short rows, and the learning rate is higher instead.
+
+    That validates better for DistilBERT, whose head has a new ReLU layer (benchmarks/RESULTS.md).
+    """
+    return trains == "top" and task.aligns_output and task.config.get("model_type") == "distilbert"
 
 
 def batch_bounds(task: BuiltinTask, examples: Sequence[Example]) -> tuple[int, int]:

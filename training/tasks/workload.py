@@ -43,7 +43,13 @@ from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, pre
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of, width_of
 from shoal.training.tasks.output_steps import output_steps
-from shoal.training.tasks.recipe import Trains, batch_bounds, output_factor, task_recipe
+from shoal.training.tasks.recipe import (
+    Trains,
+    batch_bounds,
+    has_short_rows,
+    output_factor,
+    task_recipe,
+)
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
@@ -65,6 +71,7 @@ class BuiltinWorkload(Workload):
         self._weights = Path(settings.base) if settings.lora else None
         # Set only while a mesh is being created: the output layer to initialise.
         self._new_output: str | None = None
+        self._row_norm = fixed_head.ALIGNED_ROW_NORM
         self._kept_rows: pretrained_head.KeptRows | None = None
         self._datasets: dict[str, Dataset] = {}
 
@@ -130,6 +137,8 @@ class BuiltinWorkload(Workload):
         base = str(task.files)
         self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))
         self._weights, self._datasets = task.files, datasets
+        if has_short_rows(task, trains):
+            self._row_norm = fixed_head.ROW_NORM
         if trains == "output":
             self._new_output = output
             layers = f"only the output layer, for {task.name}; --lora also adapts the top layers"
@@ -204,12 +213,8 @@ class BuiltinWorkload(Workload):
             names = self.task.features([*map(fixed_head.as_words, self.task.labels)])
             if layer.bias is None:
                 fixed_head.avoid_common_features(module, layer, names)
-            elif self.task.aligns_output and fixed_head.has_unbounded_features(
-                module.config.model_type
-            ):
-                fixed_head.align(module, layer, names, fixed_head.ROW_NORM)
             elif self.task.aligns_output:
-                fixed_head.align(module, layer, names)
+                fixed_head.align(module, layer, names, self._row_norm)
         self.task.adjust_new_output(layer)
         if self._kept_rows:
             self._kept_rows.copy_to(layer)

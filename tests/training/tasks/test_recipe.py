@@ -45,6 +45,7 @@ from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, WRITE, Membe
         ("bert", SORT, ()),
         ("bert", SORT, ("--lora",)),
         ("distilbert", SORT, ()),
+        ("distilbert", SORT, ("--layers", "0")),
         ("distilbert", TAG, ()),
         ("vit", SEE, ("--lora",)),
         ("vit", SEE, ("--layers", "0")),
@@ -54,7 +55,7 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     member = Member(tmp_path, name, task, *options)
     member.train(5)
     weight = member.model.module.classifier.weight
-    norm = ALIGNED_ROW_NORM if (name, task) == ("bert", SORT) else ROW_NORM
+    norm = ALIGNED_ROW_NORM if task == SORT and (name == "bert" or options) else ROW_NORM
     torch.testing.assert_close(weight @ weight.T, norm**2 * torch.eye(3), atol=1e-4, rtol=0)
     member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
     schema = member.genesis.schema
