@@ -84,7 +84,7 @@ def banking77_pairs(folder: Path, size: int, spare: int) -> Data:
     return divided(owned[:size], validation, test)
 
 
-def ncbi_disease(folder: Path, size: int, spare: int) -> Data:
+def ncbi_disease(folder: Path, size: int | None = None, spare: int | None = None) -> Data:
     """Sentences with IOB tags for diseases, grouped by whether they mention one."""
     train, devel, test = (
         [*_sentences(folder / f"{name}.tsv")] for name in ("train", "devel", "test")

@@ -109,6 +109,11 @@ NCBI = Workload(
     first_rate=1e-3,
     hardest_split=IID,
 )
+NCBI_FULL = NCBI._replace(
+    name="ncbi-full",
+    title="NCBI-disease NER, MiniLM",
+    read=datasets.ncbi_disease,
+)
 MENTIONS = Workload(
     "mentions",
     "NCBI-disease (3,000 sentences, two labels), MiniLM",
@@ -261,6 +266,7 @@ ROWS = {
         Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
         Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
         Row("pairs-late", "Dirichlet 0.1, three join late", PAIRS, DIRICHLET, (), True),
+        Row("ncbi-full", "IID", NCBI_FULL, IID),
         Row("ncbi", "IID", NCBI, IID),
         Row("ncbi-late", "IID, three join late", NCBI, IID, (), True),
         Row("mentions", "Dirichlet 0.1", MENTIONS, DIRICHLET),
