@@ -49,6 +49,11 @@ class Parameters(Fields):
     truncation: Literal[True, "longest_first"] = True
     truncation_direction: Literal["right", "Right"] = "right"
 
+    @property
+    def options(self) -> dict[str, Any]:
+        """The parameters that the model applies itself."""
+        return {}
+
 
 class ClassifierParameters(Parameters):
     """The parameters of text and image classification."""
@@ -60,7 +65,11 @@ class ClassifierParameters(Parameters):
 class TaggerParameters(Parameters):
     """The parameters of token classification."""
 
-    aggregation_strategy: Literal["simple"] = "simple"
+    aggregation_strategy: Literal["simple", "first", "average", "max"] | None = None
+
+    @property
+    def options(self) -> dict[str, Any]:
+        return self.model_dump(include={"aggregation_strategy"}, exclude_none=True)
 
 
 class EmbeddingParameters(Parameters):

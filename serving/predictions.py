@@ -140,7 +140,8 @@ async def _predict(request: Request, body: bytes, model: Predictor, ask: Ask) ->
     parameters = check_parameters(model.task, content)
     if getattr(parameters, "function_to_apply", None) not in (None, model.function):
         raise unsupported("function_to_apply")
-    answers = await ask([*map(base64.b64decode, texts)] if model.takes_files else texts)
+    items = [*map(base64.b64decode, texts)] if model.takes_files else texts
+    answers = await ask(items, **parameters.options)
     answers = [_with_parameters(each, parameters) for each in answers]
     # Clients expect the labels of a single text within a list too.
     is_one = isinstance(inputs, str) and model.task != SORTING

@@ -137,3 +137,9 @@ def test_unsupported_parameters_of_predict_are_named(task, field):
     request = {"inputs": "a", "parameters": field}
     response = client(task, lambda _: LABELS[:1]).post("/predict", json=request)
     assert response.status_code == 400 and [response.json()["error"]["param"]] == [*field]
+
+
+@pytest.mark.parametrize("fields", [{}, {"aggregation_strategy": "first"}])
+def test_the_aggregation_strategy_reaches_the_model(fields):
+    server = client("token-classification", lambda _, **given: [given], ["aggregation_strategy"])
+    assert server.post("/predict", json={"inputs": "a", "parameters": fields}).json() == [fields]

@@ -37,6 +37,8 @@ EXACT_SPEEDS = "shoal_exact_speeds"
 # The norm of the output layer's steps as a multiple of the learning rate, in a mesh that does not
 # train this layer with AdamW (optim/normalised_steps.py).
 OUTPUT_FACTOR = "shoal_output_factor"
+# Whether an NER model tags whole words (tasks/whole_words.py). Older meshes tag single tokens.
+WHOLE_WORDS = "shoal_whole_words"
 # The only files of a checkpoint's model that are in a folder: those of sentence-transformers.
 MODULE_FILE = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,32}/(config\.json|model\.safetensors)")
 # Marks a mesh that respects a publisher's splits, detects formats and headers by their content,

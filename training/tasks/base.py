@@ -156,6 +156,10 @@ class BuiltinTask(ABC):
         """Return the loss to minimise. Validation uses `loss`."""
         return self.loss(output, tensors)
 
+    def for_metrics(self, batch: Sequence[Example], tensors: Tensors) -> Tensors:
+        """Return the encoded batch as `predictions_of` receives it."""
+        return tensors
+
     @abstractmethod
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
         """Return the prediction and the reference for each example.

@@ -83,7 +83,8 @@ class BuiltinModel(FlatModel):
                 total += weight * float(self.task.loss(output, tensors))
                 weights, count = weights + weight, count + len(batch)
                 if predicted is None or len(pairs) < predicted:
-                    results = self.task.predictions_of(self.module, output, tensors)
+                    scored = self.task.for_metrics(batch, tensors)
+                    results = self.task.predictions_of(self.module, output, scored)
                     for (prediction, reference), example in zip(results, batch, strict=True):
                         pairs.append(
                             (prediction, example.target if reference is None else reference)

@@ -14,10 +14,11 @@ import torch
 
 from shoal.training.data.column_names import NAMES, TEXT
 from shoal.training.data.conversations import with_commas
-from shoal.training.data.examples import Columns
-from shoal.training.models.config import IGNORE_INDEX, has_legacy_data_rules
+from shoal.training.data.examples import Columns, Example
+from shoal.training.models.config import IGNORE_INDEX, WHOLE_WORDS, has_legacy_data_rules
 from shoal.training.scores import Score, count_labels
 from shoal.training.tasks.base import BuiltinTask, Tensors, text_of
+from shoal.training.tasks.whole_words import has_whole_words, is_inside_word, pipeline_class
 
 OUTSIDE = "O"
 # The number of tokens shared by consecutive chunks of a long text.
@@ -37,6 +38,12 @@ class TokenClassifier(BuiltinTask):
     # Each token has a label, so the gradient of a batch is less noisy than a classifier's.
     rate_share = 1.5
     has_token_labels = True
+
+    def configure(
+        self, module: Any, examples: Sequence[Example], files: dict[str, bytes], language: str
+    ) -> tuple[dict[str, Any], str]:
+        are_whole = has_whole_words(examples)
+        return {WHOLE_WORDS: are_whole}, "" if are_whole else ", with entities inside words"
 
     def validated(self, inputs: Any, target: Any) -> tuple[str, list[Span]]:
         annotations = self._as_list(target)
@@ -93,6 +100,17 @@ class TokenClassifier(BuiltinTask):
                 tags[row, within[:1]] = self.label_numbers[f"B-{label}"]
         return tensors | {"labels": tags}
 
+    def for_metrics(self, batch: Sequence[Example], tensors: Tensors) -> Tensors:
+        """If whole words are tagged, only the first token of each word counts."""
+        if not self.config.get(WHOLE_WORDS):
+            return tensors
+        texts, labels = [each.inputs for each in batch], tensors["labels"]
+        offsets = self.tokenized(texts, return_offsets_mapping=True)["offset_mapping"].tolist()
+        rows = zip(texts, offsets, strict=True)
+        inside = [[is_inside_word(text, start) for start, _ in row] for text, row in rows]
+        mask = torch.tensor(inside, device=labels.device)
+        return tensors | {"labels": labels.masked_fill(mask, IGNORE_INDEX)}
+
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[Any, Any]]:
         rows = zip(output.logits.argmax(-1), tensors["labels"], strict=True)
         return [
@@ -107,13 +125,15 @@ class TokenClassifier(BuiltinTask):
 
         return Score(labels=count_labels(found(predictions), found(references)))
 
-    def predict(self, module: Any, inputs: str) -> list[dict[str, Any]]:
-        from transformers import pipeline
-
-        tag: Any = pipeline(
-            "token-classification", module, tokenizer=self.processor, device=module.device
-        )
-        found = tag(inputs, aggregation_strategy="simple", stride=OVERLAP)
+    def predict(
+        self, module: Any, inputs: str, *, aggregation_strategy: str = ""
+    ) -> list[dict[str, Any]]:
+        strategy = aggregation_strategy or ("first" if self.config.get(WHOLE_WORDS) else "simple")
+        tag = pipeline_class()(model=module, tokenizer=self.processor, device=module.device)
+        found = tag(inputs, aggregation_strategy=strategy, stride=OVERLAP)
+        if strategy != "simple":
+            # The pipeline joins a SentencePiece tokenizer's words without spaces.
+            found = [each | {"word": inputs[each["start"] : each["end"]].strip()} for each in found]
         return [each | {"score": float(each["score"])} for each in found]
 
 
