@@ -37,6 +37,8 @@ class TokenClassifier(BuiltinTask):
     )
     # Each token has a label, so the gradient of a batch is less noisy than a classifier's.
     rate_share = 1.5
+    # For the same reason, more steps help more than larger batches.
+    batch_range = (4, 8)
     has_token_labels = True
 
     def configure(
