@@ -91,6 +91,14 @@ DISTILBERT_FULL = Workload(
     DISTILBERT.learner,
     first_rate=3e-4,
 )
+BERT = Workload(
+    "banking77-bert",
+    "Banking77 (3,000 examples), BERT",
+    "banking77",
+    partial(datasets.banking77, size=3000, spare=900),
+    TextClassifier("google-bert/bert-base-uncased", epochs=3, batch=16),
+    first_rate=3e-4,
+)
 PAIRS = Workload(
     "pairs",
     "Banking77 (3,000 sentence pairs), MiniLM",
@@ -264,6 +272,7 @@ ROWS = {
         Row("banking77-dp", "IID, Shoal with epsilon 8", BANKING77, IID, ("privacy.epsilon=8",)),
         Row("banking77-distilbert-full", "disjoint labels", DISTILBERT_FULL, BY_GROUP),
         Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
+        Row("banking77-bert", "disjoint labels", BERT, BY_GROUP),
         Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
         Row("pairs-late", "Dirichlet 0.1, three join late", PAIRS, DIRICHLET, (), True),
         Row("ncbi-full", "IID", NCBI_FULL, IID),

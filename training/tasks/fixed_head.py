@@ -17,8 +17,10 @@ from shoal.training.tasks.base import Tensors
 # The length of each label's weight vector. The layer cannot grow during training, so it starts
 # long enough for confident predictions.
 ROW_NORM = 2.0
-# Directions that fit the features need to move them less, and suit a longer vector.
+# Directions that fit the features need to move them less, and suit a longer vector. Wide encoders
+# do better without it.
 ALIGNED_ROW_NORM = 4.0
+POOLER_DEVIATION = 0.02
 NAME_CHARACTERS = 100
 # The number of dominant directions of a decoder's features that its output layer avoids.
 COMMON_DIRECTIONS = 8
@@ -44,6 +46,21 @@ def initialise(layer: torch.nn.Linear) -> None:
     layer.weight.copy_(ROW_NORM * torch.nn.functional.normalize(directions))
     if layer.bias is not None:
         layer.bias.zero_()
+
+
+@torch.no_grad()
+def reset_pooler(module: Any) -> None:
+    """Initialise the pooler as transformers does for a model that has none.
+
+    BERT's pooler was trained for next sentence prediction. Many of its tanh units are saturated,
+    so its features move only slowly towards fixed targets.
+    """
+    pooler = getattr(module.base_model, "pooler", None)
+    for layer in () if pooler is None else pooler.modules():
+        if isinstance(layer, torch.nn.Linear):
+            layer.weight.normal_(std=POOLER_DEVIATION)
+            if layer.bias is not None:
+                layer.bias.zero_()
 
 
 def as_words(label: str) -> str:

@@ -27,6 +27,9 @@ RATES: dict[Trains, float] = {
 CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 # The factor for an output layer that is aligned with the labels' names, and has longer rows.
 ALIGNED_FACTOR = 5 / 3
+# A wider text encoder keeps short rows. Its rate falls in proportion once its hidden size times the
+# number of trained layers exceeds this value (docs/adr/0040).
+WIDE_UNITS = 2 * 768
 # If the output layer is trained too, the rate falls in proportion above this hidden size instead.
 LEARNED_OUTPUT_WIDTH = 768
 # A step of such an output layer has this norm, divided by the features' norm.
@@ -55,9 +58,20 @@ class Recipe(NamedTuple):
 
 
 def task_recipe(
-    task: BuiltinTask, members: Sequence[Sequence[Example]], *, width: int | None, trains: Trains
+    task: BuiltinTask,
+    members: Sequence[Sequence[Example]],
+    *,
+    width: int | None,
+    trains: Trains,
+    wide_layers: int = 0,
 ) -> Recipe:
-    """`members` has each initial member's examples. `width` is the hidden size, if any."""
+    """Return the defaults of a new mesh.
+
+    Args:
+        members: Each initial member's examples.
+        width: The hidden size, if the model has one.
+        wide_layers: The number of trained top layers of a wide text encoder; 0 for other models.
+    """
     examples = sum(map(len, members))
     epochs = task_epochs(examples)
     batch = task_batch(examples, len(members), batch_bounds(task, [*chain(*members)]))
@@ -65,8 +79,8 @@ def task_recipe(
     if trains == "top and output":
         # A convolutional network has no width.
         rate *= min(1.0, LEARNED_OUTPUT_WIDTH / width) if width else 1.0
-    elif has_short_rows(task, trains):
-        rate *= CLASSIFIER_FACTOR
+    elif width and wide_layers and task.aligns_output:
+        rate *= CLASSIFIER_FACTOR * min(1.0, WIDE_UNITS / (width * wide_layers))
     elif task.labels and width and trains != "adapters":
         is_aligned = task.aligns_output and trains != "output"
         factor = ALIGNED_FACTOR if is_aligned else CLASSIFIER_FACTOR
@@ -89,14 +103,6 @@ def task_recipe(
         mesh |= _round_length(members, epochs * examples // (len(members) * batch))
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
-
-
-def has_short_rows(task: BuiltinTask, trains: Trains) -> bool:
-    """Whether an aligned output layer keeps short rows, and the learning rate is higher instead.
-
-    That validates better for DistilBERT, whose head has a new ReLU layer (benchmarks/RESULTS.md).
-    """
-    return trains == "top" and task.aligns_output and task.config.get("model_type") == "distilbert"
 
 
 def batch_bounds(task: BuiltinTask, examples: Sequence[Example]) -> tuple[int, int]:

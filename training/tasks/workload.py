@@ -44,9 +44,9 @@ from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of, width_of
 from shoal.training.tasks.output_steps import output_steps
 from shoal.training.tasks.recipe import (
+    CLASSIFIER_WIDTH,
     Trains,
     batch_bounds,
-    has_short_rows,
     output_factor,
     task_recipe,
 )
@@ -71,7 +71,7 @@ class BuiltinWorkload(Workload):
         self._weights = Path(settings.base) if settings.lora else None
         # Set only while a mesh is being created: the output layer to initialise.
         self._new_output: str | None = None
-        self._row_norm = fixed_head.ALIGNED_ROW_NORM
+        self._is_wide = False
         self._kept_rows: pretrained_head.KeptRows | None = None
         self._datasets: dict[str, Dataset] = {}
 
@@ -123,7 +123,14 @@ class BuiltinWorkload(Workload):
             trained = top or (total if _freezes_embeddings(request, task) else None)
             lora, config[KEPT_TENSORS] = plan.select_trained(request, module, trained, output)
             trains = "adapters" if lora else "top" if top else "all"
-        recipe = task_recipe(task, members, width=width_of(module), trains=trains)
+        is_wide = trains == "top" and _is_wide_encoder(task, module, output)
+        recipe = task_recipe(
+            task,
+            members,
+            width=width_of(module),
+            trains=trains,
+            wide_layers=count if is_wide else 0,
+        )
         if output and trains == "top and output":
             norm = _feature_norm(task, module, output, examples)
             config[OUTPUT_FACTOR] = output_factor(norm, recipe.mesh["learning_rate"])
@@ -136,9 +143,7 @@ class BuiltinWorkload(Workload):
         config = {**task.config, **config, "architectures": [type(module).__name__]}
         base = str(task.files)
         self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))
-        self._weights, self._datasets = task.files, datasets
-        if has_short_rows(task, trains):
-            self._row_norm = fixed_head.ROW_NORM
+        self._weights, self._datasets, self._is_wide = task.files, datasets, is_wide
         if trains == "output":
             self._new_output = output
             layers = f"only the output layer, for {task.name}; --lora also adapts the top layers"
@@ -209,12 +214,16 @@ class BuiltinWorkload(Workload):
                 each.zero_()
             return
         fixed_head.initialise(layer)
+        # Kept rows need the pooler that they were trained with.
+        if self._is_wide and not self._kept_rows:
+            fixed_head.reset_pooler(module)
         if isinstance(self.task, TextClassifier):
             names = self.task.features([*map(fixed_head.as_words, self.task.labels)])
             if layer.bias is None:
                 fixed_head.avoid_common_features(module, layer, names)
             elif self.task.aligns_output:
-                fixed_head.align(module, layer, names, self._row_norm)
+                norm = fixed_head.ROW_NORM if self._is_wide else fixed_head.ALIGNED_ROW_NORM
+                fixed_head.align(module, layer, names, norm)
         self.task.adjust_new_output(layer)
         if self._kept_rows:
             self._kept_rows.copy_to(layer)
@@ -352,6 +361,15 @@ def _learns_output(request: ModelRequest, task: BuiltinTask) -> bool:
     """Whether to train a new output layer with the top layers. Pretrained rows stay fixed."""
     is_plain = request.privacy is None and request.lora is None
     return task.learns_output and is_plain and not pretrained_head.has_pretrained_rows(task)
+
+
+def _is_wide_encoder(task: BuiltinTask, module: Any, output: str | None) -> bool:
+    """Whether an encoder that is wider than MiniLM, such as BERT, classifies single texts."""
+    if not (output and isinstance(task, TextClassifier)) or task.takes_pairs:
+        return False
+    # A decoder's output layer has no bias.
+    has_decoder = module.config.is_encoder_decoder or module.get_submodule(output).bias is None
+    return not has_decoder and (width_of(module) or 0) > CLASSIFIER_WIDTH
 
 
 def _feature_norm(task: BuiltinTask, module: Any, output: str, examples: list[Example]) -> float:

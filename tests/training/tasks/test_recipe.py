@@ -34,6 +34,7 @@ from shoal.training.tasks.plan import BATCH
 from shoal.training.tasks.recipe import OUTPUT_STEP, task_recipe
 from shoal.training.tasks.seq2seq import TextToText
 from shoal.training.tasks.shuffled_examples import shuffled_batches
+from shoal.training.tasks.token_classification import TokenClassifier
 from shoal.training.workloads import workload_of
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, WRITE, Member
@@ -55,7 +56,7 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     member = Member(tmp_path, name, task, *options)
     member.train(5)
     weight = member.model.module.classifier.weight
-    norm = ALIGNED_ROW_NORM if task == SORT and (name == "bert" or options) else ROW_NORM
+    norm = ALIGNED_ROW_NORM if task == SORT else ROW_NORM
     torch.testing.assert_close(weight @ weight.T, norm**2 * torch.eye(3), atol=1e-4, rtol=0)
     member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
     schema = member.genesis.schema
@@ -304,14 +305,9 @@ def test_members_with_opposite_labels_get_short_rounds(members, times, trains, e
     assert mesh.get("short_rounds", False) == (expected[0] is None and trains != "adapters")
 
 
-@pytest.mark.parametrize(
-    ("model_type", "trains", "rate"),
-    [("distilbert", "top", 7e-4), ("distilbert", "all", 8.3e-5), ("bert", "top", 2.5e-4)],
-)
-def test_the_top_layers_of_distilbert_have_a_higher_rate(model_type, trains, rate):
-    task = TextClassifier({"model_type": model_type, "id2label": {"0": "a", "1": "b"}}, None)
-    data = [[Example("x", "a", None)]]
-    assert task_recipe(task, data, width=768, trains=trains).mesh["learning_rate"] == rate
+def test_ner_keeps_small_batches_with_much_data():
+    members = [[Example("x", [], None)] * 9000] * 4
+    assert task_recipe(TokenClassifier({}, None), members, width=384, trains="top").batch == 8
 
 
 def test_examples_with_several_labels_never_get_short_rounds():
