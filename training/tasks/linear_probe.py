@@ -24,8 +24,9 @@ from shoal.training.tasks.modules import head_of
 SENTENCES, SENTENCE_CHARACTERS = 64, range(20, 120)
 # The standard deviation before the activation function. Larger values would saturate a tanh.
 HIDDEN_DEVIATION = 0.5
-# Features that vary by less than this fraction of their size give no usable scale.
-DEVIATION_MIN = 0.05
+# Features that vary by less than this fraction of their size give no usable scale. Those of
+# XLM-RoBERTa vary by only 0.05.
+DEVIATION_MIN = 0.03
 
 
 def select_trained(module: Any, output_name: str) -> list[str]:
