@@ -88,6 +88,10 @@ class BuiltinTask(ABC):
         """Return further configuration for a new mesh, and a remark on it. May change `files`."""
         return {}, ""
 
+    def for_test_data(self, examples: Sequence[Example]) -> "BuiltinTask":
+        """Return the task with which `shoal evaluate` scores these examples."""
+        return self
+
     def prepare(self, module: Any) -> None:  # noqa: B027 - optional
         """Change a module that has just been built or loaded."""
 

@@ -47,6 +47,10 @@ class TokenClassifier(BuiltinTask):
         are_whole = has_whole_words(examples)
         return {WHOLE_WORDS: are_whole}, "" if are_whole else ", with entities inside words"
 
+    def for_test_data(self, examples: Sequence[Example]) -> BuiltinTask:
+        """A pretrained model is scored like one fine-tuned on such data, so the two compare."""
+        return type(self)({WHOLE_WORDS: has_whole_words(examples), **self.config}, self.files)
+
     def validated(self, inputs: Any, target: Any) -> tuple[str, list[Span]]:
         annotations = self._as_list(target)
         are_numbers = annotations and all(str(each).isdecimal() for each in annotations)

@@ -332,7 +332,8 @@ class BuiltinWorkload(Workload):
                 f"the model has no labels for {self.task.name} (id2label in config.json); "
                 "fine-tune it first, or choose another --task"
             )
-        model = BuiltinModel(self.task, module, device, has_adapters=False)
+        task = self.task.for_test_data(data.examples)
+        model = BuiltinModel(task, module, device, has_adapters=False)
         with evaluating(module):
             score = model.score(batched(sorted(data.examples, key=_length), self.task.batch))
         return Evaluation(score, data.report.left_out)

@@ -86,5 +86,10 @@ def test_only_a_few_entities_may_end_inside_a_word():
     assert not has_whole_words([EXAMPLE] * 9 + [partial])
 
 
+@pytest.mark.parametrize(("config", "expected"), [({}, True), ({WHOLE_WORDS: False}, False)])
+def test_the_test_data_decides_only_for_a_model_without_the_setting(config, expected):
+    assert TokenClassifier(config, None).for_test_data([EXAMPLE]).config[WHOLE_WORDS] == expected
+
+
 def test_a_new_mesh_tags_whole_words(tmp_path):
     assert Member(tmp_path, "distilbert", TAG).genesis.model_config[WHOLE_WORDS] is True
