@@ -18,7 +18,7 @@ from shoal.training.tasks.base import Tensors
 # long enough for confident predictions.
 ROW_NORM = 2.0
 # Directions that fit the features need to move them less, and suit a longer vector. Wide encoders
-# do better without it.
+# such as BERT do better with ROW_NORM.
 ALIGNED_ROW_NORM = 4.0
 POOLER_DEVIATION = 0.02
 NAME_CHARACTERS = 100
@@ -52,8 +52,8 @@ def initialise(layer: torch.nn.Linear) -> None:
 def reset_pooler(module: Any) -> None:
     """Initialise the pooler as transformers does for a model that has none.
 
-    BERT's pooler was trained for next sentence prediction. Many of its tanh units are saturated,
-    so its features move only slowly towards fixed targets.
+    BERT's pooler was trained for next sentence prediction, and adapts slowly to a fixed output
+    layer (docs/adr/0040).
     """
     pooler = getattr(module.base_model, "pooler", None)
     for layer in () if pooler is None else pooler.modules():

@@ -27,8 +27,8 @@ RATES: dict[Trains, float] = {
 CLASSIFIER_FACTOR, CLASSIFIER_WIDTH = 7 / 3, 384
 # The factor for an output layer that is aligned with the labels' names, and has longer rows.
 ALIGNED_FACTOR = 5 / 3
-# A wider text encoder keeps short rows. Its rate falls in proportion once its hidden size times the
-# number of trained layers exceeds this value (docs/adr/0040).
+# For a text encoder wider than CLASSIFIER_WIDTH, the rate falls in proportion once the hidden size
+# times the number of trained layers exceeds this value (docs/adr/0040).
 WIDE_UNITS = 2 * 768
 # If the output layer is trained too, the rate falls in proportion above this hidden size instead.
 LEARNED_OUTPUT_WIDTH = 768

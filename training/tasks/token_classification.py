@@ -48,7 +48,7 @@ class TokenClassifier(BuiltinTask):
         return {WHOLE_WORDS: are_whole}, "" if are_whole else ", with entities inside words"
 
     def for_test_data(self, examples: Sequence[Example]) -> BuiltinTask:
-        """A pretrained model is scored like one fine-tuned on such data, so the two compare."""
+        """Let the data decide whether to score whole words, unless the model specifies it."""
         return type(self)({WHOLE_WORDS: has_whole_words(examples), **self.config}, self.files)
 
     def validated(self, inputs: Any, target: Any) -> tuple[str, list[Span]]:

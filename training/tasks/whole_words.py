@@ -23,7 +23,7 @@ def is_inside_word(text: str, offset: int) -> bool:
 
 
 def has_whole_words(examples: Iterable[Example]) -> bool:
-    """Whether the annotated entities consist of whole words, unlike in Thai or Arabic text."""
+    """Whether nearly all annotated entities begin and end at word boundaries."""
     are_partial = [
         is_inside_word(each.inputs, start) or is_inside_word(each.inputs, end)
         for each in examples
