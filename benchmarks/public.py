@@ -9,8 +9,9 @@ The datasets are downloaded from GitHub or Debian and checked against their hash
 FOLDER, those in FOLDER/banking77 and so on are read from there instead (see federated/sources.py).
 
 Each result and each learning-rate trial is appended to the results file as one line of JSON, and
-is not measured again; --again repeats Shoal's runs. Runs with --set, --init or --one-command are
-recorded too, but stay out of the table. The nodes' logs and last status stay in the work directory.
+is not measured again; --again repeats Shoal's runs. Runs with --set, --init, --members or
+--one-command are recorded too, but stay out of the table. The nodes' logs and last status stay in
+the work directory.
 
 FedAvg needs Flower, which pins other versions of protobuf and typer than Shoal does. Its strategy
 works without them: pip install --no-deps flwr==1.41.0 pycryptodome iterators tomli tomli-w
@@ -69,6 +70,7 @@ def parser() -> argparse.ArgumentParser:
     add("--rows", nargs="+", choices=ROWS, default=[*ROWS], metavar="ROW", help=", ".join(ROWS))
     add("--methods", nargs="+", choices=METHODS, default=METHODS)
     add("--seeds", nargs="+", type=int, default=[0], help="of the split and of the training")
+    add("--members", type=int, metavar="N", help="split each row's data among this many members")
     add("--data", type=Path, metavar="FOLDER", help="read the datasets from here")
     add(
         "--results",
@@ -106,6 +108,7 @@ def main() -> None:
     """See the top of this file."""
     arguments = parser().parse_args()
     rows, work = [ROWS[name] for name in arguments.rows], arguments.work.resolve()
+    rows = [row._replace(members=arguments.members or row.members) for row in rows]
     if arguments.command == "table":
         print(text := table(rows, Results(arguments.results)))
         if arguments.update:
@@ -114,9 +117,9 @@ def main() -> None:
     torch.set_num_threads(1)
     # Otherwise every timed process would compile its libraries again, which pip does only once.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    for workload, its_rows in groupby(rows, key=lambda row: row.workload):
+    for (workload, size), its_rows in groupby(rows, key=lambda row: (row.workload, row.members)):
         data = workload.read(fetch(workload.source, arguments.data, work / "data"))
-        measure(Experiment(workload, data, work / workload.name), [*its_rows], arguments)
+        measure(Experiment(workload, data, work / workload.name, size), [*its_rows], arguments)
 
 
 if __name__ == "__main__":

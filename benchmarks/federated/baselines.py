@@ -25,6 +25,7 @@ from benchmarks.federated.learner import Tensors
 from benchmarks.federated.pretrained import Encoder
 from benchmarks.federated.processes import ROOT
 from benchmarks.federated.results import Result, Results
+from benchmarks.federated.rows import with_members
 from benchmarks.federated.trainer import Trainer, set_weights, weights_of
 
 RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1, 3e-1, 1.0, 3.0)
@@ -80,8 +81,9 @@ class Baselines:
     def alone(self, split: str, seed: int) -> Result:
         """Train each member alone at pooled's rate; report the best one on the validation data."""
         rate = self._tuned("pooled")
+        name = self._named(f"alone-{split}")
         files = [
-            self._trained(f"alone-{split}-{index}", rate, seed, self._plain(data, rate, seed))
+            self._trained(f"{name}-{index}", rate, seed, self._plain(data, rate, seed))
             for index, data in enumerate(self._members(split, seed))
         ]
         best = min(files, key=lambda file: self._badness(self._validated(file)))
@@ -114,7 +116,8 @@ class Baselines:
     def _trial(self, method: str, rate: float, server_rate: float = 1.0) -> tuple[float, float]:
         """The badness of a run on the validation data, which is measured only once."""
         key = {"trial": method, "workload": self._workload.name, "rate": rate}
-        key |= {"server_rate": server_rate} if method != "pooled" else {}
+        if method != "pooled":
+            key |= {"trial": self._named(method), "server_rate": server_rate}
         if not self._results.find(**key):
             if method != "pooled":
                 split = self._workload.hardest_split
@@ -179,7 +182,10 @@ class Baselines:
             seed=seed,
             is_damped=variant == DAMPED,
         )
-        return self._trained(f"{variant}-{split}-{server_rate:g}", rate, seed, train)
+        return self._trained(self._named(f"{variant}-{split}-{server_rate:g}"), rate, seed, train)
+
+    def _named(self, name: str) -> str:
+        return with_members(name, self._experiment.size)
 
     def _trained(self, name: str, rate: float, seed: int, train: Callable[[Any], int]) -> Path:
         """Return the file with the weights of a run in this process. `train` returns bytes sent."""

@@ -13,10 +13,10 @@ from shoal.training.data.partition import partition
 
 
 class Experiment:
-    """What all methods share. `work` is the directory for this workload's files."""
+    """What all methods share. `work` holds this workload's files, and `size` counts the members."""
 
-    def __init__(self, workload: Workload, data: Data, work: Path) -> None:
-        self.workload, self.data, self.work = workload, data, work
+    def __init__(self, workload: Workload, data: Data, work: Path, size: int = MEMBERS) -> None:
+        self.workload, self.data, self.work, self.size = workload, data, work, size
         self.learner = replace(workload.learner, labels=workload.learner.labels_in(data.owned))
         work.mkdir(parents=True, exist_ok=True)
 
@@ -24,10 +24,10 @@ class Experiment:
         """Return each member's indices into `data.owned`."""
         groups = [each.group for each in self.data.owned]
         if split != SMALL_FIRST:
-            return partition(groups, MEMBERS, split, seed)
+            return partition(groups, self.size, split, seed)
         order = np.random.default_rng(seed).permutation(len(groups))
         first, rest = np.split(order, [math.ceil(SMALL_SHARE * len(groups))])
-        return [sorted(each.tolist()) for each in (first, *np.array_split(rest, MEMBERS - 1))]
+        return [sorted(each.tolist()) for each in (first, *np.array_split(rest, self.size - 1))]
 
     def figures(self, scored: np.ndarray, split: str, seed: int) -> dict[str, float]:
         """Return the test metric, and that of the member whom the model serves worst.

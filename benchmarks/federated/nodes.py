@@ -1,4 +1,4 @@
-"""Shoal's column: four real nodes on this machine, started with the documented commands."""
+"""Shoal's column: real nodes on this machine, started with the documented commands."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.pretrained import Encoder, Pretrained
 from benchmarks.federated.processes import Process
 from benchmarks.federated.results import Result
-from benchmarks.federated.rows import MEMBERS, Row
+from benchmarks.federated.rows import Row, with_members
 from benchmarks.federated.text_tasks import Regression
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS
 from shoal.node.common.errors import UnreachableError, UserError
@@ -51,9 +51,9 @@ class Mesh:
     keeps_checkpoints: link each of the first node's checkpoints into kept/, since nodes prune them.
     """
 
-    def __init__(self, folder: Path, *, keeps_checkpoints: bool) -> None:
+    def __init__(self, folder: Path, size: int, *, keeps_checkpoints: bool) -> None:
         self.folder, self._keeps_checkpoints = folder, keeps_checkpoints
-        self.nodes = [folder / "mesh" / f"node{index}" for index in range(MEMBERS)]
+        self.nodes = [folder / "mesh" / f"node{index}" for index in range(size)]
         self.statuses: dict[Node, dict[str, Any]] = {}
         # The CPU seconds of all processes when each checkpoint appeared.
         self.checkpoints: dict[Path, float] = {}
@@ -154,7 +154,7 @@ def run_shoal(
 ) -> Result:
     """Train a row with real nodes, and score the first node's best checkpoint on the test data."""
     learner, milestone = experiment.learner, row.workload.milestone
-    folder = experiment.work / f"shoal-{row.name}-{seed}"
+    folder = experiment.work / with_members(f"shoal-{row.name}-{seed}", row.members)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
     data, owned = f"{folder}/member{{index}}{learner.suffix}", experiment.data.owned
@@ -163,7 +163,7 @@ def run_shoal(
 
     # Scoring is slow, so only one seed with default settings is timed to the milestone.
     is_timed = milestone is not None and seed == 0 and not (row.settings or row.joins_late)
-    mesh, began = Mesh(folder, keeps_checkpoints=is_timed), time.monotonic()
+    mesh, began = Mesh(folder, row.members, keeps_checkpoints=is_timed), time.monotonic()
     with mesh.stack:
         _train(mesh, experiment, row, data, [f"--seed={seed}", *options])
     seconds = round(time.monotonic() - began)
@@ -197,7 +197,7 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     is_one_command = ONE_COMMAND in options
     options = [each for each in options if each != ONE_COMMAND]
     options = [*(f"--set={each}" for each in ("train.threads=1", *row.settings)), *options]
-    initial, ports = row.early if row.joins_late else MEMBERS, free_ports(MEMBERS)
+    initial, ports = row.early if row.joins_late else row.members, free_ports(row.members)
     # A mesh needs its labels named if not all data is there yet, or if the data is private.
     is_private = any("privacy.epsilon" in each for each in options)
     has_classes = learner.labels and not isinstance(learner, Regression)
@@ -211,7 +211,7 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     if not genesis.parameters.ends:
         # Differential privacy ends training when its budget is spent. Otherwise the rounds are
         # limited to the baselines' number of epochs.
-        steps = learner.epochs * len(experiment.data.train) / (MEMBERS * learner.batch)
+        steps = learner.epochs * len(experiment.data.train) / (row.members * learner.batch)
         rounds = math.ceil(steps / (genesis.parameters.local_steps or USUAL_STEPS))
         limit = [] if is_private else [f"--set=train.max_rounds={rounds}"]
         mesh.wait_until_idle([mesh.node(node, "run", node, *limit) for node in mesh.nodes])
@@ -222,7 +222,7 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         return
     hosts = [mesh.node(node, "run", node) for node in mesh.nodes[:initial]]
     mesh.wait(lambda: all(map(mesh.status, hosts)))
-    invitation = mesh.command("invite", first, "--role", "validator", "--uses", MEMBERS - 1)
+    invitation = mesh.command("invite", first, "--role", "validator", "--uses", row.members - 1)
     token = next(word for word in invitation.split() if word.startswith("shoal1."))
     own_settings = [each for each in options if each.startswith("--set=train.")]
     if isinstance(learner, Pretrained) and genesis.lora is not None:
@@ -235,10 +235,10 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
             "--listen", f"127.0.0.1:{ports[index]}", *words, *own_settings,
         )  # fmt: skip
 
-    last = MEMBERS - 1 if row.in_turn else initial
+    last = row.members - 1 if row.in_turn else initial
     for index in range(initial, last):
         mesh.wait_until_idle([*hosts, join(index)])
-    mesh.finish([join(index, "--until-done") for index in range(last, MEMBERS)])
+    mesh.finish([join(index, "--until-done") for index in range(last, row.members)])
 
 
 def _scored(experiment: Experiment, checkpoint: Path, data: Sequence[Example] = ()) -> np.ndarray:

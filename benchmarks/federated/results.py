@@ -17,7 +17,7 @@ METHODS = ("pooled", "fedavg", "alone", "shoal")
 
 def key_of(row: "Row", method: str, options: Sequence[str] = ()) -> Result:
     """What identifies a result, besides its seed. Rows with the same split share baselines."""
-    key = {"method": method, "workload": row.workload.name, "split": row.split}
+    key = {"method": method, "workload": row.workload.name, "split": row.split_name}
     return key | {"row": row.name, "options": [*options]} if method == "shoal" else key
 
 

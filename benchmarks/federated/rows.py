@@ -52,7 +52,7 @@ class Workload(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A line of the table. The fields from `settings` on affect only Shoal."""
+    """A line of the table. The fields from `settings` to `early` affect only Shoal."""
 
     name: str
     title: str
@@ -64,6 +64,17 @@ class Row(NamedTuple):
     in_turn: bool = False
     # The members that finish a run before the late ones join.
     early: int = 1
+    members: int = MEMBERS
+
+    @property
+    def split_name(self) -> str:
+        """The split as the results file names it."""
+        return with_members(self.split, self.members)
+
+
+def with_members(name: str, members: int) -> str:
+    """Return the name of a result or a file that depends on the number of members."""
+    return name if members == MEMBERS else f"{name}-{members}-members"
 
 
 BANKING77 = Workload(

@@ -206,6 +206,17 @@ def test_baselines_are_tuned_recorded_once_and_tabulated(experiment, tmp_path):
     assert "| not run | 85.0 (50.0) | none | 2 |" in table([row], results)
 
 
+def test_each_number_of_members_has_its_own_baselines(experiment, tmp_path):
+    path, workload = tmp_path / "results.jsonl", experiment.workload
+    arguments = public.parser().parse_args(["run", "--methods", "alone", "--results", str(path)])
+    rows = [Row("things", "by label", workload, "label", members=size) for size in (4, 6)]
+    for row in rows:
+        sized = Experiment(workload, experiment.data, experiment.work, row.members)
+        public.measure(sized, [row], arguments)
+    assert [len(Results(path).find(**key_of(row, "alone"))) for row in rows] == [1, 1]
+    assert len([*experiment.work.glob("alone-*.safetensors")]) == 4 + 6
+
+
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_fedavg_sends_the_trained_tensors_both_ways(experiment, tmp_path):
     pytest.importorskip("flwr", reason="Flower is not installed")
