@@ -18,7 +18,8 @@ from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.pretrained import Encoder, Pretrained
 from benchmarks.federated.processes import Process
 from benchmarks.federated.results import Result
-from benchmarks.federated.rows import Row, with_members
+from benchmarks.federated.rows import MEMBERS, Row, with_members
+from benchmarks.federated.slow_machines import slowed
 from benchmarks.federated.text_tasks import Regression
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS
 from shoal.node.common.errors import UnreachableError, UserError
@@ -162,7 +163,8 @@ def run_shoal(
         learner.write([owned[each] for each in share], Path(data.format(index=index)))
 
     # Scoring is slow, so only one seed with default settings is timed to the milestone.
-    is_timed = milestone is not None and seed == 0 and not (row.settings or row.joins_late)
+    is_usual = not (row.settings or row.joins_late or row.slow) and row.members == MEMBERS
+    is_timed = milestone is not None and seed == 0 and is_usual
     mesh, began = Mesh(folder, row.members, keeps_checkpoints=is_timed), time.monotonic()
     with mesh.stack:
         _train(mesh, experiment, row, data, [f"--seed={seed}", *options])
@@ -174,6 +176,7 @@ def run_shoal(
         "cpu_s": mesh.cpu_s,
         "bytes": sum(sum(status["sent_bytes"].values()) for status in statuses),
         "seconds": seconds,
+        "trained": [int(status["training"]["tokens"]) for status in statuses],
         "height": int(best.name),
         "has_end": bool(statuses[-1]["run"]["length"]),
         **_reported(statuses, learner.metric),
@@ -194,7 +197,7 @@ def run_shoal(
 
 def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: list[str]) -> None:
     learner, first = experiment.learner, mesh.nodes[0]
-    is_one_command = ONE_COMMAND in options
+    is_one_command = ONE_COMMAND in options and not row.slow
     options = [each for each in options if each != ONE_COMMAND]
     options = [*(f"--set={each}" for each in ("train.threads=1", *row.settings)), *options]
     initial, ports = row.early if row.joins_late else row.members, free_ports(row.members)
@@ -217,7 +220,9 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         mesh.wait_until_idle([mesh.node(node, "run", node, *limit) for node in mesh.nodes])
         return
     directories = [first.parent] if is_one_command else mesh.nodes[:initial]
-    mesh.finish([mesh.node(each, "run", each, "--until-done") for each in directories])
+    running = [mesh.node(each, "run", each, "--until-done") for each in directories]
+    with slowed(running[len(running) - row.slow :]):
+        mesh.finish(running)
     if not row.joins_late:
         return
     hosts = [mesh.node(node, "run", node) for node in mesh.nodes[:initial]]
@@ -245,16 +250,16 @@ def _scored(experiment: Experiment, checkpoint: Path, data: Sequence[Example] = 
     """Score a checkpoint on `data`, or else on the test data."""
     learner = experiment.learner
     if isinstance(learner, Encoder) and (checkpoint / "adapter_config.json").exists():
-        checkpoint = _merged(checkpoint)
+        checkpoint = _merged(checkpoint, learner.location)
     return learner.score_checkpoint(checkpoint, data or experiment.data.test)
 
 
-def _merged(checkpoint: Path) -> Path:
+def _merged(checkpoint: Path, base: str) -> Path:
     """Export adapters and their base as one model for transformers."""
     merged = checkpoint.parents[1] / f"merged-{checkpoint.name}"
     if merged.exists():
         return merged
-    words = ("export", checkpoint, "--transformers", merged)
+    words = ("export", checkpoint, "--base", base, "--transformers", merged)
     process = Process(merged.with_suffix(".log"), *words)
     while process.is_running():
         time.sleep(POLL_S)

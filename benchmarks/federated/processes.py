@@ -38,13 +38,19 @@ class Process:
             )
         self._own_cpu_s: dict[int, float] = {}
 
+    def children(self) -> list[psutil.Process]:
+        """Return the command's descendants, such as a node's training process."""
+        with suppress(psutil.Error):
+            if self._process.returncode is None:
+                return psutil.Process(self._process.pid).children(recursive=True)
+        return []
+
     def is_running(self) -> bool:
         """Update `cpu_s` and `peak_bytes`, and say whether the command still runs."""
         if self._process.returncode is not None:
             return False
         with suppress(psutil.Error):
-            parent = psutil.Process(self._process.pid)
-            tree = (parent, *parent.children(recursive=True))
+            tree = (psutil.Process(self._process.pid), *self.children())
             for each in tree:
                 self._own_cpu_s[each.pid] = sum(each.cpu_times()[:2])
             self.peak_bytes = max(self.peak_bytes, sum(each.memory_info().rss for each in tree))

@@ -52,7 +52,7 @@ class Workload(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A line of the table. The fields from `settings` to `early` affect only Shoal."""
+    """A line of the table. The fields from `settings` to `slow` affect only Shoal."""
 
     name: str
     title: str
@@ -64,6 +64,8 @@ class Row(NamedTuple):
     in_turn: bool = False
     # The members that finish a run before the late ones join.
     early: int = 1
+    # The number of members with slower hardware (slow_machines.py).
+    slow: int = 0
     members: int = MEMBERS
 
     @property
@@ -252,6 +254,8 @@ ROWS = {
         Row("banking77-iid", "IID", BANKING77, IID),
         Row("banking77-dirichlet", "Dirichlet 0.1", BANKING77, DIRICHLET),
         Row("banking77-label", "disjoint labels", BANKING77, BY_GROUP),
+        Row("banking77-slow", "disjoint labels, one slow member", BANKING77, BY_GROUP, slow=1),
+        Row("banking77-fast", "disjoint labels, three slow members", BANKING77, BY_GROUP, slow=3),
         Row("banking77-late", "disjoint labels, three join late", BANKING77, BY_GROUP, (), True),
         Row(
             "banking77-turns",
