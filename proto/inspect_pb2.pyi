@@ -766,8 +766,10 @@ class Training(_message.Message):
     FALLBACKS_FIELD_NUMBER: _builtins.int
     DOMINANT_LABEL_FIELD_NUMBER: _builtins.int
     METRICS_HEIGHT_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_FIELD_NUMBER: _builtins.int
+    CONTINUED_WITHOUT_FIELD_NUMBER: _builtins.int
     state: _builtins.str
-    """starting, training, finished, failed: MESSAGE"""
+    """starting, training, finished, disabled, failed: MESSAGE"""
     device: _builtins.str
     parameters: _builtins.int
     round: _builtins.int
@@ -799,6 +801,10 @@ class Training(_message.Message):
     """the label of most examples here; only with short_rounds"""
     metrics_height: _builtins.int
     """the checkpoint that the held_out_* metrics describe"""
+    waiting_for: _builtins.str
+    """the slower or offline members that this node is waiting for"""
+    continued_without: _builtins.str
+    """the members that it has given up waiting for at some time"""
     @_builtins.property
     def metrics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Metric]:
         """this node's newest metrics other than the loss; at most 16"""
@@ -836,10 +842,12 @@ class Training(_message.Message):
         fallbacks: _abc.Iterable[_builtins.str] | None = ...,
         dominant_label: _builtins.str = ...,
         metrics_height: _builtins.int | None = ...,
+        waiting_for: _builtins.str = ...,
+        continued_without: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "metrics_height", b"metrics_height", "trend", b"trend"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "by_program", b"by_program", "computing_share", b"computing_share", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "metrics_height", b"metrics_height", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height", "by_program", b"by_program", "computing_share", b"computing_share", "continued_without", b"continued_without", "device", b"device", "dominant_label", b"dominant_label", "fallbacks", b"fallbacks", "local_steps", b"local_steps", "loss", b"loss", "max_rounds", b"max_rounds", "metrics", b"metrics", "metrics_height", b"metrics_height", "parameters", b"parameters", "residual_norm", b"residual_norm", "round", b"round", "round_steps", b"round_steps", "rounds_per_checkpoint", b"rounds_per_checkpoint", "shard_tokens", b"shard_tokens", "state", b"state", "steps", b"steps", "tokens", b"tokens", "tokens_per_second", b"tokens_per_second", "trend", b"trend", "unit", b"unit", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__metrics_height: _TypeAlias = _typing.Literal["metrics_height"]  # noqa: Y015
     _WhichOneofArgType__metrics_height: _TypeAlias = _typing.Literal["_metrics_height", b"_metrics_height"]  # noqa: Y015

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from shoal.node.common.terminal import duration, loss, new_table, printable, size
-from shoal.node.telemetry.learning_state import is_untrained, metrics_state
+from shoal.node.telemetry.learning_state import is_untrained, metrics_state, skipped_text
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import (
     CheckpointReply,
@@ -187,7 +187,8 @@ def _training_facts(reply: StatusReply) -> Text:
         f"{training.parameters:,} parameters, {training.tokens:,} {unit} processed, "
         f"{training.shard_tokens:,} in the dataset, residual norm {training.residual_norm:.3g}"
     )
-    for fallback in training.fallbacks:
+    skipped = [skipped_text(training.continued_without)] if training.continued_without else []
+    for fallback in (*training.fallbacks, *skipped):
         text.append(f"\nfallback: {printable(fallback)}", style="yellow")
     return text
 
@@ -206,7 +207,7 @@ def _privacy_facts(reply: StatusReply) -> str:
 
 def _progress(reply: StatusReply) -> str:
     steps = reply.training.local_steps
-    if reply.training.state != "training":
+    if reply.training.state != "training" or reply.training.waiting_for:
         return f" ({steps} steps each)"
     return f", now step {reply.training.round_steps + 1} of {steps}"
 

@@ -150,6 +150,7 @@ async def open_node(settings: Settings) -> Opened:
         )
         spent = json.loads(await database.get_meta(SPENT) or b"{}")
         facts = RoundFacts(
+            state="starting" if settings.train.enabled else "disabled",
             sequence=await database.own_sequence(),
             epsilon=spent.get("epsilon", 0.0),
             steps_left=spent.get("steps_left", genesis.budget.steps if genesis.budget else 0),

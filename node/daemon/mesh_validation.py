@@ -25,6 +25,7 @@ from shoal.node.daemon.best_checkpoint import NEAR, Losses
 from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
 from shoal.node.daemon.score_sum import ScoreSum
+from shoal.node.daemon.slow_members import has_stopped
 from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.identity.identity import Identity
@@ -256,7 +257,7 @@ class MeshValidation:
         """Return the peers that are due: neighbours during training, all linked ones at its end."""
         state, stage, is_recent = self._state, self._stage(last), self._is_recent(now)
         is_due = now >= self._asked_at + state.scaled(ASK_S)
-        if is_due and (is_recent or stage == COLLECTING):
+        if is_due and (is_recent or stage == COLLECTING or state.facts.awaited):
             self._asked_at = now
             if last:
                 return state.links.connected
@@ -268,7 +269,9 @@ class MeshValidation:
     def _may_have_news(self, peer: bytes, now: float) -> bool:
         _, paused_until = self._pauses.get(peer, (0.0, 0.0))
         known = self._state.best.losses.get(self._state.model.height, ())
-        return now >= paused_until and peer.hex() not in known
+        # The training of a member that this node is waiting for may have failed.
+        is_awaited = peer in self._state.facts.awaited
+        return is_awaited or (now >= paused_until and peer.hex() not in known)
 
     def _is_over(self) -> bool:
         state = self._state
@@ -378,6 +381,9 @@ class MeshValidation:
         if not self._shares:
             return reply
         state.names[peer], self._peers[peer] = clean(reply.node), PeerProgress.of(reply)
+        state.has_stopped[peer] = has_stopped(reply.training)
+        if reply.training.waiting_for and peer in state.facts.awaited:
+            state.facts.also_waiting.add(peer)
         if reply.training.dominant_label in state.genesis.workload.labels:
             state.dominant_labels[peer] = reply.training.dominant_label
         try:

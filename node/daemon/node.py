@@ -253,6 +253,9 @@ class Node:
         facts = self.state.facts
         if self.state.awaits_program:
             return 0.0
+        if facts.awaited:
+            # Otherwise each wait would count as a pause in training, and get a checkpoint.
+            return asyncio.get_running_loop().time() - facts.ordered_at
         # The first round lasts at least as long as it has so far. Without this estimate, each first
         # delta of a slow model would follow a pause, and get a checkpoint of its own.
         so_far = asyncio.get_running_loop().time() - facts.began_at if self.is_busy else 0.0
@@ -363,6 +366,7 @@ class Node:
             begun=partial(self._evaluate_initial_model, trainer),
             shards=self.state.shards,
             dominant_labels=self.state.labels_of_members,
+            presence=self.state.presence,
         )
         try:
             await rounds.run()

@@ -29,12 +29,12 @@ from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
 from shoal.gossip.rule.short_rounds import short_steps
 from shoal.gossip.weighting.barrier import Barrier
-from shoal.gossip.weighting.first_epoch import FirstEpoch
 from shoal.gossip.weighting.pace import Pace
 from shoal.node.daemon.local_weights import LocalWeights
 from shoal.node.daemon.privacy_spent import PrivacySpent
 from shoal.node.daemon.publisher import Publisher
 from shoal.node.daemon.residuals import InNode, InTrainer
+from shoal.node.daemon.slow_members import Presence, SlowMembers
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.run_length import schedule
@@ -77,6 +77,7 @@ class RoundLoop:
         begun: Callable[[], Awaitable[None]],
         shards: Callable[[], Mapping[bytes, int]] = dict,
         dominant_labels: Callable[[], Iterable[str]] = tuple,
+        presence: Callable[[], Presence] = Presence,
     ) -> None:
         """Set up the loop.
 
@@ -107,8 +108,8 @@ class RoundLoop:
         self.facts.step_tokens = int(trainer.ready["step_tokens"])
         place = InTrainer if trainer.ready.get("has_residual") else InNode
         self._residual = place(self._sender, model, trainer)
-        self._pace, self._first_epoch = Pace(self._me), FirstEpoch(self._me)
-        self._barrier = Barrier(self._me)
+        self._pace, self._barrier = Pace(self._me), Barrier(self._me)
+        self._slow = SlowMembers(self._me, train, self.facts, presence)
         self._round_seconds = deque[float](maxlen=ROUNDS_REMEMBERED)
         self._loop = asyncio.get_running_loop()
         # Set when the live anchor has updates from peers that the training process lacks.
@@ -144,7 +145,7 @@ class RoundLoop:
                 log.info("privacy.spent", epsilon=round(self.facts.epsilon, 3))
                 break
             self._in_flight -= 1
-            self._first_epoch.finished(result.tokens, result.seconds)
+            self._slow.lead.finished(result.seconds, self._loop.time())
             if result.spent is not None:
                 await self._spent.record(result.spent)
             stages = Stages()
@@ -190,7 +191,7 @@ class RoundLoop:
     def _on_added(self, header: DeltaHeader) -> None:
         if header.tokens > KEYS_TOKENS:
             self._pace.record(header.sender, header.tokens, self._loop.time())
-            self._first_epoch.heard(header.sender, header.tokens, self._loop.time())
+            self._slow.lead.heard(header.sender, header.tokens, self._loop.time())
             self._barrier.heard(header.sender, self._loop.time())
         if header.sender == self._me and self._privacy is not None:
             self._spent.on_own_delta(header)
@@ -213,7 +214,7 @@ class RoundLoop:
 
     async def _finish(self) -> None:
         await self._local.flush()
-        self.facts.state = "finished"
+        self.facts.state, self.facts.awaited = "finished", ()
         self.facts.ended_at = asyncio.get_running_loop().time()
         self._trainer.rest()
         log.info("training.finished", rounds=self.facts.sequence)
@@ -234,6 +235,7 @@ class RoundLoop:
 
     def _restart_speed_measurement(self) -> None:
         self.facts.resumed_at, self.facts.resumed_tokens = self._loop.time(), self._model.tokens
+        self._slow.lead.restart(self._loop.time())
 
     async def _wait_for_turn(self) -> None:
         """Wait for secure aggregation or for slower members, then start from the new weights."""
@@ -272,8 +274,9 @@ class RoundLoop:
 
     def _wait_for_others_s(self) -> float:
         # Only a finite run has a fixed number of steps that members compete for.
-        self._first_epoch.set_members(self._shards() if self._length() else {}, self._loop.time())
-        return self._first_epoch.wait_s(self._loop.time())
+        if not self._length() or self._waits_for_sums or self._run_is_complete:
+            return 0.0
+        return self._slow.wait_s(self._shards(), self._loop.time(), is_idle=not self._in_flight)
 
     @property
     def _run_is_complete(self) -> bool:
@@ -388,6 +391,7 @@ class RoundLoop:
         span = self._span()
         tokens_done = self._tokens_soon
         self._ordered += 1
+        self.facts.ordered_at = self._loop.time()
         self._in_flight += 1
         self._adapt_round_length(span.length)
         mesh = self._model.mesh_now
@@ -397,7 +401,6 @@ class RoundLoop:
             # Steps after the end of the run would have a learning rate of 0.
             left = math.ceil((span.end - tokens_done) / self._step_tokens_of_all)
             steps = min(steps, max(1, left))
-        self._first_epoch.ordered(steps * self.facts.step_tokens, self._loop.time())
         self._trainer.order_round(
             self._ordered,
             steps=steps,

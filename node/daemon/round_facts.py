@@ -29,6 +29,13 @@ class RoundFacts:
     resumed_at: float = 0.0
     resumed_tokens: int = 0
     ended_at: float = 0.0
+    # When the newest round was queued.
+    ordered_at: float = 0.0
+    # The members that this node is waiting for, and all that it has ever given up waiting for.
+    awaited: tuple[bytes, ...] = ()
+    skipped: set[bytes] = field(default_factory=set)
+    # Awaited members that have just reported that they are waiting too.
+    also_waiting: set[bytes] = field(default_factory=set)
     frame_bytes: int = 0
     values_kept: int = 0
     values_dense: int = 0

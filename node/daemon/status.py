@@ -17,7 +17,7 @@ from shoal import __version__
 from shoal.compression.layout import CHUNK
 from shoal.consensus.quorum import quorum
 from shoal.gossip.delta import COUNTER_MAX
-from shoal.gossip.liveness.messages import Opinion
+from shoal.gossip.liveness.messages import Opinion, State
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.short_rounds import assumed_labels
@@ -28,6 +28,7 @@ from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
+from shoal.node.daemon.slow_members import Presence, named
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.identity.key_backup import backup_warnings
 from shoal.node.member.cut_trigger import run_span
@@ -114,6 +115,8 @@ class NodeState:
     names: dict[bytes, str] = field(default_factory=dict)
     # What this node and the peers that it has asked report (gossip/rule/short_rounds.py).
     dominant_labels: dict[bytes, str] = field(default_factory=dict)
+    # Whether a peer's last status said that it does not train.
+    has_stopped: dict[bytes, bool] = field(default_factory=dict)
     checkpoints: dict[int, CheckpointFacts] = field(default_factory=dict)
     # In event loop time; 0 if nothing was committed since this node started.
     committed_at: float = 0.0
@@ -145,6 +148,16 @@ class NodeState:
         """Return the size of each member's training data, in the mesh's unit."""
         members = self.member.replica.ledger.members
         return {member: known.shard_tokens for member, known in members.items()}
+
+    def presence(self) -> Presence:
+        """Return which members are offline, and whether the others can commit a checkpoint."""
+        liveness, validators = self.member.liveness, self.member.replica.validators
+        # A node that reaches few members only suspects the others, and never declares them dead.
+        doubted = {each for each, state in liveness.states().items() if state != State.ALIVE}
+        away = liveness.dead | doubted.difference(self.links.connected, [self.node_id])
+        online = sum(each not in away for each in validators.keys)
+        stopped = (peer for peer, has_stopped in self.has_stopped.items() if has_stopped)
+        return Presence(away.union(stopped), online >= validators.quorum, self.names)
 
     def labels_of_members(self) -> list[str]:
         """Return the known or assumed dominant labels of the current members."""
@@ -306,6 +319,8 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         metrics_height=facts.held_out_height,
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
         fallbacks=state.trainer.fallbacks if state.trainer is not None else (),
+        waiting_for=named(facts.awaited, state.names),
+        continued_without=named(facts.skipped, state.names),
         dominant_label=state.dominant_labels.get(state.node_id, ""),
     )
 

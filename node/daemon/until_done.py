@@ -10,7 +10,7 @@ from shoal.node.common.terminal import printable
 from shoal.node.daemon.model_card import CARD
 from shoal.node.daemon.status import StatusReply
 from shoal.node.storage.checkpoint_dirs import BEST
-from shoal.node.telemetry.learning_state import overfitting
+from shoal.node.telemetry.learning_state import overfitting, skipped_text
 from shoal.node.telemetry.validation_text import (
     COLLECTING,
     EXCHANGED,
@@ -83,6 +83,8 @@ def run_summary(
     yield f"Training finished.{best}"
     if warning := overfitting(reply):
         yield f"Note: {warning}."
+    if names := reply.training.continued_without:
+        yield printable(f"Note: {skipped_text(names)}.")
     if validation := validation_state(reply):
         yield printable(f"Validation: {validation}.")
     rows = member_rows(reply)

@@ -158,6 +158,10 @@ class TrainSettings(TrainingOptions):
     """whether your own training loop runs the steps (shoal.join_training)"""
     max_rounds: Annotated[int, Field(ge=0)] = 0
     """stop training after this many rounds; 0: no limit"""
+    slow_wait_s: Annotated[float, Field(ge=0, le=86_400)] = 600.0
+    """in a run with an end, the longest wait for a slower member's next delta; 0: do not wait"""
+    offline_wait_s: Annotated[float, Field(ge=0, le=86_400)] = 60.0
+    """the same for a member that is offline or does not train; counted while a quorum is online"""
     snapshot_rounds: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = Field(
         default=[]
     )

@@ -16,6 +16,7 @@ WORSE = 0.1
 STEADY = 0.01
 # The prefix of validation metrics in a status.
 HELD_OUT = "held_out_"
+WAIT_SETTINGS = "train.slow_wait_s and train.offline_wait_s set how long a node waits"
 
 
 def loss_state(reply: StatusReply) -> str:
@@ -40,11 +41,18 @@ def learning_state(reply: StatusReply) -> str:
     if training.state != "training":
         return f"{run.tokens / run.length:.0%} of the run is complete"
     parts = [f"round {training.round + 1} of about {max(run.rounds, training.round + 1)}"]
-    if run.checkpoint_seconds:
+    if training.waiting_for:
+        parts.append(f"waiting for {training.waiting_for}")
+    elif run.checkpoint_seconds:
         parts.append(f"next checkpoint in about {about(run.checkpoint_seconds)}")
     if run.seconds_left:
         parts.append(f"done in about {about(run.seconds_left)}")
     return ", ".join(parts)
+
+
+def skipped_text(names: str) -> str:
+    """Return the warning that a node has given up waiting for these members."""
+    return f"training continued without {names}, whose data may be learned poorly; {WAIT_SETTINGS}"
 
 
 def best_state(reply: StatusReply) -> str:

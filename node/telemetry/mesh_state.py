@@ -123,6 +123,8 @@ def why_late(reply: StatusReply) -> str:
         )
     if training.state.startswith("failed"):
         return f"no deltas have arrived, and training on this node {training.state}"
+    if training.waiting_for:
+        return f"this node is waiting for a delta from {training.waiting_for}"
     if not training.round and training.state == "training":
         step = f"step {training.round_steps + 1} of {training.local_steps}"
         return f"this node is still in its first round, at {step}"

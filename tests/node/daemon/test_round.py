@@ -5,7 +5,6 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -153,9 +152,14 @@ class CachingTrainer(Trainer):
 
 
 @pytest.mark.parametrize("has_end", [False, True])
-def test_a_finite_run_waits_for_a_member_in_its_first_epoch(tmp_path, monkeypatch, has_end):
-    monkeypatch.setattr(RoundLoop, "_publish", AsyncMock(return_value=0))
+def test_a_finite_run_waits_for_a_slower_member(tmp_path, monkeypatch, has_end):
     model, trainer, seen = make_model(), CachingTrainer(limit=6), []
+
+    async def publish(loop, result, stages):
+        model.on_pending[0](header(loop._me, result.round, tokens=5))
+        return 0
+
+    monkeypatch.setattr(RoundLoop, "_publish", publish)
 
     async def another_delta():
         seen.append(trainer.ordered)
@@ -168,7 +172,7 @@ def test_a_finite_run_waits_for_a_member_in_its_first_epoch(tmp_path, monkeypatc
         await make_loop(tmp_path, model, trainer, **options).run()
 
     asyncio.run(run())
-    assert seen == ([2, 3, 4, 5, 6] if has_end else [])
+    assert seen == ([3, 3, 5] if has_end else [])
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,72 @@
+"""Waits for slower members in a finite run (gossip/weighting/lead.py), and tells the user."""
+
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
+
+import structlog
+
+from shoal.gossip.weighting.lead import Lead
+from shoal.node.daemon.round_facts import RoundFacts
+from shoal.node.identity.identity import short
+from shoal.node.settings.node_settings import TrainSettings
+from shoal.node.telemetry.learning_state import WAIT_SETTINGS, skipped_text
+from shoal.proto import inspect_pb2
+
+log = structlog.get_logger()
+
+NAMES_SHOWN = 3
+
+
+class Presence(NamedTuple):
+    """What a node knows about the other members."""
+
+    # Those that do not answer, or that report that they do not train.
+    offline: frozenset[bytes] = frozenset()
+    has_quorum: bool = True
+    names: Mapping[bytes, str] = {}
+
+
+def has_stopped(training: inspect_pb2.Training) -> bool:
+    """Whether a member's status says that it sends no deltas until its operator acts."""
+    is_stopped = training.state.startswith(("failed", "disabled", "waiting for your program"))
+    return is_stopped or 0 < training.max_rounds <= training.round
+
+
+def named(members: Collection[bytes], names: Mapping[bytes, str]) -> str:
+    """Return the names of a few members, or the number of many."""
+    if len(members) > NAMES_SHOWN:
+        return f"{len(members)} members"
+    return ", ".join(sorted(names.get(each) or short(each) for each in members))
+
+
+class SlowMembers:
+    """Keeps the node's `awaited` and `skipped` facts up to date."""
+
+    def __init__(
+        self, me: bytes, train: TrainSettings, facts: RoundFacts, presence: Callable[[], Presence]
+    ) -> None:
+        self.lead = Lead(me, slow_wait_s=train.slow_wait_s, offline_wait_s=train.offline_wait_s)
+        self._facts, self._presence = facts, presence
+        # A node with a limit of rounds is expected to stop even if it is alone.
+        self._waits_for_quorum = not train.max_rounds
+        self._logged: set[bytes] = set()
+
+    def wait_s(self, shards: Mapping[bytes, int], now_s: float, *, is_idle: bool) -> float:
+        """Return the longest wait before the next round. `is_idle`: no round is in progress."""
+        presence, facts = self._presence(), self._facts
+        self.lead.set_members(shards, now_s)
+        while facts.also_waiting:
+            self.lead.forget(facts.also_waiting.pop())
+        if self._waits_for_quorum and not presence.has_quorum:
+            # No checkpoint is possible yet, so training alone would only use up the run.
+            self.lead.restart(now_s)
+        wait = self.lead.wait(presence.offline, now_s)
+        facts.awaited = wait.awaited if is_idle else ()
+        if not self._logged.issuperset(facts.awaited):
+            self._logged.update(facts.awaited)
+            why = f"they are slower or offline; {WAIT_SETTINGS}"
+            log.info("training.waiting", members=named(facts.awaited, presence.names), why=why)
+        if not (wait.seconds or facts.skipped.issuperset(wait.skipped)):
+            facts.skipped.update(wait.skipped)
+            log.warning("training.fallback", what=skipped_text(named(wait.skipped, presence.names)))
+        return wait.seconds

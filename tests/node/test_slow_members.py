@@ -1,0 +1,73 @@
+"""In a run with an end, real nodes wait for members that are slow, late or offline, and say so."""
+
+import asyncio
+
+import pytest
+
+from shoal.gossip.weighting.lead import Lead
+from shoal.node.daemon.slow_members import has_stopped
+from shoal.node.daemon.until_done import run_summary
+from shoal.node.telemetry.learning_state import learning_state
+from shoal.proto import inspect_pb2
+from testing.mesh import found_mesh, running, until
+from tests.node.test_run_end import EPOCHS, is_done
+
+
+def test_a_member_that_starts_alone_leaves_a_slower_one_its_share_of_the_run(tmp_path):
+    async def story():
+        homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS)
+        async with running(homes[:1], rounds=0, train__offline_wait_s=0.5) as [first]:
+            first.training.step_seconds = 0.01
+            await until(lambda: not first.node.state.presence().has_quorum, [first])
+            # Without a quorum, the limit for offline members does not run.
+            await asyncio.sleep(3)
+            await until(lambda: "waiting for" in learning_state(first.node.status()), [first])
+            assert first.node.status().training.round <= 3
+            async with running(homes[1:], rounds=0) as [second]:
+                await until(lambda: is_done(first) and is_done(second), [first, second])
+                return [each.node.status().training for each in (first, second)]
+
+    fast, slow = asyncio.run(story())
+    assert fast.tokens < 3 * slow.tokens
+    assert not (fast.waiting_for or fast.continued_without)
+
+
+def test_a_run_continues_without_a_member_that_has_stopped_training_and_reports_it(tmp_path):
+    async def story():
+        homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS / 2)
+        async with (
+            running(homes[1:], rounds=1) as [second],
+            running(homes[:1], rounds=0, train__offline_wait_s=1) as [first],
+        ):
+            await until(lambda: is_done(first), [first, second])
+            return "\n".join(run_summary(first.node.status(), homes[0]))
+
+    assert "Note: training continued without node1," in asyncio.run(story())
+
+
+def test_members_that_missed_each_others_deltas_do_not_wait_for_each_other(tmp_path, monkeypatch):
+    heard = Lead.heard
+
+    def only_own(lead, member, tokens, now_s):
+        if member == lead._me:
+            heard(lead, member, tokens, now_s)
+
+    monkeypatch.setattr(Lead, "heard", only_own)
+
+    async def story():
+        homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS / 3)
+        async with running(homes, rounds=0) as nodes:
+            await until(lambda: all(map(is_done, nodes)), nodes)
+            return [each.node.status().training for each in nodes]
+
+    trainings = asyncio.run(story())
+    assert max(each.round for each in trainings) > 3
+    assert not any(each.continued_without for each in trainings)
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [("starting", False), ("finished", False), ("disabled", True), ("failed: no memory", True)],
+)
+def test_only_a_member_that_needs_its_operator_counts_as_stopped(state, expected):
+    assert has_stopped(inspect_pb2.Training(state=state, round=7)) == expected
