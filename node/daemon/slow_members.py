@@ -1,11 +1,12 @@
 """Waits for slower members in a finite run (gossip/weighting/lead.py), and tells the user."""
 
+import math
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 import structlog
 
-from shoal.gossip.weighting.lead import Lead
+from shoal.gossip.weighting.lead import Lead, Wait
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.identity.identity import short
 from shoal.node.settings.node_settings import TrainSettings
@@ -47,8 +48,8 @@ class SlowMembers:
     ) -> None:
         self.lead = Lead(me, slow_wait_s=train.slow_wait_s, offline_wait_s=train.offline_wait_s)
         self._facts, self._presence = facts, presence
-        # A node with a limit of rounds is expected to stop even if it is alone.
-        self._waits_for_quorum = not train.max_rounds
+        # A node with a limit of rounds is expected to reach it even without a quorum.
+        self._waits_for_quorum = train.offline_wait_s > 0 and not train.max_rounds
         self._logged: set[bytes] = set()
 
     def wait_s(self, shards: Mapping[bytes, int], now_s: float, *, is_idle: bool) -> float:
@@ -60,7 +61,9 @@ class SlowMembers:
         if self._waits_for_quorum and not presence.has_quorum:
             # No checkpoint is possible yet, so training alone would only use up the run.
             self.lead.restart(now_s)
-        wait = self.lead.wait(presence.offline, now_s)
+            wait = Wait(math.inf, tuple(presence.offline))
+        else:
+            wait = self.lead.wait(presence.offline, now_s)
         facts.awaited = wait.awaited if is_idle else ()
         if not self._logged.issuperset(facts.awaited):
             self._logged.update(facts.awaited)

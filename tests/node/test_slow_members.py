@@ -18,11 +18,11 @@ def test_a_member_that_starts_alone_leaves_a_slower_one_its_share_of_the_run(tmp
         homes = found_mesh(tmp_path / "mesh", nodes=2, ends=True, epochs=EPOCHS)
         async with running(homes[:1], rounds=0, train__offline_wait_s=0.5) as [first]:
             first.training.step_seconds = 0.01
-            await until(lambda: not first.node.state.presence().has_quorum, [first])
-            # Without a quorum, the limit for offline members does not run.
-            await asyncio.sleep(3)
             await until(lambda: "waiting for" in learning_state(first.node.status()), [first])
-            assert first.node.status().training.round <= 3
+            rounds = len(first.training.numbers)
+            # Without a quorum, the limit for offline members does not run.
+            await asyncio.sleep(2)
+            assert len(first.training.numbers) == rounds
             async with running(homes[1:], rounds=0) as [second]:
                 await until(lambda: is_done(first) and is_done(second), [first, second])
                 return [each.node.status().training for each in (first, second)]
