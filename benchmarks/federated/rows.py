@@ -276,6 +276,14 @@ ROWS = {
             "banking77-secure", "disjoint labels, secure aggregation", BANKING77, BY_GROUP, _SECURE
         ),
         Row(
+            "banking77-secure-slow",
+            "disjoint labels, secure aggregation, one slow member",
+            BANKING77,
+            BY_GROUP,
+            _SECURE,
+            slow=1,
+        ),
+        Row(
             "banking77-secure-late",
             "disjoint labels, secure aggregation, one joins late",
             BANKING77,

@@ -215,6 +215,9 @@ class ClearTally:
     def deltas_per_cut(self, mesh: MeshParameters) -> int:
         return mesh.rounds_per_checkpoint
 
+    def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
+        return ()
+
     def why_due(
         self,
         mesh: MeshParameters,

@@ -221,6 +221,25 @@ class MaskedTally:
         """Two: the keys and an update."""
         return 2
 
+    def _progress(
+        self, away: Collection[bytes]
+    ) -> tuple[dict[bytes, RoundIntent], set[bytes], set[bytes]]:
+        """The members' intents in this round, who has sent an update, and who is expected to."""
+        plans: dict[bytes, RoundIntent] = {}
+        sent: set[bytes] = set()
+        # A node that restarts or resumes training sends keys again, with a different intent.
+        for header, message in sorted(self._messages.values(), key=lambda each: each[0].key):
+            if header.height == self.index.height and isinstance(message, Keys):
+                plans[header.sender] = message.plan
+            elif header.height == self.index.height:
+                sent.add(header.sender)
+        expected = {member for member, plan in plans.items() if plan is RoundIntent.SEND}
+        return plans, sent, expected - (set(away) - sent)
+
+    def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
+        _, sent, expected = self._progress(away)
+        return expected - sent if sent else ()
+
     def why_due(
         self,
         mesh: MeshParameters,
@@ -233,17 +252,8 @@ class MaskedTally:
 
         A checkpoint with only keys is useful only if they unmask a sum or let a new round begin.
         """
-        plans: dict[bytes, RoundIntent] = {}
-        sent: set[bytes] = set()
-        # A node that restarts or resumes training sends keys again, with a different intent.
-        for header, message in sorted(self._messages.values(), key=lambda each: each[0].key):
-            if header.height == self.index.height and isinstance(message, Keys):
-                plans[header.sender] = message.plan
-            elif header.height == self.index.height:
-                sent.add(header.sender)
+        plans, sent, expected = self._progress(away)
         enough = summands_min(len(self.terms.members))
-        expected = {member for member, plan in plans.items() if plan is RoundIntent.SEND}
-        expected -= set(away) - sent
         if len(plans) < enough:
             return ""
         if expected:

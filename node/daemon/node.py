@@ -262,6 +262,10 @@ class Node:
         return facts.round_seconds or so_far
 
     @property
+    def slow_wait_s(self) -> float:
+        return self._settings.train.slow_wait_s
+
+    @property
     def is_busy(self) -> bool:
         # With secure aggregation, each round waits for the others' updates and keys.
         return self.state.facts.state == "training" and self._model.tally.cuts_freely

@@ -24,7 +24,7 @@ import structlog
 from shoal.compression.select import NonFiniteError
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.rule.rule import Change, Expired
+from shoal.gossip.rule.rule import Change, Expired, Summed
 from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
 from shoal.gossip.rule.short_rounds import short_steps
@@ -200,6 +200,9 @@ class RoundLoop:
         """Runs on the model's thread."""
         if isinstance(change, Expired):
             log.warning("round.expired", rounds=[change.header.sequence])
+        if isinstance(change, Summed) and change.sign > 0 and self._model.mesh_now.ends:
+            missing = self._model.terms.members - change.step.members
+            self._loop.call_soon_threadsafe(self._slow.summed, missing)
         if self._residual.on_change(change):
             self._loop.call_soon_threadsafe(self._peer_updates.set)
 

@@ -16,6 +16,8 @@ from shoal.proto import inspect_pb2
 log = structlog.get_logger()
 
 NAMES_SHOWN = 3
+# A member that joins or restarts misses a few consecutive secure sums anyway.
+SUMS_MISSED_MAX = 4
 
 
 class Presence(NamedTuple):
@@ -51,6 +53,7 @@ class SlowMembers:
         # A node with a limit of rounds is expected to reach it even without a quorum.
         self._waits_for_quorum = train.offline_wait_s > 0 and not train.max_rounds
         self._logged: set[bytes] = set()
+        self._sums_missed: dict[bytes, int] = {}
 
     def wait_s(self, shards: Mapping[bytes, int], now_s: float, *, is_idle: bool) -> float:
         """Return the longest wait before the next round. `is_idle`: no round is in progress."""
@@ -69,7 +72,17 @@ class SlowMembers:
             self._logged.update(facts.awaited)
             why = f"they are slower or offline; {WAIT_SETTINGS}"
             log.info("training.waiting", members=named(facts.awaited, presence.names), why=why)
-        if not (wait.seconds or facts.skipped.issuperset(wait.skipped)):
-            facts.skipped.update(wait.skipped)
-            log.warning("training.fallback", what=skipped_text(named(wait.skipped, presence.names)))
+        if not wait.seconds:
+            self._report(wait.skipped)
         return wait.seconds
+
+    def summed(self, missing: Collection[bytes]) -> None:
+        """Record the members that a secure sum has left out."""
+        self._sums_missed = {each: self._sums_missed.get(each, 0) + 1 for each in missing}
+        self._report([each for each, n in self._sums_missed.items() if n > SUMS_MISSED_MAX])
+
+    def _report(self, skipped: Collection[bytes]) -> None:
+        if not self._facts.skipped.issuperset(skipped):
+            self._facts.skipped.update(skipped)
+            names = named(skipped, self._presence().names)
+            log.warning("training.fallback", what=skipped_text(names))

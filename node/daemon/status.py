@@ -293,6 +293,8 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         elapsed = facts.ended_at - facts.began_at
     awaits = state.awaits_program and facts.state == "training"
     trend = facts.losses.trend()
+    unsent = state.model.tally.awaited(state.member.liveness.dead)
+    awaited = facts.awaited if not unsent or state.node_id in unsent else unsent
     return inspect_pb2.Training(
         state="waiting for your program" if awaits else facts.state,
         device=state.device,
@@ -319,7 +321,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         metrics_height=facts.held_out_height,
         round_steps=state.trainer.steps_done if state.trainer is not None else 0,
         fallbacks=state.trainer.fallbacks if state.trainer is not None else (),
-        waiting_for=named(facts.awaited, state.names),
+        waiting_for=named(awaited, state.names),
         continued_without=named(facts.skipped, state.names),
         dominant_label=state.dominant_labels.get(state.node_id, ""),
     )

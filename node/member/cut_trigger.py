@@ -10,6 +10,7 @@ from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.topology import is_large
 from shoal.gossip.rule.run_plan import Span
+from shoal.gossip.weighting.lead import SLOWDOWN_MAX
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.liveness import Liveness
 from shoal.node.member.procedures import Procedure, Procedures
@@ -90,6 +91,9 @@ def watch_for_cuts(
         cut_history.note_pending(now, model.height, has_pending=count > 0)
         # In synchronous rounds, all members are silent while they wait for one of them.
         quiet_s = max(QUIET_S, 4 * training.round_s) + model.mesh_now.round_wait_s
+        if model.mesh_now.ends and model.tally.awaited(liveness.dead):
+            # A slower member would otherwise miss every secure sum of the run.
+            quiet_s = max(quiet_s, min(training.slow_wait_s, SLOWDOWN_MAX * (since - committed_at)))
         quiet = quiet_s if now - since > quiet_s else None
         why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
         if not why and model.tally.cuts_freely and (span := run_span(model, replica)).end:

@@ -49,5 +49,9 @@ class Training(Protocol):
         """The duration of a round in seconds; 0 if no further round is expected."""
 
     @property
+    def slow_wait_s(self) -> float:
+        """The longest wait for a slower member in a finite run."""
+
+    @property
     def is_busy(self) -> bool:
         """Whether one round follows another without waiting for other members."""

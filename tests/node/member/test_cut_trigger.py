@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from shoal.gossip.rule.run_plan import Span
+from shoal.gossip.weighting.lead import SLOWDOWN_MAX
 from shoal.node.member import cut_trigger
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.procedures import Procedures
@@ -20,14 +21,17 @@ ME, SLOW = b"me", b"slow"
 def first_due(monkeypatch):
     """Return the second at which a checkpoint is first due, given each member's arrival times."""
 
-    def run_with(arrivals, *, length, start=0, committed=0, dead=(), round_s=60.0, wait_s=0.0):
+    def run_with(
+        arrivals, *, length, start=0, committed=0, dead=(), round_s=60.0, wait_s=0.0, awaited=()
+    ):
         monkeypatch.setattr(cut_trigger, "run_span", lambda *_: Span(start, start + length))
         members, pending, sent = [*arrivals], [], Counter()
         model = Mock(height=0, tokens=committed, terms=Mock(tokens=committed, members=members))
         model.index.pending_count, model.index.pending.return_value = 0, pending
         model.index.pending_of.return_value, model.tally.deltas_per_cut.return_value = 0, 8
         model.tally.why_due = lambda *arguments: "quiet" if arguments[-1] and pending else ""
-        model.mesh_now.round_wait_s = wait_s
+        model.mesh_now.round_wait_s, model.tally.awaited.return_value = wait_s, awaited
+        model.tally.cuts_freely = not awaited
         ledger, validators = Mock(members=members, height=0), Mock(keys=members, quorum=1)
         run, due = Procedures(), []
         run.start(
@@ -35,7 +39,7 @@ def first_due(monkeypatch):
                 run,
                 me=ME,
                 model=model,
-                training=Mock(round_s=round_s),
+                training=Mock(round_s=round_s, slow_wait_s=600.0),
                 replica=Mock(ledger=ledger, validators=validators),
                 liveness=Mock(dead=dead),
                 cut_history=CutHistory(dict),
@@ -105,3 +109,10 @@ def test_one_early_checkpoint_is_due_once_all_members_train_in_an_extended_run()
     assert resumption.is_due(second, 10, [2, 2]) and resumption.is_due(second, 10, [3, 2])
     assert not resumption.is_due(second, 11, [4, 4])
     assert resumption.is_due(Span(100, 500), 11, [4, 4])
+
+
+@pytest.mark.parametrize(("sent_s", "wait_s"), [(3, 3 * SLOWDOWN_MAX), (100, 600)])
+def test_a_secure_sum_waits_a_limited_time_for_a_slower_member(first_due, sent_s, wait_s):
+    found = first_due({ME: [sent_s]}, length=1000, round_s=1.0, awaited=[SLOW])
+    # The trigger may notice a delta one second late.
+    assert sent_s + wait_s <= found <= sent_s + min(600, wait_s + SLOWDOWN_MAX) + 3
