@@ -3,9 +3,9 @@
     H_i = H * v_i / median_j v_j        within H / 4 and 4 H, and H itself near the median
 
 v_j is member j's speed in tokens, measured by the deltas that arrive during this node's last WINDOW
-rounds. A slow member makes short rounds instead of late ones, and nobody waits for it. The weights
-divide by the same speeds (weights.py), so the examples in a fast member's long rounds do not count
-for more.
+rounds. A slow member makes short rounds instead of late ones. The weights divide by the same speeds
+(weights.py), so the examples in a fast member's long rounds do not count for more. In a finite run,
+fast members wait instead (lead.py), which keeps the measured speeds close together.
 
 H_i is a node's own choice and needs no agreement, so it may measure speeds with its own clock.
 

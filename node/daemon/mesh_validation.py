@@ -381,7 +381,7 @@ class MeshValidation:
         if not self._shares:
             return reply
         state.names[peer], self._peers[peer] = clean(reply.node), PeerProgress.of(reply)
-        state.has_stopped[peer] = has_stopped(reply.training)
+        state.has_stopped[peer] = has_stopped(reply)
         if reply.training.waiting_for and peer in state.facts.awaited:
             state.facts.also_waiting.add(peer)
         if reply.training.dominant_label in state.genesis.workload.labels:

@@ -4,9 +4,9 @@
     pull -> verify -> decompress -> add                              (member/exchange.py)
     every E rounds: cut -> root -> attest -> PBFT -> certificate     (member/checkpointer.py)
 
-Unless rounds are synchronous, the training process never waits for this: it trains round r + 1
-while the delta of round r is compressed. It switches to new starting weights between two steps:
-after each of its rounds, and soon after deltas from peers arrive.
+Unless rounds are synchronous or other members are slower, the training process never waits: it
+trains round r + 1 while the delta of round r is compressed. It switches to new starting weights
+between two steps: after each of its rounds, and soon after deltas from peers arrive.
 """
 
 import asyncio

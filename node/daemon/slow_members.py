@@ -11,7 +11,7 @@ from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.identity.identity import short
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.telemetry.learning_state import WAIT_SETTINGS, skipped_text
-from shoal.proto import inspect_pb2
+from shoal.node.telemetry.status_client import StatusReply
 
 log = structlog.get_logger()
 
@@ -29,8 +29,9 @@ class Presence(NamedTuple):
     names: Mapping[bytes, str] = {}
 
 
-def has_stopped(training: inspect_pb2.Training) -> bool:
+def has_stopped(reply: StatusReply) -> bool:
     """Whether a member's status says that it sends no deltas until its operator acts."""
+    training = reply.training
     is_stopped = training.state.startswith(("failed", "disabled", "waiting for your program"))
     return is_stopped or 0 < training.max_rounds <= training.round
 

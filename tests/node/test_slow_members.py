@@ -4,16 +4,16 @@ import asyncio
 
 import pytest
 
-from shoal.gossip.rule.rule import Summed
 from shoal.gossip.weighting.lead import Lead
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.slow_members import SUMS_MISSED_MAX, Presence, SlowMembers, has_stopped
 from shoal.node.daemon.until_done import run_summary
+from shoal.node.member.cut_trigger import QUIET_S
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.telemetry.learning_state import learning_state
 from shoal.proto import inspect_pb2
 from testing.mesh import found_mesh, running, until
-from tests.node.test_masked_mesh import MASKED
+from tests.node.test_frozen_mesh import SECURE, create
 from tests.node.test_run_end import EPOCHS, is_done
 
 
@@ -70,20 +70,19 @@ def test_members_that_missed_each_others_deltas_do_not_wait_for_each_other(tmp_p
 
 
 def test_secure_sums_include_a_slower_member(tmp_path):
+    homes, sums = create(tmp_path, *SECURE, "--set=mesh.local_steps=1", "--epochs", 100), []
+
     async def story():
-        homes, changes = found_mesh(tmp_path / "mesh", privacy=MASKED, ends=True, epochs=1.0), []
         async with running(homes, rounds=0) as nodes:
             # Its rounds take twice as long as the pause that ends a round of an open-ended run.
-            nodes[3].training.step_seconds = 4.0
-            await until(lambda: nodes[0].height > 2, nodes)
-            nodes[0].model.on_anchor_change.append(changes.append)
+            nodes[2].training.step_seconds = 2 * QUIET_S
+            nodes[0].model.on_anchor_change.append(sums.append)
             await until(lambda: nodes[0].node.status().training.waiting_for, nodes)
-            await until(lambda: len(changes) > 1, nodes)
-            return changes[-1]
+            await until(lambda: len(sums) > 1, nodes)
 
-    last = asyncio.run(story())
-    assert isinstance(last, Summed)
-    assert len(last.step.members) == 4
+    asyncio.run(story())
+    assert [len(each.step.members) for each in sums[:2]] == [3, 3]
+    assert sums[1].height == sums[0].height + 1
 
 
 def test_only_a_member_that_misses_many_consecutive_sums_is_reported():
@@ -98,4 +97,4 @@ def test_only_a_member_that_misses_many_consecutive_sums_is_reported():
     [("starting", False), ("finished", False), ("disabled", True), ("failed: no memory", True)],
 )
 def test_only_a_member_that_needs_its_operator_counts_as_stopped(state, expected):
-    assert has_stopped(inspect_pb2.Training(state=state, round=7)) == expected
+    assert has_stopped(inspect_pb2.StatusReply(training={"state": state, "round": 7})) == expected
