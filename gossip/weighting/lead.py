@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 # A member may be this many times as fast as another, since the members' weights make up for that.
 # The margin also keeps members of equal speed from waiting for deltas that are in transit.
-SPEED_MARGIN = 1.25
+SPEED_MARGIN = 1.5
 # Beyond that, it queues no round while it is more than one round ahead. A lead counts only up to
 # this many rounds, so a member that returns after an absence does not have to make up for it.
 REMEMBERED_ROUNDS = 3

@@ -56,10 +56,10 @@ def test_a_large_member_reads_all_its_data_although_small_ones_have_filled_their
     assert read[0] > 1500
 
 
-def test_a_slow_member_with_little_data_only_has_to_complete_its_epochs():
+def test_a_slow_member_with_little_data_needs_fewer_steps():
     shards = [1000, 1000, 1000, 100]
     read, _ = simulate(shards, lambda member, _: [1, 1, 1, 30][member], length=3 * sum(shards))
-    assert 250 < read[3] < 350
+    assert 3 * shards[3] / SPEED_MARGIN <= read[3] <= 3 * shards[3]
 
 
 @pytest.mark.parametrize(("sizes", "delay_s"), [([20, 20], 5.0), ([5, 80], 0.0)])

@@ -32,7 +32,7 @@ def test_a_member_that_starts_alone_leaves_a_slower_one_its_share_of_the_run(tmp
                 return [each.node.status().training for each in (first, second)]
 
     fast, slow = asyncio.run(story())
-    assert fast.tokens < 3 * slow.tokens
+    assert fast.tokens < 4 * slow.tokens
     assert not (fast.waiting_for or fast.continued_without)
 
 

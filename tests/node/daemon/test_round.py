@@ -172,7 +172,7 @@ def test_a_finite_run_waits_for_a_slower_member(tmp_path, monkeypatch, has_end):
         await make_loop(tmp_path, model, trainer, **options).run()
 
     asyncio.run(run())
-    assert seen == ([3, 3, 5] if has_end else [])
+    assert seen == ([3, 5, 5] if has_end else [])
 
 
 @pytest.mark.parametrize(
