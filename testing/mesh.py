@@ -52,6 +52,7 @@ QUICK: dict[str, object] = {
     "gossip.summary_interval_s": 0.5,
     "consensus.base_timeout_s": 0.5,
     "consensus.candidate_timeout_s": 1.0,
+    "train.offline_wait_s": 2.0,
 }
 TEXT = "The shoal has no leader; each fish watches its neighbours, and it turns as one.\n"
 

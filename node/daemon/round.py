@@ -191,7 +191,10 @@ class RoundLoop:
     def _on_added(self, header: DeltaHeader) -> None:
         if header.tokens > KEYS_TOKENS:
             self._pace.record(header.sender, header.tokens, self._loop.time())
-            self._slow.lead.heard(header.sender, header.tokens, self._loop.time())
+            # In synchronous rounds, a member cannot make up for small deltas by sending more.
+            mesh = self._model.mesh_now
+            size = mesh.local_steps * self.facts.step_tokens if mesh.round_wait_s else header.tokens
+            self._slow.lead.heard(header.sender, size, self._loop.time())
             self._barrier.heard(header.sender, self._loop.time())
         if header.sender == self._me and self._privacy is not None:
             self._spent.on_own_delta(header)
