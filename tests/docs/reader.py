@@ -118,6 +118,8 @@ class Reader:
             wait()
         if line.startswith("shoal promote") and nodes > 1:
             self._until_it_votes()
+        if line.startswith("shoal leave"):
+            self._until_four_validators()
 
     def _type(self, line: str) -> Callable[[], None]:
         """Type it; what stays open is returned, to be waited for."""
@@ -160,6 +162,15 @@ class Reader:
             return reply is not None and reply.role == "validator"
 
         self._terminals[-1].until(votes)
+
+    def _until_four_validators(self) -> None:
+        """Wait until the fifth has left, because a vote counts only for one set of validators."""
+        deadline = time.monotonic() + COMMAND_S_MAX
+        for index in range(4):
+            address = load_settings(self.home / f"runs/mesh/node{index}").node.inspect_listen
+            while (reply := status(address)) and reply.consensus.validators > 4:
+                assert time.monotonic() < deadline, "the fifth validator did not leave"
+                time.sleep(0.2)
 
     def _wait_for_what_it_names(self, line: str) -> None:
         """A reader types a name when it is there."""
