@@ -19,7 +19,7 @@ SPEED_MARGIN = 1.5
 REMEMBERED_ROUNDS = 3
 # Nobody waits for members that together have less than this share of the data.
 NEGLIGIBLE_SHARE = 0.01
-# Each round earns this many times its duration for waiting, which bounds a Byzantine member's cost.
+# A node waits at most this many times as long as it trains, which bounds a Byzantine member's cost.
 SLOWDOWN_MAX = 50
 
 

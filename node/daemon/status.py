@@ -293,8 +293,9 @@ def _training(state: NodeState) -> inspect_pb2.Training:
         elapsed = facts.ended_at - facts.began_at
     awaits = state.awaits_program and facts.state == "training"
     trend = facts.losses.trend()
+    # With secure aggregation, a node waits for the others only after it has sent its own update.
     unsent = state.model.tally.awaited(state.member.liveness.dead)
-    awaited = facts.awaited if not unsent or state.node_id in unsent else unsent
+    awaited = unsent if unsent and state.node_id not in unsent else facts.awaited
     return inspect_pb2.Training(
         state="waiting for your program" if awaits else facts.state,
         device=state.device,

@@ -161,7 +161,7 @@ class TrainSettings(TrainingOptions):
     slow_wait_s: Annotated[float, Field(ge=0, le=86_400)] = 600.0
     """in a run with an end, the longest wait for a slower member's next delta; 0: do not wait"""
     offline_wait_s: Annotated[float, Field(ge=0, le=86_400)] = 60.0
-    """the same for a member that is offline or does not train; counted while a quorum is online"""
+    """in a run with an end, the longest wait for an offline or stopped member; 0: do not wait"""
     snapshot_rounds: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = Field(
         default=[]
     )
