@@ -8,8 +8,15 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.federated.datasets import Data
-from benchmarks.federated.rows import MEMBERS, SMALL_FIRST, SMALL_SHARE, Workload
-from shoal.training.data.partition import partition
+from benchmarks.federated.rows import (
+    MEMBERS,
+    SMALL_FIRST,
+    SMALL_SHARE,
+    UNEQUAL_BY_GROUP,
+    UNEQUAL_IID,
+    Workload,
+)
+from shoal.training.data.partition import group_indices, partition, whole_groups
 
 
 class Experiment:
@@ -23,9 +30,14 @@ class Experiment:
     def members(self, split: str, seed: int) -> list[list[int]]:
         """Return each member's indices into `data.owned`."""
         groups = [each.group for each in self.data.owned]
+        random = np.random.default_rng(seed)
+        if split in (UNEQUAL_IID, UNEQUAL_BY_GROUP):
+            units = group_indices(groups if split == UNEQUAL_BY_GROUP else range(len(groups)))
+            shares = [1 / rank**2 for rank in range(1, self.size + 1)]
+            return [*map(sorted, whole_groups(units, shares, random))]
         if split != SMALL_FIRST:
             return partition(groups, self.size, split, seed)
-        order = np.random.default_rng(seed).permutation(len(groups))
+        order = random.permutation(len(groups))
         first, rest = np.split(order, [math.ceil(SMALL_SHARE * len(groups))])
         return [sorted(each.tolist()) for each in (first, *np.array_split(rest, self.size - 1))]
 

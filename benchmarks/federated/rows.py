@@ -29,6 +29,8 @@ MEMBERS = 4
 IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
 # IID, but the first member has only this share of the data, and the others share the rest.
 SMALL_FIRST, SMALL_SHARE = "small-first", 0.02
+# The size of the k-th member is proportional to 1 / k**2: 70%, 18%, 8% and 4% with four members.
+UNEQUAL_IID, UNEQUAL_BY_GROUP = "unequal-iid", "unequal-label"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -254,6 +256,7 @@ ROWS = {
         Row("banking77-iid", "IID", BANKING77, IID),
         Row("banking77-dirichlet", "Dirichlet 0.1", BANKING77, DIRICHLET),
         Row("banking77-label", "disjoint labels", BANKING77, BY_GROUP),
+        Row("banking77-unequal", "disjoint labels, unequal sizes", BANKING77, UNEQUAL_BY_GROUP),
         Row("banking77-slow", "disjoint labels, one slow member", BANKING77, BY_GROUP, slow=1),
         Row("banking77-fast", "disjoint labels, three slow members", BANKING77, BY_GROUP, slow=3),
         Row("banking77-late", "disjoint labels, three join late", BANKING77, BY_GROUP, (), True),
@@ -299,6 +302,7 @@ ROWS = {
         Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
         Row("pairs-late", "Dirichlet 0.1, three join late", PAIRS, DIRICHLET, (), True),
         Row("ncbi-full", "IID", NCBI_FULL, IID),
+        Row("ncbi-unequal", "IID, unequal sizes", NCBI_FULL, UNEQUAL_IID),
         Row("ncbi", "IID", NCBI, IID),
         Row("ncbi-late", "IID, three join late", NCBI, IID, (), True),
         Row("mentions", "Dirichlet 0.1", MENTIONS, DIRICHLET),
@@ -307,6 +311,7 @@ ROWS = {
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("medquad-late", "by source site, three join late", MEDQUAD, BY_GROUP, (), True),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
+        Row("mts-dialog-unequal", "IID, unequal sizes", MTS_DIALOG, UNEQUAL_IID),
         Row("mts-dialog-late", "IID, three join late", MTS_DIALOG, IID, (), True),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),
         Row("summaries-late", "by note section, three join late", SUMMARIES, BY_GROUP, (), True),
