@@ -161,9 +161,7 @@ class TrainingSession:
         assert order.steps > 0, "a round needs steps"
         if order.schedule is not None:
             self.trainer.schedule = order.schedule
-        resized = self.trainer.sampler.resized
-        if resized and order.batch and order.batch != self.step_tokens:
-            self.trainer.sampler = resized(order.batch)
+        self.trainer.sampler = self.trainer.sampler.sized(order.batch, order.batch_factor)
         started = self._clock()
         spending = None
         if isinstance(self.trainer, PrivateTrainer):

@@ -23,7 +23,7 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, DeltaHeader, Verify
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.next_terms import next_terms
+from shoal.gossip.rule.next_terms import effective_members, next_terms
 from shoal.gossip.rule.rule import (
     Change,
     Cut,
@@ -91,7 +91,7 @@ class ClearRule:
     def first_terms(self, roster: Roster) -> DeltaTerms:
         mesh = roster.mesh.worked_out(len(roster.members))
         return first_terms(
-            roster.members,
+            effective_members(roster),
             self.schema,
             kept_per_chunk=mesh.kept_per_chunk(len(roster.members)),
             alpha=mesh.alpha,

@@ -131,6 +131,11 @@ class MeshParameters:
         ),
     )
     """fraction of learning_rate to which the peak may fall as data is added; 1 keeps it constant"""
+    proportional_batches: bool = _declare(
+        False,
+        Declared(False, True, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
+    )
+    """if the members' datasets differ greatly in size, scale their batch sizes in proportion"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.

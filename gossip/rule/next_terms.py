@@ -14,6 +14,7 @@ from shoal.compression.layout import CHUNK
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.rule.rule import Roster
 from shoal.gossip.schema import ModelSchema
+from shoal.gossip.weighting.batch_sizes import effective_sizes
 from shoal.gossip.weighting.contribution_trust import FULL_PERMILLE, next_trust
 from shoal.gossip.weighting.delta_terms import GAIN, DeltaTerms, median_clip
 from shoal.gossip.weighting.gain import Contribution, measure_gain
@@ -44,22 +45,25 @@ def next_terms(
     While deltas are dense, `own_gain` replaces GAIN and kappa, after a warm-up. With
     `ignores_timing`, one delta more or less in a cut does not change a member's measured speed.
     """
-    mesh, members, weights = roster
+    mesh, members, weights = roster.mesh, effective_members(roster, contributions), roster.weights
     keys = {(contribution.member, contribution.sequence) for contribution in contributions}
     assert len(keys) == len(contributions), "a cut must not contain a delta twice"
-    tokens: Counter[bytes] = Counter()
+    # In steps if the sizes already account for the batches, and otherwise in tokens.
+    speeds: Counter[bytes] = Counter()
     for part in contributions:
-        tokens[part.member] += part.usual_tokens
+        speeds[part.member] += (
+            _scaled_steps(part) if mesh.proportional_batches else part.usual_tokens
+        )
     if ignores_timing:
         deltas = Counter(part.member for part in contributions)
-        tokens = Counter(without_timing_noise(tokens, deltas))
+        speeds = Counter(without_timing_noise(speeds, deltas))
     steps = usual_steps((part.member, part.steps) for part in contributions)
     trust = next_trust(previous.trusted, contributions, schema) if mesh.trust else {}
     trusted = [MemberShare(*member, trust.get(member[0], FULL_PERMILLE)) for member in members]
-    weights = weights or objective_weights(trusted, tokens)
+    weights = weights or objective_weights(trusted, speeds)
     return DeltaTerms(
         height=previous.height + 1,
-        alpha=_next_alpha(previous, contributions, schema, weights, tokens, own_gain),
+        alpha=_next_alpha(previous, contributions, schema, weights, speeds, own_gain),
         weights=weights,
         clip=_next_clip(previous.clip, contributions, mesh.clip_factor),
         kept_per_chunk=mesh.kept_per_chunk(len(members)),
@@ -69,12 +73,30 @@ def next_terms(
     )
 
 
+def effective_members(
+    roster: Roster, contributions: Sequence[Contribution] = ()
+) -> Sequence[tuple[bytes, int, int]]:
+    """Return the roster's members, with the dataset sizes that count for their weights."""
+    if not roster.mesh.proportional_batches:
+        return roster.members
+    # A member's latest delta has the batch size that it will use next.
+    in_order = sorted(contributions, key=lambda part: part.sequence)
+    batches = {part.member: Fraction(part.tokens, part.steps) for part in in_order}
+    sizes = effective_sizes({member: size for member, size, _ in roster.members}, batches)
+    return [(member, sizes[member], share) for member, _, share in roster.members]
+
+
+def _scaled_steps(part: Contribution) -> int:
+    """Return a delta's steps, scaled like its `usual_tokens`."""
+    return max(1, round(Fraction(part.steps * part.usual_tokens, part.tokens)))
+
+
 def _next_alpha(
     previous: DeltaTerms,
     contributions: Sequence[Contribution],
     schema: ModelSchema,
     weights: Sequence[tuple[bytes, float]],
-    tokens: Mapping[bytes, int],
+    speeds: Mapping[bytes, int],
     own_gain: float | None,
 ) -> float:
     members = len(weights)
@@ -82,13 +104,13 @@ def _next_alpha(
         return 1.0
     if own_gain is not None and previous.kept_per_chunk == CHUNK:
         share = min(1.0, previous.height / WARMUP_HEIGHTS)
-        return (1 + share * (own_gain - 1)) * pace_gain(weights, tokens)
+        return (1 + share * (own_gain - 1)) * pace_gain(weights, speeds)
     kappa = measure_gain(contributions, schema)
     if kappa is None:
         return previous.alpha
     # kappa exceeds sqrt(n) only if a sum of magnitudes wrapped around.
     gain = GAIN * min(max(1.0, float(min(kappa, Fraction(members)))), math.sqrt(members))
-    return gain * pace_gain(weights, tokens)
+    return gain * pace_gain(weights, speeds)
 
 
 def _next_clip(

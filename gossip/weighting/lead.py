@@ -39,6 +39,8 @@ class _Peer:
     heard_s: float
     # Its share of the data.
     share: float = 0.0
+    # The tokens that it should train on for each token of this node.
+    due: float = 0.0
     # The tokens that it must train on to catch up with this node.
     lag: float = 0.0
 
@@ -60,8 +62,10 @@ class Lead:
         # When the time that this node has for waiting is used up.
         self._deadline_s = 0.0
 
-    def set_members(self, shards: Mapping[bytes, int], now_s: float) -> None:
-        """Take the size of each current member's data, in tokens."""
+    def set_members(
+        self, shards: Mapping[bytes, int], now_s: float, factors: Mapping[bytes, float] = {}
+    ) -> None:
+        """Take the size of each current member's data, and the factor for its batch size."""
         total = sum(shards.values())
         self._peers = {
             member: self._peers.get(member) or _Peer(now_s)
@@ -70,6 +74,12 @@ class Lead:
         }
         for member, peer in self._peers.items():
             peer.share = shards[member] / total
+            factor = factors.get(member, 1.0)
+            # A member with much larger batches is nearly always the slower one, so a margin would
+            # shorten its epochs for the whole run.
+            margin = 1.0 if factor > SPEED_MARGIN * factors.get(self._me, 1.0) else SPEED_MARGIN
+            # A member with little data for its batch size needs fewer steps for its epochs.
+            peer.due = min(1.0, peer.share * (len(self._peers) + 1) / factor) / margin
 
     def restart(self, now_s: float) -> None:
         """Start all time limits anew, because the others had no reason or no way to train."""
@@ -83,16 +93,14 @@ class Lead:
         self._deadline_s = now_s + saved_s + SLOWDOWN_MAX * seconds
 
     def heard(self, member: bytes, tokens: int, now_s: float) -> None:
-        """Record a delta of any member, including this node."""
+        """Record a delta of any member, including this node, with its batch factor divided out."""
         limit = REMEMBERED_ROUNDS * tokens
         if (sender := self._peers.get(member)) is not None:
             sender.heard_s, sender.lag = now_s, max(sender.lag - tokens, min(sender.lag, -limit))
         elif member == self._me:
             self._round_tokens = tokens
             for peer in self._peers.values():
-                # A member with less data than the average needs fewer steps for its epochs.
-                due = tokens * min(1.0, peer.share * (len(self._peers) + 1)) / SPEED_MARGIN
-                peer.lag = min(peer.lag + due, limit)
+                peer.lag = min(peer.lag + tokens * peer.due, limit)
 
     def forget(self, member: bytes) -> None:
         """Forget the lead over a member that is waiting itself.

@@ -56,10 +56,17 @@ class SlowMembers:
         self._logged: set[bytes] = set()
         self._sums_missed: dict[bytes, int] = {}
 
-    def wait_s(self, shards: Mapping[bytes, int], now_s: float, *, is_idle: bool) -> float:
+    def wait_s(
+        self,
+        shards: Mapping[bytes, int],
+        now_s: float,
+        *,
+        is_idle: bool,
+        factors: Mapping[bytes, float] = {},
+    ) -> float:
         """Return the longest wait before the next round. `is_idle`: no round is in progress."""
         presence, facts = self._presence(), self._facts
-        self.lead.set_members(shards, now_s)
+        self.lead.set_members(shards, now_s, factors)
         while facts.also_waiting:
             self.lead.forget(facts.also_waiting.pop())
         if self._waits_for_quorum and not presence.has_quorum:
@@ -71,7 +78,7 @@ class SlowMembers:
         facts.awaited = wait.awaited if is_idle else ()
         if not self._logged.issuperset(facts.awaited):
             self._logged.update(facts.awaited)
-            why = f"they are slower or offline; {WAIT_SETTINGS}"
+            why = f"they are slower, have more data or are offline; {WAIT_SETTINGS}"
             log.info("training.waiting", members=named(facts.awaited, presence.names), why=why)
         if not wait.seconds:
             self._report(wait.skipped)

@@ -48,6 +48,7 @@ from shoal.training.tasks.recipe import (
     Trains,
     batch_bounds,
     output_factor,
+    scaled_batch,
     task_recipe,
 )
 from shoal.training.tasks.records import ExampleGradients
@@ -256,7 +257,7 @@ class BuiltinWorkload(Workload):
                 return False
             return has_one_label([each.target for each in batch])
 
-        def sampler(size: int) -> Sampler:
+        def sampler(size: int, parts: int = 1) -> Sampler:
             shuffled = in_sequence(
                 lambda seed: self.task.batches(examples, size, default_rng(seed))
             )
@@ -265,13 +266,18 @@ class BuiltinWorkload(Workload):
                 indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
                 return [examples[index] for index in indices]
 
-            return Sampler(draw, size, is_damped=is_damped, resized=sampler)
+            return Sampler(draw, size, parts, is_damped)
 
         label = dominant_label([each.target for each in examples]) if self.task.labels else ""
         status: dict[str, Any] = {"dominant_label": label}
-        if self._follows_mesh_batch and self.settings.processes == 1:
-            status["batch_bounds"] = batch_bounds(self.task, examples)
-        return Feed(data, sampler(size), status)
+        if not (self._follows_mesh_batch and self.settings.processes == 1):
+            return Feed(data, sampler(size), status)
+        status["batch_bounds"] = bounds = batch_bounds(self.task, examples)
+
+        def resized(batch: int | None, factor: float) -> Sampler:
+            return sampler(*scaled_batch(batch or size, factor, bounds))
+
+        return Feed(data, sampler(size)._replace(resized=resized), status)
 
     def adjust_optimiser(self, model: BuiltinModel, optimiser: Optimiser) -> None:
         config, module = self.task.config, model.module
