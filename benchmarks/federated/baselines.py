@@ -20,7 +20,7 @@ from safetensors.torch import load_file, save_file
 
 from benchmarks.federated.activations import cached, skip_frozen_layers
 from benchmarks.federated.experiment import Experiment
-from benchmarks.federated.fedavg import fedavg
+from benchmarks.federated.fedavg import factors_of, fedavg
 from benchmarks.federated.learner import Tensors
 from benchmarks.federated.pretrained import Encoder
 from benchmarks.federated.processes import ROOT
@@ -86,14 +86,15 @@ class Baselines:
             self._trained(f"{name}-{index}", rate, seed, self._plain(data, rate, seed))
             for index, data in enumerate(self._members(split, seed))
         ]
-        best = min(files, key=lambda file: self._badness(self._validated(file)))
+        best = self._best(files)
         return self._result(best, split, seed) | {"rate": rate, "cached": self._is_cached}
 
     def fedavg(self, split: str, seed: int) -> Result:
         """Train with FedAvg. The clients' learning rate is tuned first, then the server's.
 
         The rows with one-step rounds, whose members have mostly one label, then tune the clients'
-        rate again with damping, and use the better variant.
+        rate again with damping, and use the better variant. If the clients' sizes differ greatly,
+        the validation data also decides between equal and proportional batches.
         """
         rate = self._tuned("fedavg")
         server_rate = min(SERVER_RATES, key=partial(self._trial, "fedavg", rate))
@@ -103,9 +104,12 @@ class Baselines:
             rates[DAMPED] = search(rate, trial, self._workload.rates or RATES)
         variant = min(rates, key=lambda each: self._trial(each, rates[each], server_rate))
         rate = rates[variant]
-        file = self._fedavg(variant, split, rate, server_rate, seed)
+        run = partial(self._fedavg, variant, split, rate, server_rate, seed)
+        file = equal = run()
+        if max(factors_of(self._members(split, seed))) > 1:
+            file = self._best([equal, run(is_proportional=True)])
         settings = {"rate": rate, "server_rate": server_rate, "damped": variant == DAMPED}
-        settings |= {"cached": self._is_cached}
+        settings |= {"proportional": file != equal, "cached": self._is_cached}
         return self._result(file, split, seed) | settings
 
     def _tuned(self, method: str) -> float:
@@ -128,6 +132,9 @@ class Baselines:
                 file = self._script(rate, TUNING_SEED)[-1]
             self._results.add(key | self._validated(file) | _costs(file))
         return self._badness(self._results.find(**key)[-1])
+
+    def _best(self, files: Sequence[Path]) -> Path:
+        return min(files, key=lambda file: self._badness(self._validated(file)))
 
     def _validated(self, file: Path) -> Result:
         scored = self._scored(file, "validation")
@@ -172,7 +179,16 @@ class Baselines:
 
         return train
 
-    def _fedavg(self, variant: str, split: str, rate: float, server_rate: float, seed: int) -> Path:
+    def _fedavg(
+        self,
+        variant: str,
+        split: str,
+        rate: float,
+        server_rate: float,
+        seed: int,
+        *,
+        is_proportional: bool = False,
+    ) -> Path:
         train = partial(
             fedavg,
             self._learner,
@@ -181,8 +197,10 @@ class Baselines:
             server_rate=server_rate,
             seed=seed,
             is_damped=variant == DAMPED,
+            is_proportional=is_proportional,
         )
-        return self._trained(self._named(f"{variant}-{split}-{server_rate:g}"), rate, seed, train)
+        name = f"{variant}-{split}-{server_rate:g}" + "-proportional" * is_proportional
+        return self._trained(self._named(name), rate, seed, train)
 
     def _named(self, name: str) -> str:
         return with_members(name, self._experiment.size)

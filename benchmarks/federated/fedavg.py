@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -9,6 +10,13 @@ import torch
 
 from benchmarks.federated.learner import Learner, Tensors
 from benchmarks.federated.trainer import Trainer, set_weights, trainable
+from shoal.gossip.weighting.batch_sizes import batch_factors
+
+
+def factors_of(clients: Sequence[Sequence[Tensors]]) -> list[float]:
+    """Return the factors that Shoal would apply to the clients' batch sizes."""
+    sizes = {b"%d" % index: len(data) for index, data in enumerate(clients)}
+    return [*map(float, batch_factors(sizes).values())]
 
 
 def fedavg(
@@ -20,11 +28,13 @@ def fedavg(
     server_rate: float,
     seed: int,
     is_damped: bool = False,
+    is_proportional: bool = False,
 ) -> int:
     """Train the model for the learner's epochs; returns the bytes sent to and from the server.
 
     All clients take part in every round and keep their optimiser state, as Shoal's members do.
     Only trained tensors are sent. The server multiplies the mean update by `server_rate`.
+    With `is_proportional`, the clients have Shoal's proportional batches and their weights.
     """
     try:
         from flwr.common import Code, FitRes, Status, ndarrays_to_parameters, parameters_to_ndarrays
@@ -33,10 +43,14 @@ def fedavg(
         raise SystemExit(f"FedAvg needs Flower ({error}); see --help") from None
 
     steps = learner.local_steps
-    examples_per_round = len(clients) * steps * learner.batch
-    rounds = math.ceil(learner.epochs * sum(map(len, clients)) / examples_per_round)
-    client = partial(Trainer, learner, model, rate=rate, steps=rounds * steps, is_damped=is_damped)
-    trainers = [client(data, seed=seed + index) for index, data in enumerate(clients)]
+    factors = factors_of(clients) if is_proportional else [1.0] * len(clients)
+    batches = [round(factor * learner.batch) for factor in factors]
+    rounds = math.ceil(learner.epochs * sum(map(len, clients)) / (steps * sum(batches)))
+    client = partial(Trainer, rate=rate, steps=rounds * steps, is_damped=is_damped)
+    trainers = [
+        client(replace(learner, batch=batches[index]), model, data, seed=seed + index)
+        for index, data in enumerate(clients)
+    ]
 
     def serialised() -> Any:
         return ndarrays_to_parameters([each.detach().numpy() for each in trainable(model).values()])
@@ -54,10 +68,11 @@ def fedavg(
     )
     for number in range(1, rounds + 1):
         weights, replies = deserialised(shared), list[Any]()
-        for trainer, data in zip(trainers, clients, strict=True):
+        for trainer, data, batch in zip(trainers, clients, batches, strict=True):
             set_weights(model, weights)
             trainer.train(steps)
-            reply = FitRes(Status(Code.OK, ""), serialised(), len(data), {})
+            size = round(len(data) * math.sqrt(learner.batch / batch))
+            reply = FitRes(Status(Code.OK, ""), serialised(), size, {})
             replies.append((None, reply))
             sent += sum(map(len, (*shared.tensors, *reply.parameters.tensors)))
         shared, _ = strategy.aggregate_fit(number, replies, [])

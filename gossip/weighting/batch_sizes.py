@@ -17,7 +17,7 @@ from fractions import Fraction
 
 # Batches stay equal until a dataset is this many times the mean. Unequal batches make the smaller
 # members wait, which is not worth it while every member completes most of its epochs.
-IMBALANCE_MIN = Fraction(3, 2)
+IMBALANCE_MIN = Fraction(5, 4)
 # Also bounds how far a member that overstates its size can shrink the others' batches.
 FACTOR_MIN = Fraction(1, 4)
 # Keeps the rounding error of an integer square root below that of fp64.

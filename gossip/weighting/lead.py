@@ -75,9 +75,9 @@ class Lead:
         for member, peer in self._peers.items():
             peer.share = shards[member] / total
             factor = factors.get(member, 1.0)
-            # A member with much larger batches is nearly always the slower one, so a margin would
-            # shorten its epochs for the whole run.
-            margin = 1.0 if factor > SPEED_MARGIN * factors.get(self._me, 1.0) else SPEED_MARGIN
+            # A member with larger batches is usually the slower one, so the full margin would cost
+            # it a part of its epochs.
+            margin = max(1.0, SPEED_MARGIN * min(1.0, factors.get(self._me, 1.0) / factor))
             # A member with little data for its batch size needs fewer steps for its epochs.
             peer.due = min(1.0, peer.share * (len(self._peers) + 1) / factor) / margin
 

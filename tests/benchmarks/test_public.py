@@ -32,7 +32,7 @@ from benchmarks.federated.pretrained import (
     entities,
 )
 from benchmarks.federated.results import Results, key_of
-from benchmarks.federated.rows import SMALL_FIRST, Row, Workload
+from benchmarks.federated.rows import SMALL_FIRST, UNEQUAL_IID, Row, Workload
 from benchmarks.federated.table import table
 from benchmarks.federated.trainer import Trainer
 from shoal.training.optim.local_steps import ONE_LABEL_LOSS
@@ -318,6 +318,13 @@ def test_real_nodes_train_a_row(experiment, monkeypatch, start):
     assert result["milestone_cpu_s"] <= result["cpu_s"]
     assert not any(experiment.work.glob("shoal-*/*/node0"))
     assert json.loads(json.dumps(result))["reported_count"] > 0
+
+
+def test_unequal_members_have_sizes_that_fall_with_the_square_of_their_rank(experiment):
+    members, total = experiment.members(UNEQUAL_IID, seed=0), len(experiment.data.owned)
+    shares = [len(each) / total for each in members]
+    assert shares == pytest.approx([0.70, 0.18, 0.08, 0.04], abs=0.03)
+    assert sorted(np.concatenate(members)) == [*range(total)]
 
 
 def test_a_small_first_member_leaves_equal_shares_to_the_others(experiment):

@@ -11,7 +11,7 @@ ME, OTHER = b"me", b"other"
 SLOW_S, OFFLINE_S = 600.0, 60.0
 
 
-def simulate(shards, round_s, *, length=8000, sizes=None, delay_s=0.0, limit_s=SLOW_S):
+def simulate(shards, round_s, *, length=8000, sizes=None, delay_s=0.0, limit_s=SLOW_S, factors=()):
     """Return each member's tokens when the run ends, and the time that it took.
 
     `round_s` takes a member's index and its tokens so far. `sizes` has the tokens of its rounds.
@@ -19,7 +19,7 @@ def simulate(shards, round_s, *, length=8000, sizes=None, delay_s=0.0, limit_s=S
     members, sizes = dict(enumerate(shards)), sizes or [ROUND] * len(shards)
     views = [Lead(each, slow_wait_s=limit_s, offline_wait_s=0) for each in members]
     for view in views:
-        view.set_members(members, 0.0)
+        view.set_members(members, 0.0, dict(enumerate(factors)))
         view.restart(0.0)
     read, events, now = [0] * len(shards), [(0.0, "start", each) for each in members], 0.0
     while sum(read) < length:
@@ -54,6 +54,13 @@ def test_a_large_member_reads_all_its_data_although_small_ones_have_filled_their
     shards = [1000, 60, 60, 60]
     read, _ = simulate(shards, lambda member, read: 0.5 if read >= shards[member] else 8.0)
     assert read[0] > 1500
+
+
+def test_members_with_small_batches_keep_pace_with_the_largest_which_never_waits():
+    factors = [2.8, 0.7, 0.25, 0.25]
+    read, took_s = simulate([700, 175, 65, 60], lambda member, _: factors[member], factors=factors)
+    assert max(read) <= min(read) + 2 * ROUND
+    assert took_s <= (read[0] / ROUND + 1) * factors[0]
 
 
 def test_a_slow_member_with_little_data_needs_fewer_steps():
