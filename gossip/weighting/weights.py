@@ -5,7 +5,7 @@ of its resources that a node gives to training, C_i its measured speed relative 
 node makes more steps on its shard in the same time; dividing by C_i gives every example the same
 weight. |D_i| is self-declared, so no weight exceeds 3/n: claiming an enormous shard gains little.
 Each weight is also multiplied by the member's trust (contribution_trust.py), between a tenth and
-one.
+one. With proportional batches, batch_sizes.py adjusts |D_i|, and speeds are counted in steps.
 
 C_i is measured over a cut. If steps are normalised, each delta is also scaled from its own number
 of steps H_d to the mesh's usual number H,
