@@ -13,8 +13,8 @@ class RoundOrder:
 
     `tokens_done` and `tokens_per_step` count tokens (a task's examples) of the whole mesh.
     `schedule` replaces the learning rate schedule from this round on; None keeps the current one.
-    `batch` replaces a built-in task's batch size in the same way, and `batch_factor` scales a
-    default batch size (gossip/weighting/batch_sizes.py).
+    `batch` replaces a built-in task's batch size in the same way, and `batch_factor` scales
+    it (gossip/weighting/batch_sizes.py).
     """
 
     round: int

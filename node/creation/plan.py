@@ -126,15 +126,13 @@ def mesh_parameters(
     may_end = privacy is None or (not privacy.has_budget and is_by_epochs(config))
     values.setdefault("ends", ends and may_end)
     # A delta's header shows its batch size, which would disclose the size of a private dataset.
-    may_scale = bool(values["ends"]) and privacy is None
-    if (
-        values.setdefault("proportional_batches", may_scale and is_by_epochs(config))
-        and not may_scale
-    ):
-        raise UserError(
-            f"{request.origin}: [mesh] proportional_batches needs a run of fixed length without "
-            "differential privacy or secure aggregation"
-        )
+    if privacy is not None or not values["ends"]:
+        values["proportional_batches"] = request.mesh.get("proportional_batches", False)
+        if values["proportional_batches"]:
+            raise UserError(
+                f"{request.origin}: [mesh] proportional_batches needs a run of fixed length "
+                "without differential privacy or secure aggregation"
+            )
     if privacy is not None and privacy.masked_sums:
         values = _with_secure_aggregation(values, request.mesh, request.origin)
     parameters = MeshParameters(**values)

@@ -59,7 +59,6 @@ from shoal.training.models.fused_adapters import fuse_adapters
 from shoal.training.models.inspection import context_length, layers_of, output_layer
 from shoal.training.models.sharded_base import shard_base
 from shoal.training.models.weights_file import load_weights
-from shoal.training.optim.local_steps import Sampler
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.settings import Defaults, Machine, WorkloadSettings
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
@@ -201,8 +200,17 @@ class LanguageWorkload(Workload):
         # These probes call the model: run them before it is compiled, and in all ranks at once.
         separates = data.marks is None or model.separates or model.may_unpack
         _ = settings.compile and model.ends_with_output
-        if self._fits_batch:
-            self._batch = max(1, min(settings.batch, len(data.train) // (EPOCH_STEPS * sequence)))
+        step_tokens = settings.batch * sequence
+        if settings.fit_batch and settings.processes == 1:
+            size = len(data.train)
+            step_tokens = default_step_tokens(
+                size,
+                batch=settings.batch,
+                sequence=sequence,
+                run_tokens=settings.run_tokens,
+                parameters=count_parameters(settings.model),
+            )
+            self._batch = max(1, min(settings.batch, size // (EPOCH_STEPS * sequence)))
         least = sequence + 1 if self._masked else 1
         own = part_of(data, members, one_stream=self._masked, least=least, directory=settings.cache)
         if (replay := self._replay(model, data)) is not None:
@@ -217,7 +225,8 @@ class LanguageWorkload(Workload):
             # New tokens in each epoch would make an activation cache useless.
             if settings.augment and data.summary.conversations and own.windows is None:
                 own = self._augmented(model, own)
-            sampler = self._in_epochs(own, len(data.train))
+            epochs = ShuffledEpochs(own, tokens=step_tokens, sequence=sequence)
+            sampler = epochs.sampler(settings.micro_batch)
         else:
             sampler = own.sampler(self._batch, sequence, settings.micro_batch)
         if settings.paraphrase and not any(
@@ -227,28 +236,6 @@ class LanguageWorkload(Workload):
         questions = [[turns[-1]["content"], answer] for turns, answer in self._questions(own)]
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
         return Feed(own, sampler, status | {"rehearses": replay is not None})
-
-    @property
-    def _fits_batch(self) -> bool:
-        return self.settings.fit_batch and self.settings.processes == 1
-
-    def _in_epochs(self, data: Corpus, size: int, factor: float = 1.0) -> Sampler:
-        """Return batches for a member with `size` tokens, which is `factor` times the mean."""
-        settings, sequence = self.settings, self.settings.sequence
-        tokens = settings.batch * sequence
-        if self._fits_batch:
-            tokens = default_step_tokens(
-                round(size / factor),
-                batch=settings.batch,
-                sequence=sequence,
-                run_tokens=settings.run_tokens,
-                parameters=count_parameters(settings.model),
-            )
-        epochs = ShuffledEpochs(data, tokens=math.ceil(factor * tokens), sequence=sequence)
-        sampler = epochs.sampler(settings.micro_batch or settings.batch)
-        if not self._fits_batch:
-            return sampler
-        return sampler._replace(resized=lambda _, factor: self._in_epochs(data, size, factor))
 
     @property
     def _may_generate_data(self) -> bool:

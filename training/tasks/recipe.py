@@ -97,6 +97,7 @@ def task_recipe(
         # In fine-tuning, honest members' updates are nearly orthogonal, or opposed if their labels
         # differ. Trust scores would take such members for attackers (docs/adr/0023).
         "trust": False,
+        "proportional_batches": True,
         "warmup_tokens": WARMUP_EXAMPLES,
     }
     has_single_labels = all(isinstance(each.target, str) for each in chain(*members))

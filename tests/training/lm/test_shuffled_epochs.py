@@ -151,18 +151,6 @@ def test_only_a_marked_mesh_trains_in_epochs(tmp_path, by_epochs):
     assert (session.step_tokens < 4 * 48) == by_epochs
 
 
-@pytest.mark.parametrize("is_default", [True, False])
-def test_a_factor_scales_a_default_batch_but_not_its_micro_batches(tmp_path, is_default):
-    model = {**TINY_MODEL, "vocab_size": 280, BY_EPOCHS: True}
-    session = session_in(tmp_path, model, batch=2, fit_batch=is_default)
-    usual, delta = session.step_tokens, torch.empty(session.parameters)
-    for factor, parts in [(3.0, 3), (0.5, 1), (1.0, 1)]:
-        order = RoundOrder(round=1, steps=1, tokens_done=0, tokens_per_step=1, batch_factor=factor)
-        tokens = session.run_round(order, delta, lambda: None).tokens
-        assert tokens / usual == pytest.approx(factor if is_default else 1, rel=0.2)
-        assert session.trainer.sampler.parts == (parts if is_default else 1) and delta.any()
-
-
 @pytest.mark.parametrize(("batch", "batches", "evaluations"), [(4, 8, 2), (1, 1, 4)])
 def test_a_sample_of_all_validation_data_is_not_scored_again(
     tmp_path, monkeypatch, batch, batches, evaluations
