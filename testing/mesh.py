@@ -160,9 +160,8 @@ class MadeUpTraining:
         step_tokens: int,
         schedule: Mapping[str, float],
         batch: int | None = None,
-        batch_factor: float = 1.0,
     ) -> None:
-        del tokens_done, step_tokens, batch
+        del tokens_done, step_tokens
         self.schedule = schedule
         self.numbers.append(number)
         slot = self.delta_tensor(number)
@@ -177,7 +176,7 @@ class MadeUpTraining:
         seconds = ROUND_SECONDS if self.step_seconds is None else steps * self.step_seconds
         seconds += min(20 * self._late_s, 5.0)
         self._free_at = max(self._free_at, loop.time()) + seconds
-        result = RoundResult(number, 1.0, steps, round(50 * batch_factor) * steps, seconds)
+        result = RoundResult(number, 1.0, steps, (batch or 50) * steps, seconds)
         loop.call_at(self._free_at, self._finish, result, self._free_at)
 
     def _finish(self, result: RoundResult, due: float) -> None:

@@ -13,8 +13,7 @@ class RoundOrder:
 
     `tokens_done` and `tokens_per_step` count tokens (a task's examples) of the whole mesh.
     `schedule` replaces the learning rate schedule from this round on; None keeps the current one.
-    `batch` replaces a built-in task's batch size in the same way, and `batch_factor` scales
-    it (gossip/weighting/batch_sizes.py).
+    `batch` replaces a built-in task's batch size in the same way.
     """
 
     round: int
@@ -23,7 +22,6 @@ class RoundOrder:
     tokens_per_step: int
     schedule: Schedule | None = None
     batch: int | None = None
-    batch_factor: float = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -161,7 +161,9 @@ class TrainingSession:
         assert order.steps > 0, "a round needs steps"
         if order.schedule is not None:
             self.trainer.schedule = order.schedule
-        self.trainer.sampler = self.trainer.sampler.sized(order.batch, order.batch_factor)
+        resized = self.trainer.sampler.resized
+        if resized and order.batch and order.batch != self.step_tokens:
+            self.trainer.sampler = resized(order.batch)
         started = self._clock()
         spending = None
         if isinstance(self.trainer, PrivateTrainer):

@@ -302,7 +302,6 @@ ROWS = {
         Row("pairs", "Dirichlet 0.1", PAIRS, DIRICHLET),
         Row("pairs-late", "Dirichlet 0.1, three join late", PAIRS, DIRICHLET, (), True),
         Row("ncbi-full", "IID", NCBI_FULL, IID),
-        Row("ncbi-unequal", "IID, unequal sizes", NCBI_FULL, UNEQUAL_IID),
         Row("ncbi", "IID", NCBI, IID),
         Row("ncbi-late", "IID, three join late", NCBI, IID, (), True),
         Row("mentions", "Dirichlet 0.1", MENTIONS, DIRICHLET),

@@ -32,6 +32,11 @@ def batch_factors(sizes: Mapping[bytes, int]) -> dict[bytes, Fraction]:
     return {member: max(FACTOR_MIN, size / mean) for member, size in sizes.items()}
 
 
+def scaled_batch(batch: int, factor: float, least: int) -> int:
+    """Return a member's batch size, which may fall to half of a task's smallest usual one."""
+    return max(round(batch * factor), min(batch, least // 2))
+
+
 def effective_sizes(
     sizes: Mapping[bytes, int], batches: Mapping[bytes, Fraction]
 ) -> dict[bytes, int]:

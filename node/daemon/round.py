@@ -29,7 +29,7 @@ from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
 from shoal.gossip.rule.short_rounds import short_steps
 from shoal.gossip.weighting.barrier import Barrier
-from shoal.gossip.weighting.batch_sizes import batch_factors
+from shoal.gossip.weighting.batch_sizes import batch_factors, scaled_batch
 from shoal.gossip.weighting.pace import Pace
 from shoal.node.daemon.local_weights import LocalWeights
 from shoal.node.daemon.privacy_spent import PrivacySpent
@@ -103,10 +103,7 @@ class RoundLoop:
         # The newest round whose delta is included in the anchor and the residual.
         self._accounted = 0
         self._in_flight = 0
-        # The number of tokens or examples per step in this node's last round.
-        self._batch = 0
-        # The factor for each member's batch size; empty unless the mesh has proportional batches.
-        self._factors: Mapping[bytes, float] = {}
+        self._batch: int | None = None
         self._is_first_start = True
         self.facts = publisher.facts
         self.facts.step_tokens = int(trainer.ready["step_tokens"])
@@ -287,14 +284,15 @@ class RoundLoop:
         # Only a finite run has a fixed number of steps that members compete for.
         if not self._length() or self._waits_for_sums or self._run_is_complete:
             return 0.0
-        self._update_factors()
         shards, now_s = self._shards(), self._loop.time()
         return self._slow.wait_s(shards, now_s, is_idle=not self._in_flight, factors=self._factors)
 
-    def _update_factors(self) -> None:
-        if self._model.mesh_now.proportional_batches:
-            factors = batch_factors(self._shards())
-            self._factors = {member: float(factor) for member, factor in factors.items()}
+    @property
+    def _factors(self) -> Mapping[bytes, float]:
+        """The factor for each member's batch size, if the mesh has proportional batches."""
+        if not self._model.mesh_now.proportional_batches:
+            return {}
+        return {member: float(factor) for member, factor in batch_factors(self._shards()).items()}
 
     @property
     def _run_is_complete(self) -> bool:
@@ -393,12 +391,17 @@ class RoundLoop:
         self._model.short_steps = steps
 
     def _adapt_batch(self) -> int | None:
-        """Take an average member's batch size for the mesh's data; None if it does not apply."""
+        """Take the batch size that suits the mesh's data; returns None if the size is fixed."""
         ready = self._trainer.ready
         if not (bounds := ready.get("batch_bounds")):
             return None
         later = self._model.run_plan.later_batch([*self._shards().values()], bounds)
-        self.facts.step_tokens = batch = later or int(ready["step_tokens"])
+        # The progress of the run is estimated from an average member's batch.
+        self.facts.step_tokens = usual = later or int(ready["step_tokens"])
+        batch = scaled_batch(usual, self._factors.get(self._me, 1.0), bounds[0])
+        if batch != self._batch:
+            log.info("training.batch", examples=batch)
+        self._batch = batch
         return batch
 
     def _order_round(self) -> None:
@@ -423,16 +426,10 @@ class RoundLoop:
             step_tokens=self._step_tokens_of_all,
             schedule=schedule(replace(mesh, learning_rate=rate), span.length),
             batch=batch,
-            batch_factor=self._factors.get(self._me, 1.0),
         )
 
     def _record_round(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:
         facts = self.facts
-        batch = result.tokens // result.steps
-        # A user program's batches may differ in every round.
-        if batch != self._batch and not self._trainer.ready.get("is_program"):
-            log.info("training.batch", size=batch)
-        self._batch = batch
         facts.loss = result.loss
         facts.losses.add(self._loop.time(), result.loss)
         metrics = other_metrics(result.metrics or {})

@@ -214,13 +214,11 @@ class TrainerProcess:
         step_tokens: int,
         schedule: Mapping[str, float],
         batch: int | None = None,
-        batch_factor: float = 1.0,
     ) -> None:
         """Queue a round; do this before the previous one ends, so that the child never idles.
 
         `schedule` has learning_rate, warmup_tokens and schedule_tokens from this round on.
         `batch` replaces the batch size, if the child has reported `batch_bounds`.
-        `batch_factor` scales the batch size, unless that is fixed.
         """
         self._reported_at = self._reported_at or asyncio.get_running_loop().time()
         self._send(
@@ -232,7 +230,6 @@ class TrainerProcess:
                 "tokens_per_step": step_tokens,
                 "schedule": dict(schedule),
                 "batch": batch,
-                "batch_factor": batch_factor,
             }
         )
 

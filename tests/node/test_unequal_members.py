@@ -17,10 +17,11 @@ def test_a_large_member_gets_most_of_the_run_and_checkpoints_pass_the_audit(tmp_
     sizes = [8000, 1000, 1000]
 
     async def shard_tokens(self):
+        self.ready["batch_bounds"] = (4, 32)
         return sizes.pop()
 
     monkeypatch.setattr(MadeUpTraining, "shard_tokens", shard_tokens)
-    homes = create(tmp_path, "--epochs=2", "--set=mesh.local_steps=8")
+    homes = create(tmp_path, "--epochs=2", "--set=mesh.local_steps=10")
 
     async def story():
         async with running(homes, rounds=0, retention__keep_whole=100) as nodes:
@@ -30,7 +31,8 @@ def test_a_large_member_gets_most_of_the_run_and_checkpoints_pass_the_audit(tmp_
             return height, [each.node.status().training for each in nodes]
 
     height, trainings = asyncio.run(story())
-    assert max(trainings, key=lambda each: each.shard_tokens).tokens > 10_000
+    small, _, large = sorted(trainings, key=lambda each: each.shard_tokens)
+    assert large.tokens > 10_000 and large.tokens / large.round > 2 * small.tokens / small.round
     assert not any(each.continued_without for each in trainings)
     assert audit_checkpoint(homes[0] / "checkpoints" / str(height)).reproduced
 

@@ -33,16 +33,8 @@ class Sampler(NamedTuple):
     parts: int = 1
     # Whether a batch's learning rate is scaled by its loss; see ONE_LABEL_LOSS.
     is_damped: Callable[[Any], bool] = lambda batch: False
-    # Returns a sampler for a round's `batch` and `batch_factor`, if the size is not fixed.
-    resized: Callable[[int | None, float], "Sampler"] | None = None
-    # The arguments of `resized` that this sampler was made with.
-    sized_by: tuple[int | None, float] = (None, 1.0)
-
-    def sized(self, batch: int | None, factor: float) -> "Sampler":
-        """Return the sampler for a round. Only a change of size begins a new epoch."""
-        if self.resized is None or (batch, factor) == self.sized_by:
-            return self
-        return self.resized(batch, factor)._replace(resized=self.resized, sized_by=(batch, factor))
+    # Returns a sampler with another batch size, if that can change during training.
+    resized: Callable[[int], "Sampler"] | None = None
 
 
 def in_sequence(start: Callable[[tuple[int, int]], Iterator[Any]]) -> Callable[[Cursor], Any]:

@@ -1,6 +1,5 @@
 """Default hyperparameters of a built-in task, from its data and the size of its model."""
 
-import math
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Literal, NamedTuple
@@ -113,12 +112,6 @@ def batch_bounds(task: BuiltinTask, examples: Sequence[Example]) -> tuple[int, i
     affordable = max(task.batch, BATCH_CHARACTERS * len(examples) // max(1, characters))
     least, limit = task.batch_range
     return least, min(limit, affordable)
-
-
-def scaled_batch(batch: int, factor: float, bounds: Sequence[int]) -> tuple[int, int]:
-    """Return a member's own batch size, and the micro-batches that keep its memory bounded."""
-    size = max(round(batch * factor), min(batch, bounds[0] // 2))
-    return size, math.ceil(size / max(batch, bounds[1]))
 
 
 def output_factor(feature_norm: float, learning_rate: float) -> float:

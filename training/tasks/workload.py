@@ -48,7 +48,6 @@ from shoal.training.tasks.recipe import (
     Trains,
     batch_bounds,
     output_factor,
-    scaled_batch,
     task_recipe,
 )
 from shoal.training.tasks.records import ExampleGradients
@@ -250,14 +249,16 @@ class BuiltinWorkload(Workload):
         if is_plain and isinstance(self.task, Classifier):
             model.skip_unread_tokens(extremes)
 
-        in_epochs = is_by_epochs(self.task.config)
+        in_epochs, bounds = is_by_epochs(self.task.config), batch_bounds(self.task, examples)
+        # A large member's proportional batch must not need more memory than a usual one.
+        micro_batch = max(size, bounds[1])
 
         def is_damped(batch: list[Example]) -> bool:
             if not (in_epochs and self.task.labels and isinstance(batch[0].target, str)):
                 return False
             return has_one_label([each.target for each in batch])
 
-        def sampler(size: int, parts: int = 1) -> Sampler:
+        def sampler(size: int) -> Sampler:
             shuffled = in_sequence(
                 lambda seed: self.task.batches(examples, size, default_rng(seed))
             )
@@ -266,18 +267,13 @@ class BuiltinWorkload(Workload):
                 indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
                 return [examples[index] for index in indices]
 
-            return Sampler(draw, size, parts, is_damped)
+            return Sampler(draw, size, math.ceil(size / micro_batch), is_damped, resized=sampler)
 
         label = dominant_label([each.target for each in examples]) if self.task.labels else ""
         status: dict[str, Any] = {"dominant_label": label}
-        if not (self._follows_mesh_batch and self.settings.processes == 1):
-            return Feed(data, sampler(size), status)
-        status["batch_bounds"] = bounds = batch_bounds(self.task, examples)
-
-        def resized(batch: int | None, factor: float) -> Sampler:
-            return sampler(*scaled_batch(batch or size, factor, bounds))
-
-        return Feed(data, sampler(size)._replace(resized=resized), status)
+        if self._follows_mesh_batch and self.settings.processes == 1:
+            status["batch_bounds"] = bounds
+        return Feed(data, sampler(size), status)
 
     def adjust_optimiser(self, model: BuiltinModel, optimiser: Optimiser) -> None:
         config, module = self.task.config, model.module

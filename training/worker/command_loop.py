@@ -211,7 +211,7 @@ class CommandLoop:
             self._outbox.send("step", done=self._steps_done, of=self._steps)
         self._steps_done += 1
 
-    def _round(self, *, schedule: dict[str, Any] | None = None, **values: Any) -> None:
+    def _round(self, *, schedule: dict[str, Any] | None = None, **values: int) -> None:
         # A new schedule keeps the optimiser's moments.
         order = RoundOrder(schedule=Schedule(**schedule) if schedule else None, **values)
         if not self._session.allows(order.steps):

@@ -241,26 +241,14 @@ def test_a_new_stage_shrinks_only_models_that_overfit_easily(tmp_path, name, tas
     assert bool(genesis.parameters.stage_shrink) == shrinks
 
 
-@pytest.mark.parametrize(
-    ("options", "factor", "size", "parts"),
-    [((), 2.5, 10, 1), ((), 0.25, 2, 1), ((), 17.0, 68, 3), (("--set=train.batch=8",), 2.5, 8, 1)],
-)
-def test_a_factor_scales_only_the_default_batch_size(tmp_path, options, factor, size, parts):
-    member, samplers = Member(tmp_path, "bert", SORT, *options), []
-    order = RoundOrder(round=1, steps=1, tokens_done=0, tokens_per_step=6, batch_factor=factor)
-    for _ in range(2):
-        report = member.session.run_round(order, torch.zeros_like(member.first), lambda: None)
-        samplers.append(member.session.trainer.sampler)
-    assert (report.tokens, samplers[0].parts) == (size, parts)
-    # A new sampler would begin a new epoch.
-    assert samplers[0] is samplers[1]
-
-
-def test_a_round_can_change_the_batch_size(tmp_path):
+@pytest.mark.parametrize(("size", "parts"), [(6, 1), (68, 3)])
+def test_a_round_can_change_the_batch_size(tmp_path, size, parts):
     member = Member(tmp_path, "bert", SORT)
-    order = RoundOrder(round=1, steps=2, tokens_done=0, tokens_per_step=6, batch=6)
+    order = RoundOrder(round=1, steps=2, tokens_done=0, tokens_per_step=size, batch=size)
     report = member.session.run_round(order, torch.zeros_like(member.first), lambda: None)
-    assert report.tokens == 12 and len(member.session.trainer.sampler.draw(Cursor(0, 2, 0))) == 6
+    sampler = member.session.trainer.sampler
+    assert report.tokens == 2 * size and len(sampler.draw(Cursor(0, 2, 0))) == size
+    assert sampler.parts == parts
 
 
 def test_bfloat16_gives_the_same_gradient_from_the_first_step_on(tmp_path):
