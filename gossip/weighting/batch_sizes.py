@@ -6,7 +6,7 @@ one step of all members resembles one batch of the pooled data.
 
 AdamW divides a gradient by its typical size, which is mostly sampling noise. A step thus follows
 the true gradient in proportion to the square root of the batch size, and the members' weights
-divide by that root. All arithmetic is exact, because checkpoints certify the weights.
+divide by that root. The weights use exact arithmetic, because checkpoints certify them.
 
 Source: the square-root scaling of Adam (Malladi et al., 2022, arXiv:2205.10287).
 """
@@ -14,6 +14,7 @@ Source: the square-root scaling of Adam (Malladi et al., 2022, arXiv:2205.10287)
 import math
 from collections.abc import Mapping
 from fractions import Fraction
+from statistics import median
 
 # Batches stay equal until a dataset is this many times the mean. Unequal batches make the smaller
 # members wait, which is not worth it while every member completes most of its epochs.
@@ -32,7 +33,22 @@ def batch_factors(sizes: Mapping[bytes, int]) -> dict[bytes, Fraction]:
     return {member: max(FACTOR_MIN, size / mean) for member, size in sizes.items()}
 
 
-def scaled_batch(batch: int, factor: float, least: int) -> int:
+def applied_factors(
+    factors: Mapping[bytes, Fraction], batches: Mapping[bytes, float]
+) -> dict[bytes, float]:
+    """Estimate from the members' batch sizes how much of its factor each one applies.
+
+    A member whose batch size is fixed must not make up for that with more or fewer rounds, because
+    the model forgets the labels of a member that rarely sends a delta.
+    """
+    applied = {member: float(factor) for member, factor in factors.items()}
+    if known := batches.keys() & factors.keys():
+        usual = sum(batches[each] for each in known) / sum(applied[each] for each in known)
+        applied |= {each: median([1.0, applied[each], batches[each] / usual]) for each in known}
+    return applied
+
+
+def scaled_batch(batch: int, factor: Fraction | int, least: int) -> int:
     """Return a member's batch size, which may fall to half of a task's smallest usual one."""
     return max(round(batch * factor), min(batch, least // 2))
 

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from fractions import Fraction
 from pathlib import Path
 
 import psutil
@@ -29,7 +30,7 @@ from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
 from shoal.gossip.rule.short_rounds import short_steps
 from shoal.gossip.weighting.barrier import Barrier
-from shoal.gossip.weighting.batch_sizes import batch_factors, scaled_batch
+from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors, scaled_batch
 from shoal.gossip.weighting.pace import Pace
 from shoal.node.daemon.local_weights import LocalWeights
 from shoal.node.daemon.privacy_spent import PrivacySpent
@@ -104,6 +105,8 @@ class RoundLoop:
         self._accounted = 0
         self._in_flight = 0
         self._batch: int | None = None
+        # The batch size in each member's latest delta.
+        self._batches: dict[bytes, float] = {}
         self._is_first_start = True
         self.facts = publisher.facts
         self.facts.step_tokens = int(trainer.ready["step_tokens"])
@@ -191,7 +194,9 @@ class RoundLoop:
 
     def _on_added(self, header: DeltaHeader) -> None:
         if header.tokens > KEYS_TOKENS:
-            tokens = math.ceil(header.tokens / self._factors.get(header.sender, 1.0))
+            self._batches[header.sender] = header.tokens / header.steps
+            factor = applied_factors(self._factors, self._batches).get(header.sender, 1.0)
+            tokens = math.ceil(header.tokens / factor)
             self._pace.record(header.sender, tokens, self._loop.time())
             # In synchronous rounds, a member cannot make up for small deltas by sending more.
             mesh = self._model.mesh_now
@@ -284,15 +289,14 @@ class RoundLoop:
         # Only a finite run has a fixed number of steps that members compete for.
         if not self._length() or self._waits_for_sums or self._run_is_complete:
             return 0.0
+        factors = applied_factors(self._factors, self._batches)
         shards, now_s = self._shards(), self._loop.time()
-        return self._slow.wait_s(shards, now_s, is_idle=not self._in_flight, factors=self._factors)
+        return self._slow.wait_s(shards, now_s, is_idle=not self._in_flight, factors=factors)
 
     @property
-    def _factors(self) -> Mapping[bytes, float]:
+    def _factors(self) -> Mapping[bytes, Fraction]:
         """The factor for each member's batch size, if the mesh has proportional batches."""
-        if not self._model.mesh_now.proportional_batches:
-            return {}
-        return {member: float(factor) for member, factor in batch_factors(self._shards()).items()}
+        return batch_factors(self._shards()) if self._model.mesh_now.proportional_batches else {}
 
     @property
     def _run_is_complete(self) -> bool:
@@ -398,7 +402,7 @@ class RoundLoop:
         later = self._model.run_plan.later_batch([*self._shards().values()], bounds)
         # The progress of the run is estimated from an average member's batch.
         self.facts.step_tokens = usual = later or int(ready["step_tokens"])
-        batch = scaled_batch(usual, self._factors.get(self._me, 1.0), bounds[0])
+        batch = scaled_batch(usual, self._factors.get(self._me, 1), bounds[0])
         if batch != self._batch:
             log.info("training.batch", examples=batch)
         self._batch = batch

@@ -9,7 +9,7 @@ from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.next_terms import next_terms
 from shoal.gossip.rule.rule import Roster
-from shoal.gossip.weighting.batch_sizes import batch_factors, scaled_batch
+from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors, scaled_batch
 from tests.gossip.builders import SCHEMA, epoch, member
 from tests.gossip.test_delta_terms import contributions
 
@@ -57,6 +57,22 @@ def test_batches_differ_only_if_a_dataset_is_much_larger_than_the_mean(sizes, fa
 )
 def test_a_scaled_batch_has_a_lower_limit(batch, factor, least, size):
     assert scaled_batch(batch, factor, least) == size
+
+
+@pytest.mark.parametrize(
+    ("sizes", "batches", "applied"),
+    [
+        ([4, 1, 1], {}, [2, 0.5, 0.5]),
+        ([4, 1, 1], {1: 8, "former member": 99}, [2, 0.5, 0.5]),
+        ([4, 1, 1], {0: 32, 1: 8, 2: 8}, [2, 0.5, 0.5]),
+        ([4, 1, 1], {0: 16, 1: 16, 2: 16}, [1, 1, 1]),
+        ([4, 1, 1], {0: 16, 1: 8, 2: 8}, [1.5, 0.75, 0.75]),
+        ([1, 1, 1], {0: 256, 1: 8, 2: 8}, [1, 1, 1]),
+    ],
+)
+def test_a_fixed_batch_size_does_not_count_as_scaled(sizes, batches, applied):
+    factors = batch_factors(dict(enumerate(sizes)))
+    assert [*applied_factors(factors, batches).values()] == pytest.approx(applied)
 
 
 def test_proportional_batches_are_weighted_by_the_root_of_the_size_from_the_start():
