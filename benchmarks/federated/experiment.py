@@ -13,7 +13,6 @@ from benchmarks.federated.rows import (
     SMALL_FIRST,
     SMALL_SHARE,
     UNEQUAL_BY_GROUP,
-    UNEQUAL_IID,
     Workload,
 )
 from shoal.training.data.partition import group_indices, partition, whole_groups
@@ -31,10 +30,9 @@ class Experiment:
         """Return each member's indices into `data.owned`."""
         groups = [each.group for each in self.data.owned]
         random = np.random.default_rng(seed)
-        if split in (UNEQUAL_IID, UNEQUAL_BY_GROUP):
-            units = group_indices(groups if split == UNEQUAL_BY_GROUP else range(len(groups)))
+        if split == UNEQUAL_BY_GROUP:
             shares = [1 / rank**2 for rank in range(1, self.size + 1)]
-            return [*map(sorted, whole_groups(units, shares, random))]
+            return [*map(sorted, whole_groups(group_indices(groups), shares, random))]
         if split != SMALL_FIRST:
             return partition(groups, self.size, split, seed)
         order = random.permutation(len(groups))

@@ -30,7 +30,7 @@ IID, DIRICHLET, BY_GROUP = "iid", "dirichlet:0.1", "label"
 # IID, but the first member has only this share of the data, and the others share the rest.
 SMALL_FIRST, SMALL_SHARE = "small-first", 0.02
 # The size of the k-th member is proportional to 1 / k**2: 70%, 18%, 8% and 4% with four members.
-UNEQUAL_IID, UNEQUAL_BY_GROUP = "unequal-iid", "unequal-label"
+UNEQUAL_BY_GROUP = "unequal-label"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -308,7 +308,6 @@ ROWS = {
         Row("topics", "one label per member", TOPICS, BY_GROUP),
         Row("topics-late", "one label per member, three join late", TOPICS, BY_GROUP, (), True),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
-        Row("medquad-unequal", "IID, unequal sizes", MEDQUAD, UNEQUAL_IID),
         Row("medquad-late", "by source site, three join late", MEDQUAD, BY_GROUP, (), True),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
         Row("mts-dialog-late", "IID, three join late", MTS_DIALOG, IID, (), True),

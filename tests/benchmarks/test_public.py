@@ -32,7 +32,7 @@ from benchmarks.federated.pretrained import (
     entities,
 )
 from benchmarks.federated.results import Results, key_of
-from benchmarks.federated.rows import SMALL_FIRST, UNEQUAL_IID, Row, Workload
+from benchmarks.federated.rows import SMALL_FIRST, UNEQUAL_BY_GROUP, Row, Workload
 from benchmarks.federated.table import table
 from benchmarks.federated.trainer import Trainer
 from shoal.training.optim.local_steps import ONE_LABEL_LOSS
@@ -321,7 +321,9 @@ def test_real_nodes_train_a_row(experiment, monkeypatch, start):
 
 
 def test_unequal_members_have_sizes_that_fall_with_the_square_of_their_rank(experiment):
-    members, total = experiment.members(UNEQUAL_IID, seed=0), len(experiment.data.owned)
+    examples = [Example("text", "label", str(index % 100)) for index in range(300)]
+    experiment.data = divided(examples, [], [])
+    members, total = experiment.members(UNEQUAL_BY_GROUP, seed=0), len(experiment.data.owned)
     shares = [len(each) / total for each in members]
     assert shares == pytest.approx([0.70, 0.18, 0.08, 0.04], abs=0.03)
     assert sorted(np.concatenate(members)) == [*range(total)]
