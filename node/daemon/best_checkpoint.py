@@ -10,7 +10,7 @@ import json
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from math import inf, sqrt
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median_low
 
 import structlog
 
@@ -27,6 +27,8 @@ NEAR = 0.01
 STANDARD_ERRORS, DEVIATION = 2, 1.0
 # The difference between two losses of one member is clipped to this, to limit its influence.
 DIFFERENCE_MAX = 1.0
+# Dataset sizes are self-reported, so a member counts at most this many times as much as the median.
+WEIGHT_MAX = 3
 # With fewer validation tokens or examples, the newest checkpoint is used. Such a sample may be just
 # two conversations, whose loss says little about the others.
 SAMPLE_MIN = 100
@@ -38,10 +40,19 @@ FOUND, SIZES = "held-out losses", "held-out sizes"
 Losses = dict[int, dict[str, float]]
 
 
-def difference(one: Mapping[str, float], other: Mapping[str, float]) -> float:
-    """Return how much worse `one` is than `other`, averaged over the members in both."""
-    each = (one[member] - other[member] for member in one.keys() & other.keys())
-    return fmean([max(-DIFFERENCE_MAX, min(value, DIFFERENCE_MAX)) for value in each] or [0.0])
+def difference(
+    one: Mapping[str, float], other: Mapping[str, float], shards: Mapping[str, int] = {}
+) -> float:
+    """Return how much worse `one` is than `other`, averaged over the members in both.
+
+    `shards` weights the members by the sizes of their datasets. An unknown size is the median.
+    """
+    if not (members := one.keys() & other.keys()):
+        return 0.0
+    usual = median_low([*filter(None, shards.values())] or [1])
+    weights = [min((shards.get(member) or usual) / usual, WEIGHT_MAX) for member in members]
+    each = (one[member] - other[member] for member in members)
+    return fmean([max(-DIFFERENCE_MAX, min(value, DIFFERENCE_MAX)) for value in each], weights)
 
 
 def tolerance(sizes: Collection[int]) -> float:
@@ -63,7 +74,9 @@ def _completed(losses: Losses) -> Losses:
     return {height: (known := known | losses[height]) for height in sorted(losses)}
 
 
-def best_of(losses: Losses, candidates: Collection[int], near: float = NEAR) -> int | None:
+def best_of(
+    losses: Losses, candidates: Collection[int], near: float = NEAR, shards: Mapping[str, int] = {}
+) -> int | None:
     """Return the newest candidate within `near` of the lowest loss, or else the nearest one.
 
     The order of two candidates does not depend on the others, so members that have different
@@ -72,10 +85,11 @@ def best_of(losses: Losses, candidates: Collection[int], near: float = NEAR) -> 
     losses = _completed(losses)
     lowest: dict[str, float] = {}
     for each in losses.values():
-        if difference(each, lowest) <= 0:
+        if difference(each, lowest, shards) <= 0:
             lowest = each
     scored = losses.keys() & candidates
-    return min(scored, key=lambda h: (max(near, difference(losses[h], lowest)), -h), default=None)
+    gaps = {height: max(near, difference(losses[height], lowest, shards)) for height in scored}
+    return min(gaps, key=lambda height: (gaps[height], -height), default=None)
 
 
 class BestCheckpoint:
@@ -91,6 +105,7 @@ class BestCheckpoint:
         changed_after: Callable[[], int] = int,
         takes_newest: Callable[[], bool] = bool,
         is_relearning: Callable[[], bool] = bool,
+        shards: Callable[[], Mapping[bytes, int]] = dict,
     ) -> None:
         """Create it.
 
@@ -99,10 +114,11 @@ class BestCheckpoint:
             changed_after: Returns the last checkpoint before a member's data changed, or 0.
             takes_newest: Returns whether to use the newest checkpoint, whatever its loss.
             is_relearning: Returns whether the weights have shrunk and may not have recovered yet.
+            shards: Returns the members' dataset sizes, or none if all members count equally.
         """
         self._me = me.hex()
         self._directory = directory
-        self._remember = remember
+        self._remember, self._shards = remember, shards
         self._measures_all, self._changed_after = measures_all, changed_after
         self._takes_newest, self._is_relearning = takes_newest, is_relearning
         self._lock = asyncio.Lock()
@@ -191,7 +207,8 @@ class BestCheckpoint:
             and self._is_relearning()
         ):
             return self._before_shrinking
-        return best_of(losses, candidates, near)
+        shards = {member.hex(): size for member, size in self._shards().items()}
+        return best_of(losses, candidates, near, shards)
 
     def _choose(self) -> None:
         self.stored = self._on_disk()

@@ -194,6 +194,7 @@ class Node:
     def _make_state(self, stored: Stored) -> NodeState:
         settings, me = self._settings, self._identity.node_id
         is_private = stored.genesis.privacy is not None
+        is_proportional = stored.genesis.parameters.proportional_batches
         has_labels = bool(stored.genesis.workload.labels)
 
         def stage() -> Stage:
@@ -209,6 +210,7 @@ class Node:
             # other members' data.
             takes_newest=lambda: is_private and (has_labels or stage().start > 0),
             is_relearning=lambda: is_relearning(self._model.terms, self.state.run_tokens()),
+            shards=lambda: self.state.shards() if is_proportional else {},
         )
         return NodeState(
             settings=settings,

@@ -53,6 +53,19 @@ def test_a_few_validation_conversations_do_not_select_an_early_checkpoint(sizes,
     assert best_of(losses, losses, tolerance(sizes)) == best
 
 
+@pytest.mark.parametrize(
+    ("shards", "best"), [({}, 2), ({A: 9, B: 0}, 2), ({A: 2000, B: 300, C: 200}, 8)]
+)
+def test_small_members_do_not_outweigh_the_one_with_most_of_the_data(shards, best) -> None:
+    losses = {2: {A: 0.5, B: 0.1, C: 0.1}, 8: {A: 0.3, B: 0.3, C: 0.4}}
+    assert best_of(losses, losses, shards=shards) == best
+
+
+def test_an_enormous_claimed_size_has_a_bounded_weight() -> None:
+    losses = {1: {A: 2.0, B: 2.0, C: 2.0}, 2: {A: 1.4, B: 1.4, C: 2.3}}
+    assert best_of(losses, losses, shards={A: 10, B: 10, C: 10**12}) == 2
+
+
 def test_deleting_a_checkpoint_does_not_change_the_order_of_the_others() -> None:
     losses = {height: {A: 2.0 + 0.006 * height} for height in range(1, 5)}
     assert best_of(losses, [1, 2, 3, 4]) == best_of(losses, [2, 3, 4]) == 2
