@@ -43,10 +43,11 @@ def table(rows: Sequence["Row"], results: Results) -> str:
                 ", ".join(dict.fromkeys(each["commit"] for each in runs["shoal"])),
             ]
         )
-        if timed := [each for each in runs["shoal"] if "milestone_cpu_s" in each]:
+        timed = {name: [each for each in runs[name] if "milestone_cpu_s" in each] for name in runs}
+        if timed["shoal"]:
             times = (
                 _mean(each, "milestone_cpu_s", "{:,.0f}".format, "not reached")
-                for each in (runs["pooled"], timed)
+                for each in (timed["pooled"], timed["shoal"])
             )
             milestones.append([title, number(row.workload.milestone or 0), *times])
     names = [*NAMES.values()]
