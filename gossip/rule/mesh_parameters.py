@@ -135,7 +135,7 @@ class MeshParameters:
         False,
         Declared(False, True, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
     )
-    """if the members' datasets differ greatly in size, scale their batch sizes in proportion"""
+    """scale a built-in task's batch size to each member's data; new finite runs turn it on"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.
