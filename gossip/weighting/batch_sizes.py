@@ -14,12 +14,12 @@ Source: the square-root scaling of Adam (Malladi et al., 2022, arXiv:2205.10287)
 import math
 from collections.abc import Mapping
 from fractions import Fraction
-from statistics import median
+from statistics import median, median_high
 
 # Batches stay equal until a dataset is this many times the mean. Unequal batches make the smaller
 # members wait, which is not worth it while every member completes most of its epochs.
 IMBALANCE_MIN = Fraction(5, 4)
-# Also bounds how far a member that overstates its size can shrink the others' batches.
+# This limit also bounds how far a member can shrink the others' batches by overstating its size.
 FACTOR_MIN = Fraction(1, 4)
 # Keeps the rounding error of an integer square root below that of fp64.
 ROOT_BITS = 128
@@ -62,8 +62,8 @@ def effective_sizes(
     follow `batch_factors`.
     """
     factors = batch_factors(sizes)
-    bases = sorted(batches[member] / factors[member] for member in batches.keys() & sizes.keys())
-    base = bases[len(bases) // 2] if bases else 1
+    bases = [batches[member] / factors[member] for member in batches.keys() & sizes.keys()]
+    base = median_high(bases) if bases else 1
     expected = {member: batches.get(member, base * factors[member]) for member in sizes}
     return {
         member: math.isqrt((max(1, size) << ROOT_BITS) ** 2 // expected[member])
