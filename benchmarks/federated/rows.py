@@ -250,6 +250,7 @@ MOVIES = Workload(
 )
 
 _SECURE = ("privacy.mode=none", "privacy.aggregation=masked")
+_DP = ("privacy.epsilon=8",)
 ROWS = {
     row.name: row
     for row in (
@@ -295,7 +296,10 @@ ROWS = {
             joins_late=True,
             early=MEMBERS_MIN,
         ),
-        Row("banking77-dp", "IID, Shoal with epsilon 8", BANKING77, IID, ("privacy.epsilon=8",)),
+        Row("banking77-dp", "IID, Shoal with epsilon 8", BANKING77, IID, _DP),
+        Row(
+            "banking77-dp-label", "disjoint labels, Shoal with epsilon 8", BANKING77, BY_GROUP, _DP
+        ),
         Row("banking77-distilbert-full", "disjoint labels", DISTILBERT_FULL, BY_GROUP),
         Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
         Row("banking77-bert", "disjoint labels", BERT, BY_GROUP),
@@ -310,6 +314,7 @@ ROWS = {
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("medquad-late", "by source site, three join late", MEDQUAD, BY_GROUP, (), True),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
+        Row("mts-dialog-label", "disjoint answers", MTS_DIALOG, BY_GROUP),
         Row("mts-dialog-late", "IID, three join late", MTS_DIALOG, IID, (), True),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),
         Row("summaries-late", "by note section, three join late", SUMMARIES, BY_GROUP, (), True),
