@@ -641,6 +641,7 @@ class MeshParameters(_message.Message):
     MIN_RATE_SHARE_FIELD_NUMBER: _builtins.int
     ROUND_WAIT_S_FIELD_NUMBER: _builtins.int
     PROPORTIONAL_BATCHES_FIELD_NUMBER: _builtins.int
+    MIN_MEMBERS_FIELD_NUMBER: _builtins.int
     local_steps: _builtins.int
     """0: derived from the budget"""
     rounds_per_checkpoint: _builtins.int
@@ -674,6 +675,8 @@ class MeshParameters(_message.Message):
     """longest wait for the other members' deltas after a round"""
     proportional_batches: _builtins.bool
     """batch sizes follow the sizes of the members' datasets"""
+    min_members: _builtins.int
+    """training starts once the mesh has this many members"""
     def __init__(
         self,
         *,
@@ -699,10 +702,11 @@ class MeshParameters(_message.Message):
         min_rate_share: _builtins.float = ...,
         round_wait_s: _builtins.float = ...,
         proportional_batches: _builtins.bool = ...,
+        min_members: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_rate_share", b"min_rate_share", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "proportional_batches", b"proportional_batches", "round_wait_s", b"round_wait_s", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_members", b"min_members", "min_rate_share", b"min_rate_share", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "proportional_batches", b"proportional_batches", "round_wait_s", b"round_wait_s", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -719,6 +723,7 @@ class Privacy(_message.Message):
     DELTA_FIELD_NUMBER: _builtins.int
     STEPS_LEFT_FIELD_NUMBER: _builtins.int
     ROUNDS_LEFT_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
     epsilon: _builtins.float
     """spent, an upper bound; it never goes down"""
     epsilon_limit: _builtins.float
@@ -727,6 +732,8 @@ class Privacy(_message.Message):
     steps_left: _builtins.int
     rounds_left: _builtins.int
     """at the current number of steps per round"""
+    done: _builtins.bool
+    """this node and its neighbours have finished training"""
     def __init__(
         self,
         *,
@@ -735,10 +742,11 @@ class Privacy(_message.Message):
         delta: _builtins.float = ...,
         steps_left: _builtins.int = ...,
         rounds_left: _builtins.int = ...,
+        done: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "epsilon", b"epsilon", "epsilon_limit", b"epsilon_limit", "rounds_left", b"rounds_left", "steps_left", b"steps_left"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "done", b"done", "epsilon", b"epsilon", "epsilon_limit", b"epsilon_limit", "rounds_left", b"rounds_left", "steps_left", b"steps_left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

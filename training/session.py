@@ -29,7 +29,9 @@ from shoal.training.optim.optimiser import FINE_TUNING_MOMENTUM_STEPS
 from shoal.training.optim.progress import Progress
 from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.budget import Steps
-from shoal.training.privacy.private_steps import PrivateTrainer
+from shoal.training.privacy.full_batch import FullBatchTrainer
+from shoal.training.privacy.private_steps import BudgetedTrainer, PrivateTrainer
+from shoal.training.privacy.settings import NEEDS_PROBE, Privacy
 from shoal.training.process import transformers_lock
 from shoal.training.rounds import RoundOrder, RoundReport
 from shoal.training.scores import MASK_SEED, Score
@@ -98,11 +100,7 @@ class TrainingSession:
         )
         options: dict[str, Any] = config.model_dump(include={"weight_decay", "muon_scale"})
         if config.privacy is not None:
-            gradients = self.workload.record_gradients(model, self.data, config.privacy.clip)
-            spent = [Steps(*each) for each in config.spent]
-            self.trainer: LocalTrainer = PrivateTrainer(
-                model, gradients, schedule, privacy=config.privacy, spent=spent, **options
-            )
+            self.trainer = self._private_trainer(config.privacy, schedule, options)
             return
         if config.processes == 1 and model.device.type == "cpu":
             model.add_gradients_in_place()
@@ -110,6 +108,17 @@ class TrainingSession:
         if is_by_epochs(config.model):
             self.trainer.optimiser.shorten_momentum(FINE_TUNING_MOMENTUM_STEPS)
         self.workload.adjust_optimiser(model, self.trainer.optimiser)
+
+    def _private_trainer(
+        self, privacy: Privacy, schedule: Schedule, options: dict[str, Any]
+    ) -> LocalTrainer:
+        model, spent = self.model, [Steps(*each) for each in self._config.spent]
+        if privacy.full_batch:
+            if (probe := self.workload.probe(model, self.data)) is None:
+                raise TrainingError(NEEDS_PROBE)
+            return FullBatchTrainer(model, probe, schedule, privacy=privacy, spent=spent)
+        gradients = self.workload.record_gradients(model, self.data, privacy.clip)
+        return PrivateTrainer(model, gradients, schedule, privacy=privacy, spent=spent, **options)
 
     def lead(self, leader: Leader) -> None:
         """Start data-parallel training with the ranks of `leader`. Raises TrainingError."""
@@ -136,7 +145,7 @@ class TrainingSession:
     def allows(self, steps: int) -> bool:
         """Whether the privacy budget, if there is one, covers these steps."""
         trainer = self.trainer
-        return not isinstance(trainer, PrivateTrainer) or trainer.budget.steps_left >= steps
+        return not isinstance(trainer, BudgetedTrainer) or trainer.budget.steps_left >= steps
 
     def rebase(self, weights: torch.Tensor, newer: Sequence[torch.Tensor] = ()) -> None:
         """Move to a new starting point, as in `Progress.rebase`.
@@ -166,7 +175,7 @@ class TrainingSession:
             self.trainer.sampler = resized(order.batch)
         started = self._clock()
         spending = None
-        if isinstance(self.trainer, PrivateTrainer):
+        if isinstance(self.trainer, BudgetedTrainer):
             spending = self.trainer.spend(order.steps)
         delta = delta[: self.model.delta_size]
         self._progress.begin(delta)

@@ -19,6 +19,7 @@ from shoal.training.errors import TrainingError
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import Sampler
 from shoal.training.optim.optimiser import Optimiser
+from shoal.training.privacy.full_batch import Probe
 from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score
@@ -207,12 +208,16 @@ class Workload(ABC):
 
     @property
     def privacy_obstacle(self) -> str:
-        """What prevents DP-SGD; "" if the two methods below are implemented."""
+        """What prevents DP-SGD; "" if `record_gradients` and `synthetic` are implemented."""
         return "a custom task"
 
     def record_gradients(self, model: Any, data: Any, clip: float) -> RecordGradients:
         """Return the computation of clipped per-record gradients."""
         raise AssertionError("the constructor refuses differential privacy")
+
+    def probe(self, model: Any, data: Any) -> Probe | None:
+        """Return the model as a linear classifier, if only such a layer is trained."""
+        return None
 
     def synthetic(self, data: Any, records: int) -> Any:
         """Return records for timing, since settings that depend on the time become public."""

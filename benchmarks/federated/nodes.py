@@ -211,13 +211,12 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
         "--data", data, *learner.init_options(), *labels, *options,
     )  # fmt: skip
     genesis = load_genesis(first / "genesis")[0]
-    if not genesis.parameters.ends:
-        # Differential privacy ends training when its budget is spent. Otherwise the rounds are
-        # limited to the baselines' number of epochs.
+    if not (genesis.parameters.ends or is_private):
+        # The rounds are limited to the baselines' number of epochs.
         steps = learner.epochs * len(experiment.data.train) / (row.members * learner.batch)
         rounds = math.ceil(steps / (genesis.parameters.local_steps or USUAL_STEPS))
-        limit = [] if is_private else [f"--set=train.max_rounds={rounds}"]
-        mesh.wait_until_idle([mesh.node(node, "run", node, *limit) for node in mesh.nodes])
+        limit = f"--set=train.max_rounds={rounds}"
+        mesh.wait_until_idle([mesh.node(node, "run", node, limit) for node in mesh.nodes])
         return
     directories = [first.parent] if is_one_command else mesh.nodes[:initial]
     running = [mesh.node(each, "run", each, "--until-done") for each in directories]

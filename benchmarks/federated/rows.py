@@ -300,6 +300,21 @@ ROWS = {
         Row(
             "banking77-dp-label", "disjoint labels, Shoal with epsilon 8", BANKING77, BY_GROUP, _DP
         ),
+        Row(
+            "banking77-dp-unequal",
+            "disjoint labels, unequal sizes, Shoal with epsilon 8",
+            BANKING77,
+            UNEQUAL_BY_GROUP,
+            _DP,
+        ),
+        Row(
+            "banking77-dp-late",
+            "disjoint labels, three join late, Shoal with epsilon 8",
+            BANKING77,
+            BY_GROUP,
+            _DP,
+            joins_late=True,
+        ),
         Row("banking77-distilbert-full", "disjoint labels", DISTILBERT_FULL, BY_GROUP),
         Row("banking77-distilbert", "disjoint labels", DISTILBERT, BY_GROUP),
         Row("banking77-bert", "disjoint labels", BERT, BY_GROUP),

@@ -76,8 +76,8 @@ def weigh(
 @dataclass
 class ClearRule:
     """schema: the trainable tensors. sampled: measure the gain and trust on a sample of them, with
-    about `sample_size` parameters; None is the default of weighting/sample.py. own_gain and
-    ignores_timing: as in `next_terms`."""
+    about `sample_size` parameters; None is the default of weighting/sample.py. own_gain,
+    ignores_timing and ignores_speed: as in `next_terms`."""
 
     schema: ModelSchema
     verify: Verify
@@ -86,6 +86,7 @@ class ClearRule:
     own_gain: float | None = None
     ignores_timing: bool = False
     read_initial: ReadInitial = no_initial_weights
+    ignores_speed: bool = False
     is_sparse = True
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -135,7 +136,13 @@ class ClearRule:
         measured = schema if sample is None else sample.schema
         previous, gain = base.terms(base.height), self.own_gain
         return next_terms(
-            previous, parts, roster, measured, gain, ignores_timing=self.ignores_timing
+            previous,
+            parts,
+            roster,
+            measured,
+            gain,
+            ignores_timing=self.ignores_timing,
+            ignores_speed=self.ignores_speed,
         )
 
     def apply_cut(
@@ -214,6 +221,9 @@ class ClearTally:
 
     def deltas_per_cut(self, mesh: MeshParameters) -> int:
         return mesh.rounds_per_checkpoint
+
+    def lacks_senders(self) -> bool:
+        return False
 
     def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
         return ()

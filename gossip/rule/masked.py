@@ -234,7 +234,16 @@ class MaskedTally:
             elif header.height == self.index.height:
                 sent.add(header.sender)
         expected = {member for member, plan in plans.items() if plan is RoundIntent.SEND}
-        return plans, sent, expected - (set(away) - sent)
+        # Nobody needs to send an update for a sum that can never be unmasked.
+        excused = expected if self._are_too_few(plans) else set(away)
+        return plans, sent, expected - (excused - sent)
+
+    def _are_too_few(self, plans: dict[bytes, RoundIntent]) -> bool:
+        members = len(self.terms.members)
+        return members - [*plans.values()].count(RoundIntent.FOLLOW) < summands_min(members)
+
+    def lacks_senders(self) -> bool:
+        return self._are_too_few(self._progress(())[0])
 
     def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
         _, sent, expected = self._progress(away)

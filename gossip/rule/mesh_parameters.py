@@ -16,8 +16,8 @@ USUAL_STEPS = 5
 # With a small budget more stays in the residual, so members start from more of it: SHARE_STEP more
 # per doubling of the round, up to SHARE_MAX (docs/adr/0030).
 SHARE_STEP, SHARE_MAX = 0.1, 0.5
-# The versions of the oldest encoding, and of the one that came with the stages of a run.
-FIRST_VERSION, STAGES_VERSION = 3, 5
+# The versions of the oldest encoding, and of those that added stages and `min_members`.
+FIRST_VERSION, STAGES_VERSION, MEMBERS_VERSION = 3, 5, 6
 
 
 class Declared(NamedTuple):
@@ -136,6 +136,8 @@ class MeshParameters:
         Declared(False, True, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
     )
     """scale a built-in task's batch size to each member's data; new finite runs turn it on"""
+    min_members: int = _declare(0, Declared(0, 1024, "H", since=MEMBERS_VERSION))
+    """training starts only once the mesh has this many members"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.

@@ -39,22 +39,24 @@ def next_terms(
     own_gain: float | None = None,
     *,
     ignores_timing: bool = False,
+    ignores_speed: bool = False,
 ) -> DeltaTerms:
     """Gives identical bits on every machine, for any order of members and contributions.
 
     While deltas are dense, `own_gain` replaces GAIN and kappa, after a warm-up. With
     `ignores_timing`, one delta more or less in a cut does not change a member's measured speed.
+    With `ignores_speed`, all members count as equally fast.
     """
     mesh, members, weights = roster.mesh, effective_members(roster, contributions), roster.weights
     keys = {(contribution.member, contribution.sequence) for contribution in contributions}
     assert len(keys) == len(contributions), "a cut must not contain a delta twice"
     # In steps if the sizes already account for the batches, and otherwise in tokens.
     speeds: Counter[bytes] = Counter()
-    for part in contributions:
+    for part in () if ignores_speed else contributions:
         speeds[part.member] += (
             _scaled_steps(part) if mesh.proportional_batches else part.usual_tokens
         )
-    if ignores_timing:
+    if ignores_timing and speeds:
         deltas = Counter(part.member for part in contributions)
         speeds = Counter(without_timing_noise(speeds, deltas))
     steps = usual_steps((part.member, part.steps) for part in contributions)

@@ -206,6 +206,9 @@ class Tally(Protocol):
     def deltas_per_cut(self, mesh: MeshParameters) -> int:
         """How many deltas each member makes between two checkpoints."""
 
+    def lacks_senders(self) -> bool:
+        """Whether too few members still train for an update to count."""
+
     def awaited(self, away: Collection[bytes]) -> Collection[bytes]:
         """The responsive members that a checkpoint now would leave out of the others' sum."""
 

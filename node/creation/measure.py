@@ -93,7 +93,14 @@ def _with_records(
     records = [workload.record_gradients(model, each, 1.0).count for each in data]
     synthetic = workload.prepare(model, workload.synthetic(data[0], TIMED_RECORDS)).data
     seconds = workload.record_gradients(model, synthetic, 1.0).seconds_per_record()
-    return replace(measured, records=records, record_seconds=seconds, trained=len(model.gradient))
+    probe = workload.probe(model, data[0])
+    return replace(
+        measured,
+        records=records,
+        record_seconds=seconds,
+        trained=len(model.gradient),
+        feature_norm=probe.public_norm() if probe else 0.0,
+    )
 
 
 def step_seconds(

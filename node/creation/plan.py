@@ -15,8 +15,8 @@ from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.presets import check_names, with_preset
 from shoal.training.lora import Lora
 from shoal.training.models.config import is_by_epochs
-from shoal.training.privacy.plan import plan_spending
-from shoal.training.privacy.settings import SHARD_TOKENS, Privacy
+from shoal.training.privacy.plan import FULL_BATCH_MESH, plan_spending, with_full_batch
+from shoal.training.privacy.settings import NEEDS_PROBE, SHARD_TOKENS, Privacy
 from shoal.training.settings import Defaults
 
 # With secure aggregation, each checkpoint reveals one sum, and the features that inspect individual
@@ -51,6 +51,8 @@ class Measurements:
     records: Sequence[int] = ()
     record_seconds: float = 0.0
     trained: int = 0
+    # The norm of a linear probe's features on public inputs; 0 if the model is not such a probe.
+    feature_norm: float = 0.0
     # The address at which others can reach this machine, if it is known.
     own_address: str = ""
 
@@ -178,7 +180,12 @@ def _with_dp(
     request: MeshRequest, privacy: Privacy, mesh: MeshParameters, measured: Measurements
 ) -> tuple[Privacy, MeshParameters, tuple[str, str]]:
     """Fill in what the user left unset, and say what was chosen and what utility to expect."""
-    plan = plan_spending(privacy, request.privacy_table, measured.records, measured.record_seconds)
+    explicit, norm = request.privacy_table, measured.feature_norm
+    if norm and "lot" not in explicit and explicit.get("full_batch", True):
+        privacy = with_full_batch(privacy, explicit, norm)
+    elif privacy.full_batch:
+        raise UserError(f"{NEEDS_PROBE}, and cannot be combined with privacy.lot; remove it")
+    plan = plan_spending(privacy, explicit, measured.records, measured.record_seconds)
     chosen: dict[str, Any] = {"warmup_tokens": 0, "local_steps": plan.round_steps}
     utility = (
         "low accuracy, because all weights receive noise; LoRA on a pretrained model (--lora) "
@@ -188,12 +195,17 @@ def _with_dp(
     if measured.lora is not None or measured.schema.frozen:
         chosen["learning_rate"] = float(f"{mesh.learning_rate * plan.rate_times:.2g}")
         utility = plan.gain
+    if privacy.full_batch:
+        chosen |= FULL_BATCH_MESH | {"learning_rate": float(f"{plan.full_batch_rate(norm):.2g}")}
+        chosen |= {"rounds_per_checkpoint": 1} if privacy.masked_sums else {}
+        chosen |= {"budget": mesh.budget} if request.budget else {}
     mesh = replace(
         mesh, **{name: each for name, each in chosen.items() if name not in request.mesh}
     )
     choice = (
         f"{measured.trained:,} trainable parameters, learning rate {mesh.learning_rate:g}; "
-        "adjust privacy.lot, privacy.steps or mesh.learning_rate with --set"
+        f"adjust {'' if privacy.full_batch else 'privacy.lot, '}privacy.steps or "
+        "mesh.learning_rate with --set"
     )
     return plan.privacy, mesh, (choice, utility)
 

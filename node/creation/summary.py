@@ -55,6 +55,7 @@ def summary_lines(created: CreatedMesh) -> list[str]:
         ("where", where),
         *((name, facts[name]) for name in ("budget", "privacy")),
         *zip(("plan", "gain"), plan.spending, strict=False),
+        ("wait", _wait(plan)),
         *((name, facts[name]) for name in ("end", "layers")),
         ("memory", f"{memory}, with {savings} under [train]" if savings else memory),
         ("cores", threads if facts["threads"] > 1 else ""),
@@ -80,6 +81,17 @@ def summary_lines(created: CreatedMesh) -> list[str]:
 
 def _assignments(values: Mapping[str, object]) -> str:
     return ", ".join(f"{name} = {toml_value(value)}" for name, value in values.items())
+
+
+def _wait(plan: MeshPlan) -> str:
+    if (wanted := plan.parameters.min_members) > len(plan.nodes):
+        return f"training starts once the mesh has {wanted} members"
+    if wanted or len(plan.nodes) > 1 or not plan.spending:
+        return ""
+    return (
+        "a privacy budget can be spent only once, so members should train together; if others "
+        "will join, pass --set mesh.min_members=N to start once there are N members"
+    )
 
 
 def _end(plan: MeshPlan) -> str:

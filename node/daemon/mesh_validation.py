@@ -25,7 +25,7 @@ from shoal.node.daemon.best_checkpoint import NEAR, Losses
 from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
 from shoal.node.daemon.score_sum import ScoreSum
-from shoal.node.daemon.slow_members import has_stopped
+from shoal.node.daemon.slow_members import IDLE_STATES, has_stopped, is_done
 from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.identity.identity import Identity
@@ -194,6 +194,9 @@ class MeshValidation:
             self._has_ended = bool(last)
             if self._shares and (peers := self._peers_to_ask(last, now)):
                 await self._ask_peers(peers)
+            elif state.genesis.budget and now >= self._asked_at + state.scaled(ASK_S):
+                self._asked_at = now
+                await self._replies(self._peers_that_may_train())
             if self._last_height():
                 await self._fetch_best()
             last = self._last_height()
@@ -266,6 +269,14 @@ class MeshValidation:
             return [peer for peer, each in self._progress().items() if not each.has_collected(last)]
         return []
 
+    def _peers_that_may_train(self) -> list[bytes]:
+        """Return the peers whose training this node is waiting for, under differential privacy."""
+        state = self._state
+        peers = state.neighbours if state.facts.state in IDLE_STATES else state.facts.awaited
+        return [
+            each for each in peers if each in state.links.connected and not state.is_done.get(each)
+        ]
+
     def _may_have_news(self, peer: bytes, now: float) -> bool:
         _, paused_until = self._pauses.get(peer, (0.0, 0.0))
         known = self._state.best.losses.get(self._state.model.height, ())
@@ -279,7 +290,7 @@ class MeshValidation:
             # With secure aggregation, one more checkpoint unmasks the last sum.
             return state.model.has_committed(length)
         # A private run has no agreed end. Each member stops when its budget or rounds are used up.
-        return not self._shares and state.facts.state == "finished"
+        return not self._shares and (state.facts.state == "finished" or state.budgets_are_spent)
 
     def _last_height(self) -> int:
         """Return the height of the run's last checkpoint, or 0 while training goes on."""
@@ -341,7 +352,7 @@ class MeshValidation:
     async def _score_fully(self, height: int, last: int) -> None:
         state, now = self._state, asyncio.get_running_loop().time()
         # Without an end of the run, only a pause shows that no further checkpoint is coming.
-        may_continue = not state.run_tokens() or any(
+        may_continue = not (state.run_tokens() or state.budgets_are_spent) or any(
             each.is_training for each in self._progress().values()
         )
         if may_continue and now < self._ended_at + STRAGGLER_S:
@@ -378,10 +389,11 @@ class MeshValidation:
             reply = await ask_status(state.links.channel(peer), peer.hex(), brief=True)
         except UnreachableError:
             return None
+        state.names[peer] = clean(reply.node)
+        state.has_stopped[peer], state.is_done[peer] = has_stopped(reply), is_done(reply)
         if not self._shares:
             return reply
-        state.names[peer], self._peers[peer] = clean(reply.node), PeerProgress.of(reply)
-        state.has_stopped[peer] = has_stopped(reply)
+        self._peers[peer] = PeerProgress.of(reply)
         if reply.training.waiting_for and peer in state.facts.awaited:
             state.facts.also_waiting.add(peer)
         if reply.training.dominant_label in state.genesis.workload.labels:

@@ -32,6 +32,8 @@ from shoal.node.common.signals import Watch
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
+from shoal.node.daemon.lockstep import limit_s
+from shoal.node.daemon.lockstep_rounds import LockstepRounds
 from shoal.node.daemon.mesh_validation import STORED, MeshValidation
 from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.model_card import keep_model_card
@@ -268,6 +270,10 @@ class Node:
         return self._settings.train.slow_wait_s
 
     @property
+    def lockstep_wait_s(self) -> float:
+        return limit_s(self._settings.train, "slow_wait_s") if self._genesis.is_full_batch else 0.0
+
+    @property
     def is_busy(self) -> bool:
         # With secure aggregation, each round waits for the others' updates and keys.
         return self.state.facts.state == "training" and self._model.tally.cuts_freely
@@ -360,7 +366,7 @@ class Node:
         if self._genesis.parameters.short_rounds and self._genesis.privacy is None:
             label = str(trainer.ready.get("dominant_label", ""))
             self.state.dominant_labels[self.state.node_id] = label
-        rounds = RoundLoop(
+        rounds = (LockstepRounds if self._genesis.is_full_batch else RoundLoop)(
             publisher=self.publisher,
             trainer=trainer,
             train=self._settings.train,

@@ -66,7 +66,8 @@ class Publisher:
         def still_trains() -> bool:
             state, end = self.facts.state, length()
             is_over = self.model.terms.tokens >= end if end else state == "finished"
-            return trains and not is_over and not state.startswith("failed")
+            is_spent = self.facts.epsilon > 0 and not self.facts.steps_left
+            return trains and not (is_over or is_spent or state.startswith("failed"))
 
         if self.model.tally.cuts_freely:
             return

@@ -25,6 +25,7 @@ import structlog
 from shoal.compression.select import NonFiniteError
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Change, Expired, Summed
 from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
@@ -40,6 +41,7 @@ from shoal.node.daemon.slow_members import Presence, SlowMembers
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.run_length import schedule
+from shoal.node.telemetry.learning_state import AWAITING_MEMBERS
 from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
 from shoal.training.privacy.settings import Privacy
 
@@ -91,7 +93,7 @@ class RoundLoop:
         self._me = publisher.identity.node_id
         self._model = model = publisher.model
         self._trainer = trainer
-        self._max_rounds = train.max_rounds
+        self._train, self._max_rounds = train, train.max_rounds
         self._local = LocalWeights(self._sender, model, trainer, train, directory)
         self._tell = tell
         self._privacy = privacy
@@ -128,6 +130,7 @@ class RoundLoop:
         """
         self.facts.state = "waiting for membership"
         await self._model.wait_until_member(self._me)
+        await self._wait_for_min_members()
         self.facts.state = "training"
         self.facts.began_at = asyncio.get_running_loop().time()
         self._restart_speed_measurement()
@@ -165,6 +168,19 @@ class RoundLoop:
             self._order_rounds()
             self._record_round(result, frame_bytes, stages)
         await self._finish()
+
+    @property
+    def _min_members(self) -> int:
+        return self._model.mesh_now.min_members
+
+    async def _wait_for_min_members(self) -> None:
+        model = self._model
+        while len(model.terms.members) < self._min_members and not model.terms.tokens:
+            state = f"{AWAITING_MEMBERS} ({len(model.terms.members)} of {self._min_members})"
+            if state != self.facts.state:
+                self.facts.state = state
+                log.info("training.waiting", why=f"{state}; `shoal invite` prints an invitation")
+            await self._publisher.wait_for_change()
 
     async def _publish(self, result: RoundResult, stages: Stages) -> int:
         """Add a round to the residual and publish the compressed update; returns its size."""
@@ -210,11 +226,15 @@ class RoundLoop:
         """Runs on the model's thread."""
         if isinstance(change, Expired):
             log.warning("round.expired", rounds=[change.header.sequence])
-        if isinstance(change, Summed) and change.sign > 0 and self._model.mesh_now.ends:
+        if isinstance(change, Summed) and change.sign > 0:
             missing = self._model.terms.members - change.step.members
-            self._loop.call_soon_threadsafe(self._slow.summed, missing)
+            self._loop.call_soon_threadsafe(self._on_sum, missing)
         if self._residual.on_change(change):
             self._loop.call_soon_threadsafe(self._peer_updates.set)
+
+    def _on_sum(self, missing: frozenset[bytes]) -> None:
+        if self._waits_for_sums:
+            self._slow.summed(missing)
 
     def _length(self) -> int:
         """Return the run's length in tokens of the whole mesh, or 0 if it is open-ended."""
@@ -408,6 +428,11 @@ class RoundLoop:
         self._batch = batch
         return batch
 
+    def _rate_and_steps(self, mesh: MeshParameters) -> tuple[float, int]:
+        """Return the peak learning rate, and the number of steps in the next round."""
+        rate = self._model.run_plan.learning_rate(mesh, sum(self._shards().values()))
+        return rate, self._pace.steps(mesh.local_steps)
+
     def _order_round(self) -> None:
         batch = self._adapt_batch()
         span = self._span()
@@ -417,8 +442,7 @@ class RoundLoop:
         self._in_flight += 1
         self._adapt_round_length(span.length)
         mesh = self._model.mesh_now
-        rate = self._model.run_plan.learning_rate(mesh, sum(self._shards().values()))
-        steps = self._pace.steps(mesh.local_steps)
+        rate, steps = self._rate_and_steps(mesh)
         if span.end and not (self._waits_for_sums or self._trainer.ready.get("is_program")):
             # Steps after the end of the run would have a learning rate of 0.
             left = math.ceil((span.end - tokens_done) / self._step_tokens_of_all)

@@ -204,6 +204,12 @@ class SharedModel:
         async with self._lock:
             return {member: self.index.pending_of(member) for member in members}
 
+    async def newest_sequences(self) -> dict[bytes, int]:
+        """Return the number of each member's newest delta that the live anchor includes."""
+        async with self._lock:
+            settled, pending = self.index.settled, (each.key for each in self.index.pending())
+            return dict(sorted([*settled.floors, *settled.included, *pending]))
+
     async def _notify(self) -> None:
         async with self._changed:
             self._changed.notify_all()

@@ -1,4 +1,4 @@
-"""Waits for slower members in a finite run (gossip/weighting/lead.py), and tells the user."""
+"""Waits for slower members (gossip/weighting/lead.py, lockstep.py), and tells the user."""
 
 import math
 from collections.abc import Callable, Collection, Mapping
@@ -7,6 +7,7 @@ from typing import NamedTuple
 import structlog
 
 from shoal.gossip.weighting.lead import Lead, Wait
+from shoal.node.daemon.lockstep import Lockstep
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.identity.identity import short
 from shoal.node.settings.node_settings import TrainSettings
@@ -16,6 +17,7 @@ from shoal.node.telemetry.status_client import StatusReply
 log = structlog.get_logger()
 
 NAMES_SHOWN = 3
+IDLE_STATES = ("finished", "disabled")
 # A member that joins or restarts misses a few consecutive secure sums anyway.
 SUMS_MISSED_MAX = 4
 
@@ -27,13 +29,26 @@ class Presence(NamedTuple):
     offline: frozenset[bytes] = frozenset()
     has_quorum: bool = True
     names: Mapping[bytes, str] = {}
+    # Those that have no privacy budget left, or that do not train at all.
+    done: frozenset[bytes] = frozenset()
 
 
 def has_stopped(reply: StatusReply) -> bool:
     """Whether a member's status says that it sends no deltas until its operator acts."""
     training = reply.training
     is_stopped = training.state.startswith(("failed", "disabled", "waiting for your program"))
-    return is_stopped or 0 < training.max_rounds <= training.round
+    return is_stopped or 0 < training.max_rounds <= training.round or has_finished_privately(reply)
+
+
+def has_finished_privately(reply: StatusReply) -> bool:
+    """Whether a member with differential privacy has taken all the steps that it can for now."""
+    return reply.HasField("privacy") and reply.training.state in IDLE_STATES
+
+
+def is_done(reply: StatusReply) -> bool:
+    """Whether a member with differential privacy will take no further step."""
+    is_final = reply.training.state == "disabled" or not reply.privacy.rounds_left
+    return has_finished_privately(reply) and is_final
 
 
 def named(members: Collection[bytes], names: Mapping[bytes, str]) -> str:
@@ -50,6 +65,7 @@ class SlowMembers:
         self, me: bytes, train: TrainSettings, facts: RoundFacts, presence: Callable[[], Presence]
     ) -> None:
         self.lead = Lead(me, slow_wait_s=train.slow_wait_s, offline_wait_s=train.offline_wait_s)
+        self._lockstep = Lockstep(train)
         self._facts, self._presence = facts, presence
         # A node with a limit of rounds is expected to reach it even without a quorum.
         self._waits_for_quorum = train.offline_wait_s > 0 and not train.max_rounds
@@ -75,7 +91,21 @@ class SlowMembers:
             wait = Wait(math.inf, tuple(presence.offline))
         else:
             wait = self.lead.wait(presence.offline, now_s)
-        facts.awaited = wait.awaited if is_idle else ()
+        return self._announce(wait if is_idle else wait._replace(awaited=()), presence)
+
+    def lockstep_s(self, behind: set[bytes], now_s: float, *, only_offline: bool = False) -> float:
+        """Return the longest wait for members that have taken fewer steps (lockstep.py)."""
+        presence = self._presence()
+        if self._waits_for_quorum and not presence.has_quorum:
+            # This wait does not count towards the limits.
+            self._lockstep.wait((), presence.offline, now_s)
+            return self._announce(Wait(math.inf, tuple(presence.offline)), presence)
+        behind = (behind & presence.offline if only_offline else behind) - presence.done
+        return self._announce(self._lockstep.wait(behind, presence.offline, now_s), presence)
+
+    def _announce(self, wait: Wait, presence: Presence) -> float:
+        facts = self._facts
+        facts.awaited = wait.awaited
         if not self._logged.issuperset(facts.awaited):
             self._logged.update(facts.awaited)
             why = f"they are slower, have more data or are offline; {WAIT_SETTINGS}"

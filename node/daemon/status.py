@@ -28,7 +28,7 @@ from shoal.node.daemon.best_checkpoint import BestCheckpoint
 from shoal.node.daemon.questions import Questions
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
-from shoal.node.daemon.slow_members import Presence, named
+from shoal.node.daemon.slow_members import IDLE_STATES, Presence, named
 from shoal.node.daemon.trainer import TrainerProcess
 from shoal.node.identity.key_backup import backup_warnings
 from shoal.node.member.cut_trigger import run_span
@@ -117,6 +117,8 @@ class NodeState:
     dominant_labels: dict[bytes, str] = field(default_factory=dict)
     # Whether a peer's last status said that it does not train.
     has_stopped: dict[bytes, bool] = field(default_factory=dict)
+    # Whether it said that this is final, under differential privacy.
+    is_done: dict[bytes, bool] = field(default_factory=dict)
     checkpoints: dict[int, CheckpointFacts] = field(default_factory=dict)
     # In event loop time; 0 if nothing was committed since this node started.
     committed_at: float = 0.0
@@ -157,7 +159,17 @@ class NodeState:
         away = liveness.dead | doubted.difference(self.links.connected, [self.node_id])
         online = sum(each not in away for each in validators.keys)
         stopped = (peer for peer, has_stopped in self.has_stopped.items() if has_stopped)
-        return Presence(away.union(stopped), online >= validators.quorum, self.names)
+        done = frozenset(filter(self.is_done.get, self.is_done))
+        return Presence(away.union(stopped), online >= validators.quorum, self.names, done)
+
+    @property
+    def budgets_are_spent(self) -> bool:
+        """Whether this node and its neighbours have finished training with differential privacy."""
+        has_finished = self.genesis.budget and self.facts.state in IDLE_STATES
+        is_committed = self.model.terms.tokens and self.model.tally.is_applied()
+        return bool(has_finished and is_committed) and all(
+            map(self.has_stopped.get, self.neighbours)
+        )
 
     def labels_of_members(self) -> list[str]:
         """Return the known or assumed dominant labels of the current members."""
@@ -386,6 +398,7 @@ def _privacy(state: NodeState) -> inspect_pb2.Privacy | None:
         delta=privacy.delta,
         steps_left=facts.steps_left,
         rounds_left=facts.steps_left // max(1, state.model.mesh_now.local_steps),
+        done=state.budgets_are_spent,
     )
 
 
@@ -393,6 +406,7 @@ def _gossip(state: NodeState) -> inspect_pb2.Gossip:
     facts, terms = state.facts, state.model.terms
     # The keys that follow the last checkpoint of a run need no further checkpoint.
     is_done = state.run_tokens() > 0 and state.model.has_committed(state.run_tokens())
+    is_done = is_done or state.budgets_are_spent
     return inspect_pb2.Gossip(
         pending_deltas=len(state.model.tally.updates() if is_done else state.model.index.pending()),
         missing_deltas=state.member.exchange.missing,

@@ -42,10 +42,10 @@ async def until_done(
     since, seen = loop.time(), -1
     while True:
         reply = status()
-        if not reply.run.length:
+        if not (reply.run.length or reply.HasField("privacy")):
             raise UserError(endless)
         members = reply.consensus.members
-        if not reply.run.done:
+        if not has_ended(reply):
             await checkpoints.wait(scaled(TRAINING_CHECK_S, members))
             since = loop.time()
             continue
@@ -57,9 +57,18 @@ async def until_done(
         await asyncio.sleep(scaled(CHECK_S, members))
 
 
+def has_ended(reply: StatusReply) -> bool:
+    """Whether the run has reached its length, or the members have spent their privacy budgets."""
+    return reply.run.done or reply.privacy.done
+
+
 def is_settled(reply: StatusReply, height: int) -> bool:
     """Whether this node has no work left, and its neighbours have the last checkpoint."""
-    if not reply.run.done or reply.gossip.pending_deltas or reply.validation.stage in ("", SCORING):
+    if (
+        not has_ended(reply)
+        or reply.gossip.pending_deltas
+        or reply.validation.stage in ("", SCORING)
+    ):
         return False
     behind = any(p.state == "connected" and p.committed_height < height for p in reply.peers)
     return not behind and reply.training.state != "training"
@@ -85,6 +94,8 @@ def run_summary(
         yield f"Note: {warning}."
     if names := reply.training.continued_without:
         yield printable(f"Note: {skipped_text(names)}.")
+    if reply.HasField("privacy"):
+        yield _privacy_text(reply, directory)
     if validation := validation_state(reply):
         yield printable(f"Validation: {validation}.")
     rows = member_rows(reply)
@@ -108,3 +119,14 @@ def run_summary(
     yield f"To score it on test data, run `shoal evaluate {directory} --data FILE`."
     if generates_text:
         yield f"To use it, run `shoal chat {directory}` or `shoal serve {directory}`."
+
+
+def _privacy_text(reply: StatusReply, directory: Path) -> str:
+    privacy = reply.privacy
+    spent = f"This node has spent epsilon {privacy.epsilon:.3g} of {privacy.epsilon_limit:g}."
+    if not privacy.rounds_left or reply.consensus.members > 1 or reply.training.max_rounds:
+        return spent
+    return (
+        f"{spent} It keeps the rest for training with members that join. To spend it alone, run "
+        f"`shoal run {directory} --set train.reserved_share=0`."
+    )

@@ -94,6 +94,8 @@ def watch_for_cuts(
         if model.mesh_now.ends and model.tally.awaited(liveness.dead):
             # A slower member would otherwise miss every secure sum of the run.
             quiet_s = max(quiet_s, min(training.slow_wait_s, SLOWDOWN_MAX * (since - committed_at)))
+        elif training.lockstep_wait_s and model.tally.awaited(liveness.dead):
+            quiet_s = max(quiet_s, training.lockstep_wait_s)
         quiet = quiet_s if now - since > quiet_s else None
         why = model.tally.why_due(model.mesh_now, pending_of, quorum, liveness.dead, quiet)
         if not why and model.tally.cuts_freely and (span := run_span(model, replica)).end:

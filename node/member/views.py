@@ -53,5 +53,9 @@ class Training(Protocol):
         """The longest wait for a slower member in a finite run."""
 
     @property
+    def lockstep_wait_s(self) -> float:
+        """The same in a mesh with `privacy.full_batch`, and 0 in any other."""
+
+    @property
     def is_busy(self) -> bool:
         """Whether one round follows another without waiting for other members."""

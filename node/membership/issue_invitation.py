@@ -118,6 +118,11 @@ def first_contact(own: str, status: StatusReply) -> str:
 
 def risk_of_forgetting(status: StatusReply, directory: Path) -> str:
     """Return a warning if a new member would resume the run without other members, or ""."""
+    if status.privacy.epsilon and not status.privacy.rounds_left:
+        return (
+            "warning: this node has spent its privacy budget and cannot train again, so training "
+            "on a new member's data may make the model forget this node's data"
+        )
     if not status.run.length:
         return ""
     shrinks, left = status.mesh_parameters.stage_shrink, status.consensus.members_left

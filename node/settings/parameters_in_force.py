@@ -60,8 +60,9 @@ def decode(data: bytes, genesis: MeshParameters) -> MeshParameters:
     # Such meshes may have members of an older release, which would ignore the whole record.
     if (mesh.ends or mesh.epochs) and not genesis.ends:
         problems.append("the mesh was created without a fixed run length, so none can be set")
-    if mesh.stage_shrink and not genesis.stage_shrink:
-        problems.append("the mesh was created with stage_shrink = 0, so it cannot be raised")
+    for name in ("stage_shrink", "min_members"):
+        if getattr(mesh, name) and not getattr(genesis, name):
+            problems.append(f"the mesh was created with {name} = 0, so it cannot be raised")
     if problems:
         raise PeerError("bad-parameters", "; ".join(problems))
     return mesh

@@ -118,6 +118,11 @@ class Genesis:
         """Each member's differential privacy budget."""
         return self.privacy if self.privacy is not None and self.privacy.has_budget else None
 
+    @property
+    def is_full_batch(self) -> bool:
+        """Whether members train in lockstep, as in training/privacy/full_batch.py."""
+        return self.privacy is not None and self.privacy.full_batch
+
     @cached_property
     def rule(self) -> Rule:
         """The mesh's aggregation rule, which cannot compute a checkpoint that shrinks the weights.
@@ -143,7 +148,8 @@ class Genesis:
         schema = self.schema.trainable
         if self.privacy is None or not self.privacy.masked_sums:
             if self.workload.has_dense_deltas:
-                size, gain = sample.DENSE_PARAMETERS, self.workload.gain
+                size = sample.DENSE_PARAMETERS
+                gain = 1.0 if self.is_full_batch else self.workload.gain
                 return ClearRule(
                     schema,
                     verify,
@@ -151,6 +157,7 @@ class Genesis:
                     size,
                     gain,
                     ignores_timing=self.workload.ignores_timing,
+                    ignores_speed=self.is_full_batch,
                     read_initial=read_initial,
                 )
             return ClearRule(schema, verify, self.sampled, read_initial=read_initial)

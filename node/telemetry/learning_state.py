@@ -16,6 +16,7 @@ WORSE = 0.1
 STEADY = 0.01
 # The prefix of validation metrics in a status.
 HELD_OUT = "held_out_"
+AWAITING_MEMBERS = "waiting for members to join"
 WAIT_SETTINGS = "train.slow_wait_s and train.offline_wait_s set how long a node waits"
 
 
@@ -32,10 +33,10 @@ def loss_state(reply: StatusReply) -> str:
 
 
 def learning_state(reply: StatusReply) -> str:
-    """Return the progress of the run, or "" if the run has no end."""
+    """Return the progress of the run, or only whom it waits for if it has no end."""
     run, training = reply.run, reply.training
     if not run.length:
-        return ""
+        return training.waiting_for and f"waiting for {training.waiting_for}"
     if run.done:
         return "training finished"
     if training.state != "training":

@@ -9,7 +9,13 @@ from typing import Any, Literal, NamedTuple
 from shoal.gossip.relay.due import is_due
 from shoal.node.common.terminal import duration
 from shoal.node.settings.run_length import CHECKPOINT_S
-from shoal.node.telemetry.learning_state import best_state, is_untrained, learning_state, loss_state
+from shoal.node.telemetry.learning_state import (
+    AWAITING_MEMBERS,
+    best_state,
+    is_untrained,
+    learning_state,
+    loss_state,
+)
 from shoal.node.telemetry.status_client import CheckpointReply, StatusReply, as_plain
 from shoal.node.telemetry.voters import voters
 
@@ -44,6 +50,8 @@ def mesh_state(reply: StatusReply, names: Mapping[str, str] | None = None) -> Me
     if reply.role == "joining":
         joining = f"joining for {duration(reply.uptime_seconds)}: not a member yet"
         return MeshState(False, joining, "bad" if is_late(reply.uptime_seconds, 0) else "plain")
+    if training.state.startswith(AWAITING_MEMBERS) and voters(reply).spare >= 0:
+        return MeshState(False, training.state, "plain")
     learning, best = learning_state(reply), best_state(reply)
     if reply.run.done and not reply.gossip.pending_deltas:
         return MeshState(True, _joined(learning, best), "good")

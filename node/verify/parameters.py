@@ -25,6 +25,7 @@ _FIELDS: tuple[tuple[str, float, float, float], ...] = (
     ("ends", False, False, True),
     ("epochs", 0.0, 0.0, 1000.0),
     ("stage_shrink", 0.0, 0.0, 1.0),
+    ("min_members", 0, 0, 1024),
 )
 _SWITCHES = ("normalise_steps", "trust", "evict_harmful", "ends")
 # By version. The first has the fields up to evict_harmful.
@@ -32,6 +33,7 @@ _FORMS = {
     3: Struct(">BIHdddddQQBBB"),
     4: Struct(">BIHdddddQQBBBBd"),
     5: Struct(">BIHdddddQQBBBBdd"),
+    6: Struct(">BIHdddddQQBBBBddH"),
 }
 # Values kept of each 4096, and the bytes per parameter that such a delta takes.
 _LEVELS = (
@@ -84,13 +86,14 @@ def parameters_after(before: Parameters, record: bytes, genesis: Parameters) -> 
     form = _FORMS.get(record[0])
     if form is None or len(record) != form.size:
         return before
-    values = (*form.unpack(record)[1:], False, 0.0, 0.0)[: len(_FIELDS)]
+    values = (*form.unpack(record)[1:], 0, 0, 0, 0)[: len(_FIELDS)]
     for value, (_, _, least, most) in zip(values, _FIELDS, strict=True):
         # Also refuses NaN.
         if not least <= value <= most:
             return before
-    *_, ends, epochs, shrink = values
-    if ((ends or epochs) and not genesis["ends"]) or (shrink and not genesis["stage_shrink"]):
+    *_, ends, epochs, shrink, members = values
+    used = {"ends": ends or epochs, "stage_shrink": shrink, "min_members": members}
+    if any(value and not genesis[name] for name, value in used.items()):
         return before
     return {
         name: bool(value) if name in _SWITCHES else value

@@ -10,7 +10,7 @@ from functools import cache
 from typing import Any, NamedTuple, Self
 
 from shoal.training.errors import TrainingError
-from shoal.training.privacy.settings import Privacy, coarse
+from shoal.training.privacy.settings import Privacy
 
 # Discretisation intervals of the privacy loss distribution. Wider ones are faster; these overstate
 # epsilon by less than 1%.
@@ -50,8 +50,12 @@ def epsilon_of(spent: Iterable[Steps], delta: float, interval: float = INTERVAL)
             "'.[privacy]'` in a clone of Shoal"
         ) from None
 
-    accountant: Any = accounting.pld.PLDAccountant(value_discretization_interval=interval)
     made = [each for each in spent if each.made]
+    if made and all(each.rate == 1 for each in made):
+        # Without sampling, the steps equal one Gaussian mechanism, whose epsilon is known exactly.
+        noise = sum(each.made / each.noise**2 for each in made) ** -0.5
+        return float(accounting.get_epsilon_gaussian(noise, delta))
+    accountant: Any = accounting.pld.PLDAccountant(value_discretization_interval=interval)
     for rate, noise, number in made:
         step = accounting.PoissonSampledDpEvent(rate, accounting.GaussianDpEvent(noise))
         accountant.compose(accounting.SelfComposedDpEvent(step, number))
@@ -88,7 +92,7 @@ def noise_for(privacy: Privacy, rate: float) -> float:
 
 def require_records(privacy: Privacy, records: int) -> None:
     """Raise TrainingError if a node has too few records for a batch, or too many for delta."""
-    if records < privacy.lot:
+    if records < privacy.lot and not privacy.full_batch:
         raise TrainingError(
             f"the data has {records} records, fewer than the mesh's DP batch size of "
             f"{privacy.lot}; add records, or create a mesh with a lower privacy.lot"
@@ -118,7 +122,7 @@ class Budget:
     def of(cls, privacy: Privacy, records: int, earlier: Sequence[Steps]) -> Self:
         """Return the budget of a node with this many records; raises like `require_records`."""
         require_records(privacy, records)
-        rate = privacy.lot / coarse(records)
+        rate = privacy.sampling_rate(records)
         same = [noise for before, noise, _ in earlier if before == rate]
         return cls(privacy, rate, same[-1] if same else noise_for(privacy, rate), earlier)
 

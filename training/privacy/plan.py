@@ -9,7 +9,7 @@ hardly at all with T. The plan therefore uses few steps and batches as large as 
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.budget import noise_for, require_records
@@ -30,6 +30,13 @@ RATE_TIMES = 3
 # of a language model's layers.
 ADAPTERS = {"rank": 4, "alpha": 8}
 LAST_SHARE = 0.1
+# For full_batch.py: the steps, the learning rate times the norm of the features, and the clipping
+# norm divided by it (docs/adr/0036).
+FULL_BATCH_STEPS, FULL_BATCH_RATE, FULL_BATCH_CLIP = 100, 1.6, 1 / 8
+# Its steps grow with the number of records, and overshoot beyond this many times `pattern`.
+STABLE_PATTERNS = 500
+# Its mesh parameters. The budget pays for dense deltas in a mesh of any size.
+FULL_BATCH_MESH = {"local_steps": 1, "rounds_per_checkpoint": 25, "budget": 257.0}
 
 
 class Spending(NamedTuple):
@@ -57,6 +64,11 @@ class Spending(NamedTuple):
         """
         return RATE_TIMES * min(1.0, math.sqrt(STEPS / self.privacy.steps))
 
+    def full_batch_rate(self, feature_norm: float) -> float:
+        """Return the learning rate of full_batch.py."""
+        stable = min(1.0, STABLE_PATTERNS * self.pattern / self.records)
+        return stable * FULL_BATCH_RATE / feature_norm
+
     @property
     def teaches(self) -> bool:
         """Whether the model can learn at least a pattern that all records share."""
@@ -82,6 +94,13 @@ def is_planned(explicit: Collection[str]) -> bool:
     return "lot" in explicit or "steps" in explicit
 
 
+def with_full_batch(privacy: Privacy, explicit: Collection[str], feature_norm: float) -> Privacy:
+    """Return the settings for a linear probe whose features have this norm."""
+    usual = {"steps": FULL_BATCH_STEPS, "clip": float(f"{FULL_BATCH_CLIP * feature_norm:.2g}")}
+    chosen: dict[str, Any] = {name: each for name, each in usual.items() if name not in explicit}
+    return replace(privacy, full_batch=True, **chosen)
+
+
 def plan_spending(
     privacy: Privacy, explicit: Collection[str], counts: Sequence[int], record_s: float
 ) -> Spending:
@@ -95,21 +114,22 @@ def plan_spending(
     if "delta" not in explicit:
         below = float(f"1e-{len(str(max(disclosed)))}")
         privacy = replace(privacy, delta=min(privacy.delta, below))
-    if "steps" not in explicit:
+    if "steps" not in explicit and not privacy.full_batch:
         steps = STEPS * math.sqrt(max(1, fewest / RECORDS))
         privacy = replace(privacy, steps=ROUNDS * int(steps / ROUNDS))
-    if "lot" not in explicit:
+    if "lot" not in explicit and not privacy.full_batch:
         passes = max((n for n in PASSES if n * fewest * record_s <= SECONDS), default=PASSES[0])
         lot = min(passes * fewest // privacy.steps, fewest // 2)
         privacy = replace(privacy, lot=max(1, lot))
     for count in counts:
         require_records(privacy, count)
-    rate = privacy.lot / fewest
+    rate = privacy.sampling_rate(fewest)
     of_record = rate * math.sqrt(privacy.steps / len(disclosed)) / noise_for(privacy, rate)
     spending = Spending(privacy, sum(disclosed), int(float(f"{LEARNED_FROM / of_record:.2g}")))
     if not spending.teaches and not is_planned(explicit):
+        names = "privacy.steps" if privacy.full_batch else "privacy.lot and privacy.steps"
         raise TrainingError(
             f"{spending.gain}; add records or members, or raise privacy.epsilon. If more members "
-            "will join, set privacy.lot and privacy.steps yourself"
+            f"will join, set {names} yourself"
         )
     return spending

@@ -25,30 +25,27 @@ DECAY_SHARE = 0.5
 MOMENTUM_SHARE = 0.05
 
 
-class PrivateTrainer(LocalTrainer):
-    """Trains a model with DP-SGD on this node's records."""
+class BudgetedTrainer(LocalTrainer):
+    """A trainer whose steps spend this node's privacy budget."""
 
     def __init__(
         self,
         model: FlatModel,
-        gradients: RecordGradients,
         schedule: Schedule,
-        *,
         privacy: Privacy,
         spent: list[Steps],
-        weight_decay: float,
+        *,
+        records: int,
+        step_tokens: int,
+        weight_decay: float = 0.0,
         muon_scale: float = 0.0,
     ) -> None:
         """`spent` holds the steps of all previous runs. Raises TrainingError."""
-        self._privacy, self._gradients, self._random = privacy, gradients, SecureRandom()
+        self._privacy, self._random = privacy, SecureRandom()
+        self.budget = Budget.of(privacy, records, spent)
         # The records are drawn from secret random numbers, never from the seed.
-        sampler = Sampler(
-            lambda _: self._random.draw(gradients.count, self.budget.rate),
-            privacy.lot * gradients.record_tokens,
-        )
+        sampler = Sampler(lambda _: self._random.draw(records, self.budget.rate), step_tokens)
         super().__init__(model, sampler, schedule, weight_decay=weight_decay, muon_scale=muon_scale)
-        self.optimiser.shorten_momentum(max(2, MOMENTUM_SHARE * privacy.steps))
-        self.budget = Budget.of(privacy, self._gradients.count, spent)
         self._steps_allowed = self.budget.steps_left
         self._accountant = ThreadPoolExecutor(1, "privacy")
 
@@ -66,6 +63,40 @@ class PrivateTrainer(LocalTrainer):
         left = (self._steps_allowed - self._steps_done) / self._privacy.steps
         return min(self.schedule.at(tokens), self.schedule.learning_rate * left / DECAY_SHARE)
 
+    def _noise(self, like: torch.Tensor) -> torch.Tensor:
+        """Return the noise for one step's sum of clipped gradients."""
+        normal = torch.from_numpy(self._random.normal(like.numel())).view(like.shape)
+        noise: torch.Tensor = to_device(normal, like.device)
+        return noise.mul_(self.budget.noise * self._privacy.clip)
+
+
+class PrivateTrainer(BudgetedTrainer):
+    """Trains a model with DP-SGD on this node's records."""
+
+    def __init__(
+        self,
+        model: FlatModel,
+        gradients: RecordGradients,
+        schedule: Schedule,
+        *,
+        privacy: Privacy,
+        spent: list[Steps],
+        weight_decay: float,
+        muon_scale: float = 0.0,
+    ) -> None:
+        super().__init__(
+            model,
+            schedule,
+            privacy,
+            spent,
+            records=gradients.count,
+            step_tokens=privacy.lot * gradients.record_tokens,
+            weight_decay=weight_decay,
+            muon_scale=muon_scale,
+        )
+        self._gradients = gradients
+        self.optimiser.shorten_momentum(max(2, MOMENTUM_SHARE * privacy.steps))
+
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Store the noisy mean gradient in the model and return the records' mean loss."""
         drawn = self.sampler.draw(Cursor(0, round, step))
@@ -73,8 +104,7 @@ class PrivateTrainer(LocalTrainer):
         for group in self._gradients.groups(drawn):
             total += self._gradients.add(group)
         gradient = self._model.gradient
-        noise = to_device(torch.from_numpy(self._random.normal(len(gradient))), gradient.device)
-        gradient.add_(noise, alpha=self.budget.noise * self._privacy.clip)
+        gradient.add_(self._noise(gradient))
         # Divide by the expected batch size, because the actual size is private.
         gradient.div_(self._privacy.lot)
         return total / max(1, len(drawn))

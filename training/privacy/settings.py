@@ -19,8 +19,10 @@ SHARED_DATA_CONFLICT = (
     "?split=members cannot be combined with [privacy], because members then do not disclose the "
     "size of their data; remove ?split=members"
 )
+NEEDS_PROBE = "privacy.full_batch needs a classifier that trains only its output layer"
 # The settings that add something to the sums of secure aggregation, and what they add.
 ALSO_SUMMED = {"weighted": "dataset sizes", "sum_metrics": "validation metrics"}
+SWITCHES = (*ALSO_SUMMED, "full_batch")
 # Inclusive ranges. A setting is an integer if both bounds are.
 RANGES: dict[str, tuple[float, float]] = {
     "epsilon": (0.01, 100.0),
@@ -58,6 +60,8 @@ class Privacy:
     """weight members by dataset size under secure aggregation; fixed-length runs default to true"""
     sum_metrics: bool = False
     """securely sum the final validation metrics; weighted fixed-length runs default to true"""
+    full_batch: bool = False
+    """use all records in each step, in lockstep with the other members; on for linear probes"""
 
     @classmethod
     def from_json(cls, content: object) -> Self:
@@ -80,10 +84,13 @@ class Privacy:
                 'mode "none" without secure aggregation protects nothing; set '
                 "privacy.secure_aggregation = true, or remove [privacy]"
             )
-        for name, summed in ALSO_SUMMED.items():
+        for name in SWITCHES:
             if not isinstance(value := getattr(privacy, name), bool):
                 raise TrainingError(f"{name} must be true or false, not {value!r:.60}")
-            if value and privacy.has_budget:
+        if privacy.full_batch and not privacy.has_budget:
+            raise TrainingError("full_batch needs differential privacy; remove it")
+        for name, summed in ALSO_SUMMED.items():
+            if getattr(privacy, name) and privacy.has_budget:
                 raise TrainingError(
                     f"{name} cannot be combined with differential privacy, whose guarantee does "
                     f'not cover {summed}; remove it, or set privacy.mode = "none"'
@@ -111,9 +118,10 @@ class Privacy:
             further = ["rounded dataset sizes"] * self.weighted
             further += ["final validation metrics"] * self.sum_metrics
             return f"{sums}, and of their {' and '.join(further)}" if further else sums
+        batch = "on all records" if self.full_batch else f"of {self.lot} records each"
         budget = (
             f"each record has differential privacy with epsilon {self.epsilon:g} (delta "
-            f"{self.delta:g}); the budget covers {self.steps:,} steps of {self.lot} records each"
+            f"{self.delta:g}); the budget covers {self.steps:,} steps {batch}"
         )
         return f"{budget}; {sums}" if sums else budget
 
@@ -122,10 +130,14 @@ class Privacy:
         """Whether the mesh uses secure aggregation."""
         return self.aggregation == MASKED
 
+    def sampling_rate(self, records: int) -> float:
+        """Return the probability that a step uses a record, for a member with this many."""
+        return 1.0 if self.full_batch else self.lot / coarse(records)
+
     def to_json(self) -> dict[str, Any]:
         """Return the JSON that `from_json` reads."""
         # Older versions refuse names that they do not know.
-        return {key: each for key, each in asdict(self).items() if each or key not in ALSO_SUMMED}
+        return {key: each for key, each in asdict(self).items() if each or key not in SWITCHES}
 
 
 def coarse(count: int) -> int:

@@ -32,6 +32,7 @@ from shoal.training.models.inspection import evaluating, input_of, layers_of
 from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, has_one_label, in_sequence
 from shoal.training.optim.optimiser import Optimiser
+from shoal.training.privacy.full_batch import Probe
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
 from shoal.training.settings import Defaults, Machine, WorkloadSettings
@@ -311,6 +312,9 @@ class BuiltinWorkload(Workload):
 
     def record_gradients(self, model: BuiltinModel, data: Dataset, clip: float) -> ExampleGradients:
         return ExampleGradients(model, data.train, clip, self.settings.micro_batch)
+
+    def probe(self, model: BuiltinModel, data: Dataset) -> Probe | None:
+        return linear_probe.probe_of(model, data.train)
 
     def synthetic(self, data: Dataset, records: int) -> Dataset:
         example, synthetic = data.train[0]._replace(record=""), Dataset(data.report)

@@ -39,7 +39,7 @@ def first_due(monkeypatch):
                 run,
                 me=ME,
                 model=model,
-                training=Mock(round_s=round_s, slow_wait_s=600.0),
+                training=Mock(round_s=round_s, slow_wait_s=600.0, lockstep_wait_s=0.0),
                 replica=Mock(ledger=ledger, validators=validators),
                 liveness=Mock(dead=dead),
                 cut_history=CutHistory(dict),

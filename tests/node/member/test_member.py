@@ -79,7 +79,7 @@ class Starting:
             rows={},
             boot=1,
             model=self.model,
-            training=SimpleNamespace(sequence=3, round_s=1.0, is_busy=True),
+            training=SimpleNamespace(sequence=3, round_s=1.0, is_busy=True, lockstep_wait_s=0.0),
             is_private=is_private,
             rng=random.Random(0),
         )

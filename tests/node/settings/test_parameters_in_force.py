@@ -105,6 +105,7 @@ sound = st.builds(
     ends=st.booleans(),
     epochs=st.sampled_from([0.0, 0.5, 12.0]),
     stage_shrink=st.sampled_from([0.0, 0.95]),
+    min_members=st.sampled_from([0, 4]),
 )
 
 
