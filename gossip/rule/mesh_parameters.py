@@ -116,7 +116,7 @@ class MeshParameters:
             False, True, since=STAGES_VERSION, fixed="any local_steps above 0 already turns it off"
         ),
     )
-    """with local_steps = 0, shorten a classifier's rounds if members' dominant labels differ"""
+    """with local_steps = 0, shorten the rounds if the members' labels or answers may differ"""
     round_wait_s: float = _declare(
         0.0,
         Declared(0.0, 3600.0, since=STAGES_VERSION, fixed="choose it when you create the mesh"),

@@ -8,11 +8,13 @@ decides when it learns of the others' labels, which needs no agreement, because 
 number of steps.
 
 With secure aggregation, the labels of a member are private, so members assume the worst case.
+They also do when members join an instruction task (training/lm/answer_skew.py).
 """
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from typing import Any
 
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 
@@ -43,8 +45,13 @@ def short_steps(dominant_labels: Iterable[str], member_steps: int) -> int:
 
     `member_steps` is the number of steps that each member takes in the run.
     """
+    return steps_if_skewed(member_steps) if len({*dominant_labels} - {""}) > 1 else 0
+
+
+def steps_if_skewed(member_steps: int) -> int:
+    """Like `short_steps`, for members whose labels are known to differ."""
     steps = max(1, member_steps // MEMBER_ROUNDS)
-    return steps if steps < USUAL_STEPS and len({*dominant_labels} - {""}) > 1 else 0
+    return steps if steps < USUAL_STEPS else 0
 
 
 def shortened(mesh: MeshParameters, steps: int) -> MeshParameters:
@@ -52,3 +59,17 @@ def shortened(mesh: MeshParameters, steps: int) -> MeshParameters:
     rounds = mesh.rounds_per_checkpoint * (mesh.local_steps or USUAL_STEPS) // steps
     wait_s = mesh.round_wait_s or ROUND_WAIT_S
     return replace(mesh, local_steps=steps, rounds_per_checkpoint=rounds, round_wait_s=wait_s)
+
+
+def initial_parameters(steps: int) -> dict[str, Any]:
+    """Return a new mesh's parameters for rounds of this length; with 0, they may shorten later."""
+    if not steps:
+        return {"short_rounds": True}
+    short = shortened(MeshParameters(), steps)
+    return {
+        # Listed although it is the default, so that secure aggregation knows that it may apply.
+        "short_rounds": False,
+        "local_steps": steps,
+        "rounds_per_checkpoint": short.rounds_per_checkpoint,
+        "round_wait_s": short.round_wait_s,
+    }

@@ -410,7 +410,7 @@ class RoundLoop:
         if tokens and mesh.short_rounds and not mesh.local_steps:
             steps = short_steps(self._dominant_labels(), tokens // self._step_tokens_of_all)
         if steps and not self._model.short_steps:
-            why = "each member may hold mostly one label"
+            why = "the members' labels may differ greatly"
             log.info("rounds.shortened", steps=steps, why=why)
         self._model.short_steps = steps
 

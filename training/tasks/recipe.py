@@ -4,9 +4,8 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Literal, NamedTuple
 
-from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.run_plan import task_batch, task_epochs
-from shoal.gossip.rule.short_rounds import dominant_label, short_steps, shortened
+from shoal.gossip.rule.short_rounds import dominant_label, initial_parameters, short_steps
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
 
@@ -122,16 +121,7 @@ def output_factor(feature_norm: float, learning_rate: float) -> float:
 def _round_length(members: Sequence[Sequence[Example]], member_steps: int) -> dict[str, Any]:
     """Return a classifier's parameters for short rounds, from the start or once they are needed."""
     labels = (dominant_label([each.target for each in examples]) for examples in members)
-    if not (steps := short_steps(labels, member_steps)):
-        return {"short_rounds": True}
-    short = shortened(MeshParameters(), steps)
-    return {
-        # Listed although it is the default, so that secure aggregation knows that it may apply.
-        "short_rounds": False,
-        "local_steps": steps,
-        "rounds_per_checkpoint": short.rounds_per_checkpoint,
-        "round_wait_s": short.round_wait_s,
-    }
+    return initial_parameters(short_steps(labels, member_steps))
 
 
 def _is_t5(task: BuiltinTask) -> bool:
