@@ -26,7 +26,7 @@ class LockstepRounds(RoundLoop):
         assert self._privacy is not None, "only a privacy budget needs these rounds"
         model, mesh = self._model, self._model.mesh_now
         share = self._train.reserved_share if len(model.terms.members) == 1 else 0.0
-        reserved = int(share * self._privacy.steps)
+        reserved = int(share * self._privacy.steps / mesh.local_steps) * mesh.local_steps
         # A member that has missed a secure sum has steps left when the others finish.
         is_left_over = model.terms.tokens > 0 and model.tally.lacks_senders()
         return is_left_over or self.facts.steps_left - reserved < mesh.local_steps
