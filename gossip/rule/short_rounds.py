@@ -24,6 +24,8 @@ DOMINANT_SHARE = 0.8
 MEMBER_ROUNDS = 200
 # Enough for a few steps on a CPU and a delta's transfer. It bounds what a slow member can cost.
 ROUND_WAIT_S = 10.0
+# Among a workload's default parameters: the learning rate if the mesh starts with short rounds.
+SHORT_RATE = "short_learning_rate"
 
 
 def dominant_label(targets: Sequence[object]) -> str:

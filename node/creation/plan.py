@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.gossip.rule.short_rounds import SHORT_RATE
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import UserError
@@ -23,7 +24,7 @@ from shoal.training.settings import Defaults
 # deltas are off. Rounds are longer because each one needs consensus.
 SECURE_PARAMETERS = {"trust": False, "normalise_steps": False, "round_wait_s": 0.0}
 SECURE_STEPS, SECURE_STALENESS = 10, 2
-ROUND_LENGTH = ("local_steps", "rounds_per_checkpoint", "round_wait_s", "short_rounds")
+ROUND_LENGTH = ("local_steps", "rounds_per_checkpoint", "round_wait_s", "short_rounds", SHORT_RATE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -151,7 +152,10 @@ def _with_round_length(defaults: Mapping[str, Any], request: MeshRequest) -> Map
     if request.privacy and "short_rounds" in defaults:
         # A length that follows from the initial members' labels would disclose them.
         return others | {"short_rounds": True}
-    return others if request.privacy else defaults
+    kept = others if request.privacy else {**defaults}
+    if SHORT_RATE in kept:
+        kept["learning_rate"] = kept.pop(SHORT_RATE)
+    return kept
 
 
 def _with_secure_aggregation(

@@ -13,7 +13,7 @@ import numpy as np
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.run_plan import RunPlan
-from shoal.gossip.rule.short_rounds import initial_parameters, steps_if_skewed
+from shoal.gossip.rule.short_rounds import SHORT_RATE, initial_parameters, steps_if_skewed
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import TARGET
 from shoal.training.lm.packing import document_begins
@@ -24,6 +24,8 @@ from shoal.training.settings import WorkloadSettings
 LABELLED_SHARE, REPEATS_MIN = 0.5, 10
 # See `skew`. It is 1 - 1/n for n equal members with disjoint labels, and near 0.1 for IID samples.
 SKEW_MIN = 1 / 3
+# The factor on the learning rate in short rounds, in which the members' steps largely cancel out.
+RATE_TIMES = 2
 
 
 def answers_of(corpus: Corpus) -> Counter[bytes]:
@@ -52,7 +54,9 @@ def skew(members: Sequence[Counter[bytes]]) -> float | None:
     return difference / (2 * total)
 
 
-def round_length(data: Sequence[Corpus], settings: WorkloadSettings) -> dict[str, Any]:
+def round_length(
+    data: Sequence[Corpus], settings: WorkloadSettings, rate: float, rate_max: float
+) -> dict[str, Any]:
     """Return the mesh parameters for short rounds, if the initial members' answers are labels."""
     total = sum(len(each.train) for each in data)
     size = total // len(data)
@@ -64,4 +68,8 @@ def round_length(data: Sequence[Corpus], settings: WorkloadSettings) -> dict[str
     steps = steps_if_skewed(run_tokens // step_tokens)
     if not steps or (distance := skew([*map(answers_of, data)])) is None:
         return {}
-    return initial_parameters(steps if distance >= SKEW_MIN else 0)
+    if distance < SKEW_MIN:
+        return initial_parameters(0)
+    return initial_parameters(steps) | {
+        SHORT_RATE: float(f"{min(RATE_TIMES * rate, rate_max):.3g}")
+    }

@@ -138,7 +138,8 @@ class LanguageWorkload(Workload):
         # A shared dataset does not grow when a member joins.
         if not any(each.is_shared for each in data):
             fitted["stage_shrink"] = STAGE_SHRINK
-            fitted |= answer_skew.round_length(data, settings)
+            rate_max = min(mesh["learning_rate"], limit)
+            fitted |= answer_skew.round_length(data, settings, rate, rate_max)
         return {**fitted, "min_rate_share": round(least / rate, 3)}
 
     def defaults(self, data: Sequence[Corpus], machine: Machine, *, ends: bool) -> Defaults:

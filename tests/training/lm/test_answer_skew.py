@@ -38,8 +38,12 @@ def test_one_frequent_answer_among_many_unique_ones_is_not_a_label():
         ([["yes", "no"]] * 3, SECURE, 0, True),
     ],
 )
-def test_the_length_of_a_new_meshs_rounds(tmp_path, answers, flags, steps, may_shorten):
-    write_base(base := tmp_path / "base", TINY_MODEL)
+def test_the_length_of_a_new_meshs_rounds(
+    tmp_path, monkeypatch, answers, flags, steps, may_shorten
+):
+    # Otherwise so little data would already have the highest learning rate.
+    monkeypatch.setattr("shoal.gossip.rule.run_plan.SMALL_DATA_TOKENS", 1)
+    write_base(base := tmp_path / "base", {**TINY_MODEL, "initializer_range": 0.2})
     for index, own in enumerate(answers):
         rows = ({"prompt": f"Q{n}?", "completion": f"{own[n % len(own)]}."} for n in range(60))
         (tmp_path / f"{index}.jsonl").write_text("\n".join(map(json.dumps, rows)))
@@ -48,3 +52,4 @@ def test_the_length_of_a_new_meshs_rounds(tmp_path, answers, flags, steps, may_s
     mesh = load_genesis(tmp_path / "mesh/node0/genesis")[0].parameters
     assert (mesh.local_steps, mesh.short_rounds) == (steps, may_shorten)
     assert bool(mesh.round_wait_s) == (steps == 1)
+    assert mesh.learning_rate == (2e-3 if steps == 1 else 1e-3)
