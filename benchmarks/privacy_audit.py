@@ -38,7 +38,6 @@ from shoal.node.storage.checkpoints import read_list
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.privacy.budget import noise_for
 from shoal.training.privacy.plan import ADAPTERS
-from shoal.training.privacy.settings import coarse
 from testing.canaries import GENTLE, SEQUENCE, Canaries, learned, plant, write_base, write_model
 from testing.one_run_audit import audit
 
@@ -119,7 +118,7 @@ def run(
 def _noise(node: Path, canaries: Canaries) -> float:
     privacy = load_genesis(node / "genesis")[0].budget
     assert privacy is not None
-    return round(noise_for(privacy, privacy.lot / coarse(int(canaries.included.sum()))), 2)
+    return round(noise_for(privacy, privacy.sampling_rate(int(canaries.included.sum()))), 2)
 
 
 def _scores(nodes: list[Path], planted: list[Canaries]) -> dict[str, Any]:

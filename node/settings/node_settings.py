@@ -163,7 +163,7 @@ class TrainSettings(TrainingOptions):
     offline_wait_s: Annotated[float, Field(ge=0, le=86_400)] = 60.0
     """in a run with an end, the longest wait for an offline or stopped member; 0: do not wait"""
     reserved_share: Annotated[float, Field(ge=0, le=1)] = 0.5
-    """with privacy.full_batch, the fraction of its steps that a sole member keeps for later ones"""
+    """with privacy.full_batch, the fraction of steps that a sole member saves until others join"""
     snapshot_rounds: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = Field(
         default=[]
     )

@@ -22,7 +22,7 @@ from shoal.training.settings import WorkloadSettings
 
 # Answers are labels if this share of the conversations has one that occurs at least this often.
 LABELLED_SHARE, REPEATS_MIN = 0.5, 10
-# See `skew`. It is 1 - 1/n for n equal members with disjoint labels, and near 0.1 for IID samples.
+# See `skew`. It is 1 - 1/n for n equal members with disjoint labels.
 SKEW_MIN = 1 / 3
 # The factor on the learning rate in short rounds, in which the members' steps largely cancel out.
 RATE_TIMES = 2

@@ -30,12 +30,13 @@ RATE_TIMES = 3
 # of a language model's layers.
 ADAPTERS = {"rank": 4, "alpha": 8}
 LAST_SHARE = 0.1
-# For full_batch.py: the steps, the learning rate times the norm of the features, and the clipping
-# norm divided by it (docs/adr/0036).
+# Defaults for full_batch.py (docs/adr/0036). The rate is divided by the norm of the features, and
+# the clipping norm is multiplied by it.
 FULL_BATCH_STEPS, FULL_BATCH_RATE, FULL_BATCH_CLIP = 100, 1.6, 1 / 8
-# Its steps grow with the number of records, and overshoot beyond this many times `pattern`.
+# A full-batch step grows with the number of records, so the learning rate falls once that number
+# exceeds this multiple of `Spending.pattern`.
 STABLE_PATTERNS = 500
-# Its mesh parameters. The budget pays for dense deltas in a mesh of any size.
+# This bandwidth budget pays for dense deltas in a mesh of any size.
 FULL_BATCH_MESH = {"local_steps": 1, "rounds_per_checkpoint": 25, "budget": 257.0}
 
 
