@@ -17,6 +17,7 @@ from xml.etree import ElementTree
 T = TypeVar("T")
 # Shoal's nodes hold out this share of their examples, so the baselines do as well.
 HELD_OUT_SHARE = 0.1
+CHOICE_INSTRUCTION, CHOICE_LETTERS = "Choose the topic.", "ABCD"
 MEDQUAD_INSTRUCTION, MEDQUAD_WORDS = "Answer briefly.", 24
 MEDQUAD_TOPICS = ("information", "treatment", "research", "outlook")
 MTS_INSTRUCTION, MTS_WORDS = "Name the section of the clinical note.", 20
@@ -82,6 +83,23 @@ def banking77_pairs(folder: Path, size: int, spare: int) -> Data:
     parts = (data.train[spare:], data.train[:spare], data.test)
     owned, validation, test = (_pairs(part) for part in parts)
     return divided(owned[:size], validation, test)
+
+
+def banking77_choices(folder: Path, size: int, spare: int, test: int) -> Data:
+    """A query with four lettered intents, and the letter of its own. They are grouped by intent."""
+    data, draws = banking77(folder, size, spare), random.Random(0)
+    intents = sorted({each.group for each in data.owned})
+
+    def question(query: Example) -> Example:
+        others = [each for each in intents if each != query.group]
+        options = draws.sample(others, len(CHOICE_LETTERS) - 1)
+        options.insert(at := draws.randrange(len(CHOICE_LETTERS)), query.group)
+        lines = map("{}. {}".format, CHOICE_LETTERS, (each.replace("_", " ") for each in options))
+        text = "\n".join([query.input.strip(), *lines])
+        return Example(_prompt(CHOICE_INSTRUCTION, text), CHOICE_LETTERS[at], query.group)
+
+    data = data._replace(test=shuffled(data.test)[:test])
+    return Data(*([*map(question, part)] for part in data))
 
 
 def ncbi_disease(folder: Path, size: int | None = None, spare: int | None = None) -> Data:

@@ -173,6 +173,15 @@ MTS_DIALOG = Workload(
     rates=(1e-3, 3e-3),
     hardest_split=IID,
 )
+CHOICES = Workload(
+    "choices",
+    "Banking77 (600 multiple-choice questions, `--epochs 2`), SmolLM2 with LoRA",
+    "banking77",
+    partial(datasets.banking77_choices, size=600, spare=140, test=400),
+    Instruction(SMOLLM, epochs=2, batch=4),
+    first_rate=1e-3,
+    rates=(3e-4, 1e-3, 3e-3),
+)
 SUMMARIES = Workload(
     "summaries",
     "MTS-Dialog summaries (489 short dialogues, `--epochs 3`), FLAN-T5 small",
@@ -331,6 +340,7 @@ ROWS = {
         Row("mts-dialog", "IID", MTS_DIALOG, IID),
         Row("mts-dialog-label", "disjoint answers", MTS_DIALOG, BY_GROUP),
         Row("mts-dialog-late", "IID, three join late", MTS_DIALOG, IID, (), True),
+        Row("choices", "disjoint intents", CHOICES, BY_GROUP),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),
         Row("summaries-late", "by note section, three join late", SUMMARIES, BY_GROUP, (), True),
         Row("retrieval", "by source site", RETRIEVAL, BY_GROUP),

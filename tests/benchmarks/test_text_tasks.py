@@ -83,6 +83,19 @@ def test_pairs_are_labelled_by_intent_and_validation_pairs_have_other_queries(tm
     assert owned.isdisjoint(spare)
 
 
+def test_the_answer_to_a_multiple_choice_question_is_the_letter_of_its_intent(tmp_path):
+    for name in ("train", "test"):
+        rows = "".join(f"{name} {n} {n % 7},topic_{n % 7}\n" for n in range(100))
+        (tmp_path / f"{name}.csv").write_text(f"text,category\n{rows}")
+    data = datasets.banking77_choices(tmp_path, size=40, spare=20, test=30)
+    assert [*map(len, data)] == [36, 4, 20, 30]
+    assert {each.target for each in data.train} == {*"ABCD"}
+    for messages, letter, _ in (each for part in data for each in part):
+        query, *options = messages[-1]["content"].splitlines()
+        assert f"{letter}. topic {query[-1]}" in options
+        assert len({each[-1] for each in options}) == 4
+
+
 def test_a_pair_is_encoded_as_the_tokenizer_joins_it(tmp_path):
     learner = PairClassifier(str(pretrained(tmp_path, "bert")), 1, 1, ["different", "same"])
     [pair] = learner.encode([Example(["red tent", "a loom"], "same", "")])
