@@ -25,7 +25,6 @@ from shoal.training.models.config import is_by_epochs
 from shoal.training.models.inspection import layers_of
 from shoal.training.optim.group import Leader, shared_loss
 from shoal.training.optim.local_steps import LocalTrainer
-from shoal.training.optim.optimiser import FINE_TUNING_MOMENTUM_STEPS
 from shoal.training.optim.progress import Progress
 from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.budget import Steps
@@ -106,7 +105,7 @@ class TrainingSession:
             model.add_gradients_in_place()
         self.trainer = LocalTrainer(model, sampler, schedule, seed=config.seed, **options)
         if is_by_epochs(config.model):
-            self.trainer.optimiser.shorten_momentum(FINE_TUNING_MOMENTUM_STEPS)
+            self.trainer.optimiser.use_fine_tuning_momentum()
         self.workload.adjust_optimiser(model, self.trainer.optimiser)
 
     def _private_trainer(

@@ -53,6 +53,12 @@ class Optimiser:
         if self.adamw is not None:
             self.adamw.param_groups[0]["betas"] = (min(BETAS[0], 1 - 1 / steps), BETAS[1])
 
+    def use_fine_tuning_momentum(self) -> None:
+        """Shorten the momentum of AdamW and Muon; see FINE_TUNING_MOMENTUM_STEPS."""
+        self.shorten_momentum(FINE_TUNING_MOMENTUM_STEPS)
+        if self.muon is not None:
+            self.muon.momentum = 1 - 1 / FINE_TUNING_MOMENTUM_STEPS
+
     def use_relative_rates(self) -> None:
         """Scale each tensor's learning rate by the size of its weights, unless Muon is used.
 
