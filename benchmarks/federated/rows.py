@@ -180,7 +180,7 @@ CHOICES = Workload(
     partial(datasets.banking77_choices, size=600, spare=140, test=400),
     Instruction(SMOLLM, epochs=2, batch=4),
     first_rate=1e-3,
-    rates=(3e-4, 1e-3, 3e-3),
+    rates=(1e-3, 3e-3),
 )
 SUMMARIES = Workload(
     "summaries",
