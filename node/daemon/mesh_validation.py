@@ -25,7 +25,7 @@ from shoal.node.daemon.best_checkpoint import NEAR, Losses
 from shoal.node.daemon.evaluation import Evaluation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey, metric_messages
 from shoal.node.daemon.score_sum import ScoreSum
-from shoal.node.daemon.slow_members import IDLE_STATES, has_stopped, is_done
+from shoal.node.daemon.slow_members import has_stopped, is_done
 from shoal.node.daemon.status import NodeState
 from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.identity.identity import Identity
@@ -272,7 +272,7 @@ class MeshValidation:
     def _peers_that_may_train(self) -> list[bytes]:
         """Return the peers whose training this node is waiting for, under differential privacy."""
         state = self._state
-        peers = state.neighbours if state.facts.state in IDLE_STATES else state.facts.awaited
+        peers = state.neighbours if state.has_stopped_training else state.facts.awaited
         return [
             each for each in peers if each in state.links.connected and not state.is_done.get(each)
         ]

@@ -163,9 +163,14 @@ class NodeState:
         return Presence(away.union(stopped), online >= validators.quorum, self.names, done)
 
     @property
+    def has_stopped_training(self) -> bool:
+        """Whether this node's training has finished, has failed or is disabled."""
+        return self.facts.state.startswith((*IDLE_STATES, "failed"))
+
+    @property
     def budgets_are_spent(self) -> bool:
         """Whether this node and its neighbours have finished training with differential privacy."""
-        has_finished = self.genesis.budget and self.facts.state in IDLE_STATES
+        has_finished = self.genesis.budget and self.has_stopped_training
         is_committed = self.model.terms.tokens and self.model.tally.is_applied()
         return bool(has_finished and is_committed) and all(
             map(self.has_stopped.get, self.neighbours)

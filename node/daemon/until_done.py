@@ -36,7 +36,8 @@ async def until_done(
 ) -> StatusReply:
     """Wait until the run has ended and the other members no longer need this node.
 
-    Returns the last status. Raises UserError with the message `endless` if the run has no end.
+    Returns the last status. Raises UserError if the only member's training has failed, or with the
+    message `endless` if the run has no end.
     """
     loop = asyncio.get_running_loop()
     since, seen = loop.time(), -1
@@ -45,6 +46,8 @@ async def until_done(
         if not (reply.run.length or reply.HasField("privacy")):
             raise UserError(endless)
         members = reply.consensus.members
+        if members == 1 and _has_failed(reply):
+            raise UserError(f"training {reply.training.state}")
         if not has_ended(reply):
             await checkpoints.wait(scaled(TRAINING_CHECK_S, members))
             since = loop.time()
@@ -90,6 +93,8 @@ def run_summary(
     """Yield the lines to print at the end. `generates_text` is as in workloads.py."""
     best = f" The best checkpoint is {reply.best_height}." if reply.best_height else ""
     yield f"Training finished.{best}"
+    if _has_failed(reply):
+        yield printable(f"Note: training on this node {reply.training.state}.")
     if warning := overfitting(reply):
         yield f"Note: {warning}."
     if names := reply.training.continued_without:
@@ -119,6 +124,10 @@ def run_summary(
     yield f"To score it on test data, run `shoal evaluate {directory} --data FILE`."
     if generates_text:
         yield f"To use it, run `shoal chat {directory}` or `shoal serve {directory}`."
+
+
+def _has_failed(reply: StatusReply) -> bool:
+    return reply.training.state.startswith("failed")
 
 
 def _privacy_text(reply: StatusReply, directory: Path) -> str:

@@ -8,6 +8,7 @@ import pytest
 from shoal.node.commands.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.lockstep import Lockstep
+from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.daemon.until_done import run_summary
 from shoal.node.membership.governance import approve_parameters
 from shoal.node.membership.issue_invitation import risk_of_forgetting
@@ -78,6 +79,21 @@ def test_members_give_up_on_an_offline_one_and_report_it(tmp_path):
 
     summary = "\n".join(run_summary(asyncio.run(story()), homes[0]))
     assert "training continued without" in summary and "spent epsilon 6 of 8." in summary
+
+
+def test_the_run_also_ends_for_a_member_whose_training_has_failed(tmp_path):
+    homes = create(tmp_path, 2)
+
+    async def fail():
+        raise TrainingFailed("out of memory")
+
+    async def story():
+        async with running(homes, rounds=0, train__offline_wait_s=1) as nodes:
+            nodes[0].training.next_result = fail
+            return await finish(nodes)
+
+    reply = asyncio.run(story())
+    assert reply.privacy.done and reply.training.state == "failed: out of memory"
 
 
 def test_each_secure_sum_has_one_step_and_a_member_that_missed_some_ends_too(tmp_path):

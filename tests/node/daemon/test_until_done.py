@@ -59,6 +59,16 @@ def test_it_returns_after_some_quiet_and_not_before(monkeypatch: pytest.MonkeyPa
         asyncio.run(until_done.until_done(example_reply, Watch(), endless="no end"))
 
 
+def test_failed_training_is_an_error_for_the_only_member_and_otherwise_a_note() -> None:
+    reply = at_the_end()
+    reply.training.state = "failed: out of memory"
+    note = "Note: training on this node failed: out of memory."
+    assert note in until_done.run_summary(reply, Path("node0"))
+    reply.run.done, reply.consensus.members = False, 1
+    with pytest.raises(UserError, match="training failed: out of memory"):
+        asyncio.run(until_done.until_done(lambda: reply, Watch(), endless=""))
+
+
 def test_the_summary_has_the_metrics_the_answers_and_the_next_commands() -> None:
     reply = at_the_end()
     reply.examples.add(question="Where?", before="Nowhere.", now="Here.", wanted="Here.")
