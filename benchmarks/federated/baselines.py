@@ -92,14 +92,14 @@ class Baselines:
     def fedavg(self, split: str, seed: int) -> Result:
         """Train with FedAvg. The clients' learning rate is tuned first, then the server's.
 
-        The rows with one-step rounds, whose members have mostly one label, then tune the clients'
+        Classifiers with one-step rounds, whose members have mostly one label, tune the clients'
         rate again with damping, and use the better variant. If the clients' sizes differ greatly,
         the validation data also decides between equal and proportional batches.
         """
         rate = self._tuned("fedavg")
         server_rate = min(SERVER_RATES, key=partial(self._trial, "fedavg", rate))
         rates = {"fedavg": rate}
-        if self._learner.local_steps == 1:
+        if self._learner.local_steps == 1 and self._learner.labels:
             trial = partial(self._trial, DAMPED, server_rate=server_rate)
             rates[DAMPED] = search(rate, trial, self._workload.rates or RATES)
         variant = min(rates, key=lambda each: self._trial(each, rates[each], server_rate))

@@ -178,7 +178,7 @@ CHOICES = Workload(
     "Banking77 (600 multiple-choice questions, `--epochs 2`), SmolLM2 with LoRA",
     "banking77",
     partial(datasets.banking77_choices, size=600, spare=140, test=400),
-    Instruction(SMOLLM, epochs=2, batch=4),
+    Instruction(SMOLLM, epochs=2, batch=4, local_steps=1),
     first_rate=1e-3,
     rates=(1e-3, 3e-3),
 )
@@ -341,6 +341,7 @@ ROWS = {
         Row("mts-dialog-label", "disjoint answers", MTS_DIALOG, BY_GROUP),
         Row("mts-dialog-late", "IID, three join late", MTS_DIALOG, IID, (), True),
         Row("choices", "disjoint intents", CHOICES, BY_GROUP),
+        Row("choices-late", "disjoint intents, three join late", CHOICES, BY_GROUP, (), True),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),
         Row("summaries-late", "by note section, three join late", SUMMARIES, BY_GROUP, (), True),
         Row("retrieval", "by source site", RETRIEVAL, BY_GROUP),

@@ -116,7 +116,7 @@ class MeshParameters:
             False, True, since=STAGES_VERSION, fixed="any local_steps above 0 already turns it off"
         ),
     )
-    """with local_steps = 0, shorten the rounds if the members' labels or answers may differ"""
+    """with local_steps = 0, shorten the rounds if labels are skewed or answers are labels"""
     round_wait_s: float = _declare(
         0.0,
         Declared(0.0, 3600.0, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
@@ -138,6 +138,13 @@ class MeshParameters:
     """scale a built-in task's batch size to each member's data; new finite runs turn it on"""
     min_members: int = _declare(0, Declared(0, 1024, "H", since=MEMBERS_VERSION))
     """training starts only once the mesh has this many members"""
+    short_rate_share: float = _declare(
+        0.0,
+        Declared(
+            0.0, 4.0, since=STAGES_VERSION, fixed="change learning_rate, of which it is a multiple"
+        ),
+    )
+    """multiple of learning_rate to which the peak is raised while `short_rounds` applies"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.

@@ -85,9 +85,12 @@ class RunPlan(NamedTuple):
             return task_epochs(size)
         return min(SHUFFLED_EPOCHS_MAX, max(SHUFFLED_EPOCHS, RUN_TOKENS / size))
 
-    def learning_rate(self, mesh: MeshParameters, size: int) -> float:
+    def learning_rate(
+        self, mesh: MeshParameters, size: int, *, in_short_rounds: bool = False
+    ) -> float:
         """Return the peak learning rate for this much data."""
-        return mesh.learning_rate * rate_share(size, mesh.min_rate_share, self.initial_size)
+        least = max(mesh.min_rate_share, mesh.short_rate_share if in_short_rounds else 0.0)
+        return mesh.learning_rate * rate_share(size, least, self.initial_size)
 
     def later_batch(self, shards: Sequence[int], bounds: Sequence[int]) -> int | None:
         """Return the batch size of a new run on this data; None while it has its initial size."""

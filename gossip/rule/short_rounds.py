@@ -8,7 +8,7 @@ decides when it learns of the others' labels, which needs no agreement, because 
 number of steps.
 
 With secure aggregation, the labels of a member are private, so members assume the worst case.
-They also do when members join an instruction task (training/lm/answer_skew.py).
+An instruction task with labels needs short rounds on any split (training/lm/label_answers.py).
 """
 
 from collections import Counter
@@ -24,8 +24,6 @@ DOMINANT_SHARE = 0.8
 MEMBER_ROUNDS = 200
 # Enough for a few steps on a CPU and a delta's transfer. It bounds what a slow member can cost.
 ROUND_WAIT_S = 10.0
-# Among a workload's default parameters: the learning rate if the mesh starts with short rounds.
-SHORT_RATE = "short_learning_rate"
 
 
 def dominant_label(targets: Sequence[object]) -> str:
@@ -47,13 +45,8 @@ def short_steps(dominant_labels: Iterable[str], member_steps: int) -> int:
 
     `member_steps` is the number of steps that each member takes in the run.
     """
-    return steps_if_skewed(member_steps) if len({*dominant_labels} - {""}) > 1 else 0
-
-
-def steps_if_skewed(member_steps: int) -> int:
-    """Like `short_steps`, for members whose labels are known to differ."""
     steps = max(1, member_steps // MEMBER_ROUNDS)
-    return steps if steps < USUAL_STEPS else 0
+    return steps if steps < USUAL_STEPS and len({*dominant_labels} - {""}) > 1 else 0
 
 
 def shortened(mesh: MeshParameters, steps: int) -> MeshParameters:

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
-from shoal.gossip.rule.short_rounds import SHORT_RATE
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import UserError
@@ -24,7 +23,13 @@ from shoal.training.settings import Defaults
 # deltas are off. Rounds are longer because each one needs consensus.
 SECURE_PARAMETERS = {"trust": False, "normalise_steps": False, "round_wait_s": 0.0}
 SECURE_STEPS, SECURE_STALENESS = 10, 2
-ROUND_LENGTH = ("local_steps", "rounds_per_checkpoint", "round_wait_s", "short_rounds", SHORT_RATE)
+ROUND_LENGTH = (
+    "local_steps",
+    "rounds_per_checkpoint",
+    "round_wait_s",
+    "short_rounds",
+    "short_rate_share",
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +122,7 @@ def mesh_parameters(
     """Return the user's parameters on top of the workload's defaults."""
     defaults = _with_round_length(defaults, request)
     if "learning_rate" in request.mesh:
-        defaults = {**defaults, "min_rate_share": 1.0}
+        defaults = {**defaults, "min_rate_share": 1.0, "short_rate_share": 0.0}
     values, privacy = {**defaults, **request.mesh}, request.privacy
     check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
     # A built-in task has a default for epochs, so its run ends. So does fine-tuning a language
@@ -151,11 +156,11 @@ def _with_round_length(defaults: Mapping[str, Any], request: MeshRequest) -> Map
         return others
     if request.privacy and "short_rounds" in defaults:
         # A length that follows from the initial members' labels would disclose them.
-        return others | {"short_rounds": True}
-    kept = others if request.privacy else {**defaults}
-    if SHORT_RATE in kept:
-        kept["learning_rate"] = kept.pop(SHORT_RATE)
-    return kept
+        return others | {
+            "short_rounds": True,
+            "short_rate_share": defaults.get("short_rate_share", 0.0),
+        }
+    return others if request.privacy else defaults
 
 
 def _with_secure_aggregation(

@@ -410,7 +410,7 @@ class RoundLoop:
         if tokens and mesh.short_rounds and not mesh.local_steps:
             steps = short_steps(self._dominant_labels(), tokens // self._step_tokens_of_all)
         if steps and not self._model.short_steps:
-            why = "the members' labels may differ greatly"
+            why = "in longer rounds, the model would swing between labels"
             log.info("rounds.shortened", steps=steps, why=why)
         self._model.short_steps = steps
 
@@ -430,7 +430,8 @@ class RoundLoop:
 
     def _rate_and_steps(self, mesh: MeshParameters) -> tuple[float, int]:
         """Return the peak learning rate, and the number of steps in the next round."""
-        rate = self._model.run_plan.learning_rate(mesh, sum(self._shards().values()))
+        model, size = self._model, sum(self._shards().values())
+        rate = model.run_plan.learning_rate(mesh, size, in_short_rounds=bool(model.short_steps))
         return rate, self._pace.steps(mesh.local_steps)
 
     def _order_round(self) -> None:

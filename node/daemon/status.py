@@ -180,12 +180,8 @@ class NodeState:
         """Return the known or assumed dominant labels of the current members."""
         members = self.member.replica.ledger.members
         if not self.genesis.workload.labels:
-            # A chat model's labels are its answers, which never leave a member. They are assumed
-            # to differ, unless `shoal init` has compared them.
-            initial = {each.node_id for each in self.genesis.initial_members}
-            trainers = {member for member, size in self.shards().items() if size}
-            are_compared = self.genesis.privacy is None and trainers <= initial
-            return [] if are_compared else [each.hex() for each in trainers]
+            # A chat model needs short rounds on any split, as if each member had its own label.
+            return [member.hex() for member, size in self.shards().items() if size]
         if self.genesis.privacy is not None:
             return [*assumed_labels(self.genesis.workload.labels, len(members))]
         return [label for member, label in self.dominant_labels.items() if member in members]

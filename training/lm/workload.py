@@ -15,7 +15,7 @@ from shoal.gossip.rule.run_plan import STAGE_SHRINK
 from shoal.training.data.conversations import Question
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
-from shoal.training.lm import answer_skew, generation, plan, sizing
+from shoal.training.lm import generation, label_answers, plan, sizing
 from shoal.training.lm.activations import TokenActivations
 from shoal.training.lm.build import (
     adapted_model,
@@ -138,8 +138,9 @@ class LanguageWorkload(Workload):
         # A shared dataset does not grow when a member joins.
         if not any(each.is_shared for each in data):
             fitted["stage_shrink"] = STAGE_SHRINK
-            rate_max = min(mesh["learning_rate"], limit)
-            fitted |= answer_skew.round_length(data, settings, rate, rate_max)
+        if label_answers.are_labels(map(label_answers.answers_of, data)):
+            short_rate = min(label_answers.RATE_TIMES * least, mesh["learning_rate"], limit)
+            fitted |= {"short_rounds": True, "short_rate_share": round(short_rate / rate, 3)}
         return {**fitted, "min_rate_share": round(least / rate, 3)}
 
     def defaults(self, data: Sequence[Corpus], machine: Machine, *, ends: bool) -> Defaults:

@@ -95,12 +95,8 @@ def test_with_privacy_members_assume_that_each_holds_one_of_few_labels(labels, e
     assert status.NodeState.labels_of_members(state) == expected
 
 
-@pytest.mark.parametrize(
-    ("joined", "privacy", "distinct"),
-    [({}, None, 0), ({b"c": 0}, None, 0), ({b"c": 9}, None, 3), ({}, "secure", 2)],
-)
-def test_answers_that_were_not_compared_are_assumed_to_differ(joined, privacy, distinct):
-    initial = [Mock(node_id=b"a"), Mock(node_id=b"b")]
-    genesis = Mock(initial_members=initial, privacy=privacy, workload=Mock(labels=()))
-    state = Mock(genesis=genesis, shards=lambda: {b"a": 9, b"b": 9} | joined)
+@pytest.mark.parametrize(("size", "distinct"), [(0, 1), (9, 2)])
+def test_each_member_that_trains_a_chat_model_counts_as_a_label(size, distinct):
+    genesis = Mock(workload=Mock(labels=()))
+    state = Mock(genesis=genesis, shards=lambda: {b"a": 9, b"b": size})
     assert len({*status.NodeState.labels_of_members(state)}) == distinct

@@ -1,0 +1,86 @@
+"""An instruction task gets short rounds and a higher learning rate if its answers are labels."""
+
+import asyncio
+import json
+from collections import Counter
+
+import pytest
+
+from shoal.node.storage.genesis import load_genesis
+from shoal.training.lm.label_answers import are_labels
+from testing.mesh import MadeUpTraining, found_mesh, running, until
+from tests.node.creation.test_create_mesh import make
+from tests.training.base_models import write_base
+from tests.training.worker_process import TINY_MODEL
+
+SECURE = {"privacy.mode": "none", "privacy.aggregation": "masked"}
+
+
+def create(place, answers, flags, deviation=0.2):
+    write_base(base := place / "base", {**TINY_MODEL, "initializer_range": deviation})
+    for index, own in enumerate(answers):
+        rows = ({"prompt": f"Q{n}?", "completion": f"{own[n % len(own)]}."} for n in range(60))
+        (place / f"{index}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    data = str(place / "{index}.jsonl")
+    make(place / "mesh", nodes=len(answers), model=base, lora=True, data=data, flags=flags)
+    return load_genesis(place / "mesh/node0/genesis")[0]
+
+
+def rates_of(genesis, size):
+    rate = genesis.run_plan.learning_rate
+    return [rate(genesis.parameters, size, in_short_rounds=each) for each in (False, True)]
+
+
+def test_most_answers_must_recur_in_the_pooled_data():
+    assert are_labels([Counter(a=5, b=5)] * 2)
+    assert not are_labels([Counter(range(60)), Counter(refusal=40)])
+    assert not are_labels([Counter(), Counter()])
+
+
+@pytest.mark.parametrize(
+    ("answers", "flags", "may_shorten", "short_rate"),
+    [
+        (["AB", "CD"], {}, True, 2e-3),
+        (["ABCD"] * 2, {}, True, 2e-3),
+        (["ABCD"] * 3, SECURE, True, 2e-3),
+        (["ABCD"], {"mesh.learning_rate": 1e-3}, True, 1e-3),
+        (["ABCD"], {"mesh.local_steps": 5}, False, 1e-3),
+        ([range(100, 160)], {}, False, 1e-3),
+    ],
+)
+def test_the_rounds_of_a_new_mesh(tmp_path, monkeypatch, answers, flags, may_shorten, short_rate):
+    # Otherwise so little data would already have the highest learning rate.
+    monkeypatch.setattr("shoal.gossip.rule.run_plan.SMALL_DATA_TOKENS", 1)
+    genesis = create(tmp_path, answers, flags)
+    assert genesis.parameters.short_rounds == may_shorten
+    assert rates_of(genesis, genesis.run_plan.initial_size) == [1e-3, short_rate]
+
+
+def test_the_high_rate_of_a_small_dataset_falls_less_in_short_rounds(tmp_path):
+    genesis = create(tmp_path, ["ABCD"], {})
+    assert rates_of(genesis, 1000) == [3e-3, 3e-3]
+    assert rates_of(genesis, 10**6) == pytest.approx([1e-3, 2e-3], rel=0.01)
+
+
+def test_small_weights_also_limit_the_rate_of_short_rounds(tmp_path):
+    usual, short = rates_of(create(tmp_path, ["ABCD"], {}, deviation=0.02), 10**6)
+    assert usual == short < 1e-3
+
+
+@pytest.mark.parametrize(("members", "steps", "rate"), [(1, 5, 1e-3), (2, 1, 2e-3)])
+def test_only_nodes_with_peers_use_short_rounds(tmp_path, monkeypatch, members, steps, rate):
+    write_base(base := tmp_path / "base", TINY_MODEL)
+    short = {"short_rounds": True, "short_rate_share": 2.0, "learning_rate": 1e-3, "local_steps": 0}
+    homes = found_mesh(
+        tmp_path, nodes=members, base=base, lora={"rank": 2}, ends=True, epochs=0.01, **short
+    )
+    size = load_genesis(homes[0] / "genesis")[0].run_plan.initial_size // members
+    monkeypatch.setattr(MadeUpTraining, "shard_tokens", lambda _: asyncio.sleep(0, size))
+
+    async def story():
+        async with running(homes, rounds=1) as nodes:
+            await until(lambda: nodes[0].training.steps, nodes)
+            return nodes[0].training
+
+    training = asyncio.run(story())
+    assert (training.steps[0], training.schedule["learning_rate"]) == (steps, rate)
