@@ -442,7 +442,7 @@ class RoundLoop:
         self.facts.ordered_at = self._loop.time()
         self._in_flight += 1
         self._adapt_round_length(span.length)
-        mesh = self._model.mesh_now
+        mesh, is_short = self._model.mesh_now, bool(self._model.short_steps)
         rate, steps = self._rate_and_steps(mesh)
         if span.end and not (self._waits_for_sums or self._trainer.ready.get("is_program")):
             # Steps after the end of the run would have a learning rate of 0.
@@ -453,7 +453,9 @@ class RoundLoop:
             steps=steps,
             tokens_done=max(0, tokens_done - span.start),
             step_tokens=self._step_tokens_of_all,
-            schedule=schedule(replace(mesh, learning_rate=rate), span.length),
+            schedule=schedule(
+                replace(mesh, learning_rate=rate), span.length, in_short_rounds=is_short
+            ),
             batch=batch,
         )
 

@@ -9,6 +9,9 @@ WARMUP_SHARE = 0.05
 # The warm-up of a member that joins late is short, since the whole run may have only a hundred
 # steps.
 LATE_WARMUP_STEPS = 8
+# An instruction task with labels may stay at chance level for half of a run, after which a cosine
+# would leave too little to learn it. Its peak learning rate holds for this share of the run.
+STABLE_SHARE = 0.55
 # The number of checkpoints in a run, and the longest time that a delta waits for one. The best one
 # is kept, and they show the user that training makes progress.
 CHECKPOINTS = 8
@@ -41,9 +44,10 @@ def seconds_to_checkpoint(length: int, token_s: float, *, learned: int, waited_s
     return max(0.0, min(token_s * (length / CHECKPOINTS - learned), CHECKPOINT_S - waited_s))
 
 
-def schedule(mesh: MeshParameters, length: int) -> dict[str, float]:
-    """Return the schedule (training/optim/local_steps.py) of a run of this length; 0 means no
-    end."""
+def schedule(
+    mesh: MeshParameters, length: int, *, in_short_rounds: bool = False
+) -> dict[str, float]:
+    """Return the schedule (training/optim/schedule.py) of a run of this length; 0 means no end."""
     if not length:
         return {
             "learning_rate": mesh.learning_rate,
@@ -56,4 +60,5 @@ def schedule(mesh: MeshParameters, length: int) -> dict[str, float]:
         "schedule_tokens": length,
         "last_share": 0.0,
         "late_warmup_steps": LATE_WARMUP_STEPS,
+        "stable_share": STABLE_SHARE if in_short_rounds and mesh.short_rate_share else 0.0,
     }

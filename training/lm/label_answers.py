@@ -12,16 +12,19 @@ from itertools import pairwise
 import numpy as np
 
 from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.encoding import TARGET
+from shoal.training.lm.encoding import TARGET, Marks
 from shoal.training.lm.packing import document_begins
+from shoal.training.lm.tokenizer import Tokens
 
 # Answers are labels if this share of the conversations has one that occurs at least this often.
 LABELLED_SHARE, REPEATS_MIN = 0.5, 10
 # Only the start of a larger corpus is read.
 TOKENS_MAX = 1 << 20
-# The factor on the lowest learning rate in short rounds, in which the members' steps largely
-# cancel out.
-RATE_TIMES = 2
+
+
+def answer_in(tokens: Tokens, marks: Marks, start: int, end: int) -> bytes:
+    """Return the target tokens in a range, as a key that is the same for the same answer."""
+    return bytes(tokens[start:end][marks[start:end] == TARGET].astype(np.uint32))
 
 
 def answers_of(corpus: Corpus) -> Counter[bytes]:
@@ -30,8 +33,7 @@ def answers_of(corpus: Corpus) -> Counter[bytes]:
         return Counter()
     tokens, marks = corpus.train, corpus.marks[0][:TOKENS_MAX]
     bounds = pairwise([*np.union1d(0, document_begins(marks)).tolist(), len(marks)])
-    answers = (tokens[start:end][marks[start:end] == TARGET] for start, end in bounds)
-    return Counter(each.astype(np.uint32).tobytes() for each in answers)
+    return Counter(answer_in(tokens, marks, *each) for each in bounds)
 
 
 def are_labels(members: Iterable[Counter[bytes]]) -> bool:

@@ -3,6 +3,9 @@
 Each epoch visits every document once, in a new random order. A step packs the next documents into
 its sequences without cutting them, so no answer is separated from its question. Only a document
 that is longer than a sequence is split, into windows of that length.
+
+Documents with the same answer are spread evenly over an epoch. Otherwise much of a small batch's
+gradient would only reflect which answers it happens to contain.
 """
 
 import math
@@ -14,7 +17,9 @@ import numpy as np
 
 from shoal.training.errors import TrainingError
 from shoal.training.lm.corpus import Corpus
+from shoal.training.lm.label_answers import answer_in
 from shoal.training.lm.packing import (
+    Indices,
     Window,
     Windows,
     has_targets,
@@ -25,6 +30,8 @@ from shoal.training.optim.local_steps import Sampler, in_sequence
 
 # The index of a larger corpus takes too much memory, so it is sampled with replacement.
 CORPUS_TOKENS_MAX = 1 << 28
+# A larger corpus has large batches, whose answers are balanced enough by chance.
+STRATIFIED_TOKENS_MAX = 1 << 20
 # By default a step has this many tokens times the square root of the corpus size, so that both the
 # batch size and the number of steps grow with the data.
 STEP_FACTOR = 3
@@ -57,6 +64,18 @@ def default_step_tokens(
     return min(suitable, batch * sequence)
 
 
+def stratified_order(strata: Indices, random: np.random.Generator) -> Indices:
+    """Return a random permutation in which the items of each stratum are evenly spaced.
+
+    `strata` has the number of each item's stratum.
+    """
+    order, sizes = random.permutation(len(strata)), np.bincount(strata)
+    order = order[np.argsort(strata[order], kind="stable")]
+    ranks = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+    positions = (ranks + np.repeat(random.random(len(sizes)), sizes)) / np.repeat(sizes, sizes)
+    return order[np.argsort(positions)]
+
+
 class ShuffledEpochs:
     """The training split of a corpus with document boundaries, as an endless series of batches."""
 
@@ -69,6 +88,7 @@ class ShuffledEpochs:
         self._corpus, self._marks = corpus, corpus.marks[0]
         self._tokens, self._sequence = tokens, sequence
         self._windows = Windows(corpus.train, self._marks, sequence)
+        self._strata = self._answer_numbers()
         self.sequences = math.ceil(tokens / sequence)
         sample = islice(self._steps_from((0, 0)), SAMPLED_STEPS)
         # The mean, without padding. The length of a run is counted in these tokens.
@@ -108,7 +128,11 @@ class ShuffledEpochs:
     def _shuffled(self, seed: tuple[int, int]) -> Iterator[Window]:
         """Yield the windows that have a token to predict, epoch after epoch."""
         for epoch in count():
-            order = np.random.default_rng((*seed, epoch)).permutation(len(self._windows.begins))
+            random = np.random.default_rng((*seed, epoch))
+            if self._strata is None:
+                order = random.permutation(len(self._windows.begins))
+            else:
+                order = stratified_order(self._strata, random)
             windows = (each for each in map(self._window, order) if has_targets(self._marks, each))
             if (first := next(windows, None)) is None:
                 raise TrainingError(
@@ -117,6 +141,16 @@ class ShuffledEpochs:
                 )
             yield first
             yield from windows
+
+    def _answer_numbers(self) -> Indices | None:
+        """Number the windows by their answers; returns None if a plain shuffle is enough."""
+        corpus, numbers = self._corpus, dict[bytes, int]()
+        if not corpus.summary.conversations or len(corpus.train) > STRATIFIED_TOKENS_MAX:
+            return None
+        bounds = zip(self._windows.begins, self._windows.ends, strict=True)
+        answers = (answer_in(corpus.train, self._marks, *each) for each in bounds)
+        found = [numbers.setdefault(each, len(numbers)) for each in answers]
+        return np.array(found) if len(numbers) < len(found) else None
 
     def _window(self, index: int) -> Window:
         window = Window(int(self._windows.begins[index]), int(self._windows.ends[index]))

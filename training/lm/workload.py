@@ -139,7 +139,8 @@ class LanguageWorkload(Workload):
         if not any(each.is_shared for each in data):
             fitted["stage_shrink"] = STAGE_SHRINK
         if label_answers.are_labels(map(label_answers.answers_of, data)):
-            short_rate = min(label_answers.RATE_TIMES * least, mesh["learning_rate"], limit)
+            # The members' steps largely cancel out, so the rate need not fall as the data grows.
+            short_rate = min(mesh["learning_rate"], limit)
             fitted |= {"short_rounds": True, "short_rate_share": round(short_rate / rate, 3)}
         return {**fitted, "min_rate_share": round(least / rate, 3)}
 

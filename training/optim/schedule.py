@@ -25,6 +25,8 @@ class Schedule:
     schedule_tokens: int
     last_share: float = FLOOR_SHARE
     late_warmup_steps: int = LATE_WARMUP_STEPS
+    # If set, the peak holds for this share of the time after the warm-up, then decays linearly.
+    stable_share: float = 0.0
 
     def at(self, tokens: int) -> float:
         """Return the learning rate after `tokens` tokens."""
@@ -33,5 +35,10 @@ class Schedule:
         else:
             length = max(1, self.schedule_tokens - self.warmup_tokens)
             done = min(1.0, (tokens - self.warmup_tokens) / length)
-            share = self.last_share + (1 - self.last_share) * (1 + math.cos(math.pi * done)) / 2
+            share = self.last_share + (1 - self.last_share) * self._decay(done)
         return self.learning_rate * share
+
+    def _decay(self, done: float) -> float:
+        if self.stable_share:
+            return min(1.0, (1 - done) / (1 - self.stable_share))
+        return (1 + math.cos(math.pi * done)) / 2

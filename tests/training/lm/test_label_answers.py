@@ -8,6 +8,7 @@ import pytest
 
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.lm.label_answers import are_labels
+from shoal.training.optim.schedule import Schedule
 from testing.mesh import MadeUpTraining, found_mesh, running, until
 from tests.node.creation.test_create_mesh import make
 from tests.training.base_models import write_base
@@ -40,9 +41,9 @@ def test_most_answers_must_recur_in_the_pooled_data():
 @pytest.mark.parametrize(
     ("answers", "flags", "may_shorten", "short_rate"),
     [
-        (["AB", "CD"], {}, True, 2e-3),
-        (["ABCD"] * 2, {}, True, 2e-3),
-        (["ABCD"] * 3, SECURE, True, 2e-3),
+        (["AB", "CD"], {}, True, 3e-3),
+        (["ABCD"] * 2, {}, True, 3e-3),
+        (["ABCD"] * 3, SECURE, True, 3e-3),
         (["ABCD"], {"mesh.learning_rate": 1e-3}, True, 1e-3),
         (["ABCD"], {"mesh.local_steps": 5}, False, 1e-3),
         ([range(100, 160)], {}, False, 1e-3),
@@ -56,10 +57,10 @@ def test_the_rounds_of_a_new_mesh(tmp_path, monkeypatch, answers, flags, may_sho
     assert rates_of(genesis, genesis.run_plan.initial_size) == [1e-3, short_rate]
 
 
-def test_the_high_rate_of_a_small_dataset_falls_less_in_short_rounds(tmp_path):
+def test_the_high_rate_of_a_small_dataset_does_not_fall_in_short_rounds(tmp_path):
     genesis = create(tmp_path, ["ABCD"], {})
     assert rates_of(genesis, 1000) == [3e-3, 3e-3]
-    assert rates_of(genesis, 10**6) == pytest.approx([1e-3, 2e-3], rel=0.01)
+    assert rates_of(genesis, 10**6) == pytest.approx([1e-3, 3e-3], rel=0.01)
 
 
 def test_small_weights_also_limit_the_rate_of_short_rounds(tmp_path):
@@ -84,3 +85,9 @@ def test_only_nodes_with_peers_use_short_rounds(tmp_path, monkeypatch, members, 
 
     training = asyncio.run(story())
     assert (training.steps[0], training.schedule["learning_rate"]) == (steps, rate)
+    schedule = Schedule(**training.schedule)
+    middle, late, end = (
+        schedule.at(round(x * schedule.schedule_tokens)) / rate for x in (0.5, 0.8, 1)
+    )
+    expected = (0.54, 0.11, 0) if members == 1 else (1, 0.47, 0)
+    assert (middle, late, end) == pytest.approx(expected, abs=0.02)

@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter
+from dataclasses import replace
 from unittest.mock import Mock
 
 import numpy as np
@@ -14,6 +15,7 @@ from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.shuffled_epochs import ShuffledEpochs, default_step_tokens
+from shoal.training.lm.summary import Summary
 from shoal.training.models import flat_model
 from shoal.training.models.config import BY_EPOCHS, IGNORE_INDEX
 from shoal.training.rounds import RoundOrder
@@ -63,6 +65,21 @@ def test_an_answer_after_a_long_prompt_has_a_full_context():
     (batch,) = batches(ShuffledEpochs(corpus, tokens=1, sequence=SEQUENCE), 1)
     assert batch.input_ids[0].tolist() == corpus.train[-SEQUENCE:].tolist()
     assert labels_of(batch) == corpus.train[-3:].tolist()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_each_part_of_an_epoch_has_its_share_of_every_answer(seed):
+    answers = [1] * 40 + [2] * 15 + [3] * 4 + [4]
+    corpus = replace(corpus_of([(3, 1)] * 60), summary=Summary(conversations=60))
+    corpus.train[3::4] = answers
+    steps = batches(ShuffledEpochs(corpus, tokens=1, sequence=SEQUENCE), 120, seed)
+    questions = [int(batch.input_ids[0, 0]) for batch in steps]
+    assert len({*questions[:60]}) == len({*questions[60:]}) == 60
+    assert questions[:60] != questions[60:]
+    seen = Counter()
+    for done, batch in enumerate(steps, 1):
+        seen.update(labels_of(batch))
+        assert all(abs(seen[each] - done * answers.count(each) / 60) < 2.5 for each in answers)
 
 
 def test_the_order_changes_with_the_epoch_the_seed_and_a_restart():
