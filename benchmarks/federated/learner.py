@@ -42,6 +42,8 @@ class Learner(ABC):
     scoring_batch: ClassVar[int] = 32
     # Whether each tensor's learning rate follows the size of its weights, as it does in Shoal.
     has_relative_rates: ClassVar[bool] = False
+    # The share of the run after the warm-up for which the learning rate stays at its peak.
+    stable_share: ClassVar[float] = 0.0
 
     @abstractmethod
     def build(self) -> Any:

@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -14,8 +14,10 @@ import transformers
 from torch.nn.functional import cross_entropy
 
 from benchmarks.federated.datasets import Example
-from benchmarks.federated.learner import IGNORED, Learner, Tensors, collate
+from benchmarks.federated.learner import IGNORED, Learner, Tensors, chunks, collate
+from shoal.node.settings.run_length import STABLE_SHARE
 from shoal.training.device import multiplies_bfloat16
+from shoal.training.lm.shuffled_epochs import stratified_order
 from shoal.training.models.flat_model import BFLOAT16_WIDTH
 from shoal.training.models.inspection import input_of
 from shoal.training.optim.normalised_steps import NormalisedSteps
@@ -262,6 +264,19 @@ class Instruction(Chat):
         return torch.tensor(
             [(float(hit.all()), 1, loss.sum()) for hit, loss in zip(hits, losses, strict=True)]
         )
+
+
+class StratifiedInstruction(Instruction):
+    """The same task with Shoal's order of examples and its learning rate schedule."""
+
+    stable_share = STABLE_SHARE
+
+    def training_batches(self, encoded: Sequence[Tensors], seed: int) -> Iterator[Tensors]:
+        answers = [str(each["labels"][each["labels"] != IGNORED].tolist()) for each in encoded]
+        strata, random = np.unique(answers, return_inverse=True)[1], np.random.default_rng(seed)
+        while True:
+            for indices in chunks(stratified_order(strata, random).tolist(), self.batch):
+                yield collate([encoded[index] for index in indices])
 
 
 def layers_of(model: Any) -> Any:

@@ -12,6 +12,7 @@ from benchmarks.federated.pretrained import (
     Chat,
     ImageClassifier,
     Instruction,
+    StratifiedInstruction,
     TextClassifier,
     TokenClassifier,
 )
@@ -178,7 +179,7 @@ CHOICES = Workload(
     "Banking77 (600 multiple-choice questions, `--epochs 2`), SmolLM2 with LoRA",
     "banking77",
     partial(datasets.banking77_choices, size=600, spare=140, test=400),
-    Instruction(SMOLLM, epochs=2, batch=4, local_steps=1),
+    StratifiedInstruction(SMOLLM, epochs=2, batch=4, local_steps=1),
     first_rate=1e-3,
     rates=(1e-3, 3e-3),
 )

@@ -53,7 +53,7 @@ class Trainer:
         for _ in range(steps):
             warmup = (self._done + 1) / (WARMUP_SHARE * self.steps)
             decay = (1 - self._done / self.steps) / (1 - WARMUP_SHARE)
-            rate = self._rate * min(warmup, decay, 1.0)
+            rate = self._rate * min(warmup, decay / (1 - self._learner.stable_share), 1.0)
             batch = next(self._batches)
             loss = self._learner.loss(self._model, batch)
             if self._is_damped and has_one_label(batch["labels"].tolist()):
