@@ -85,3 +85,22 @@ def test_a_step_of_muon_is_as_long_as_one_of_adamw_times_its_scale() -> None:
             # 0.2 is what AdamW's steps are on average; five iterations come near it, not to it.
             rms = float(matrix.square().mean().sqrt()) / (1e-3 * scale)
             assert 0.1 < rms < 0.3
+
+
+def test_in_fine_tuning_both_optimisers_follow_a_reversed_gradient_at_once():
+    def share_that_turns(is_fine_tuning):
+        model = LanguageModel(build_model(default_config(), seed=3))
+        optimiser = Optimiser(model, weight_decay=0.0, muon_scale=4.0)
+        if is_fine_tuning:
+            optimiser.use_fine_tuning_momentum()
+        gradient = torch.randn(model.size, generator=torch.Generator().manual_seed(0))
+        moves = []
+        for factor in [1] * 10 + [-1.5]:
+            before = model.flat.clone()
+            model.gradient.copy_(factor * gradient)
+            optimiser.step(1e-3)
+            moves.append(model.flat - before)
+        return (moves[-1] * moves[-2] < 0).float().mean()
+
+    assert share_that_turns(True) > 0.98
+    assert share_that_turns(False) < 0.02
