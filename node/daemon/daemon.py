@@ -395,7 +395,9 @@ async def _reach_end(
     if not until_done:
         await asyncio.Event().wait()
     checkpoints = Watch(node.state.checkpoint_written)
-    reply = await run_end.until_done(node.status, checkpoints, endless=ENDLESS)
+    reply = await run_end.until_done(
+        node.status, checkpoints, endless=ENDLESS, others_train=node.state.has_training_neighbour
+    )
     lines = run_end.run_summary(
         reply, settings.node.directory, generates_text=node.state.genesis.workload.generates_text
     )

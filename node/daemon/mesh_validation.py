@@ -192,9 +192,10 @@ class MeshValidation:
             if last and not self._has_ended:
                 self._ended_at = now
             self._has_ended = bool(last)
+            needs_states = state.genesis.budget or state.has_failed
             if self._shares and (peers := self._peers_to_ask(last, now)):
                 await self._ask_peers(peers)
-            elif state.genesis.budget and now >= self._asked_at + state.scaled(ASK_S):
+            elif needs_states and now >= self._asked_at + state.scaled(ASK_S):
                 self._asked_at = now
                 await self._replies(self._peers_that_may_train())
             if self._last_height():
@@ -270,7 +271,7 @@ class MeshValidation:
         return []
 
     def _peers_that_may_train(self) -> list[bytes]:
-        """Return the peers whose training this node is waiting for, under differential privacy."""
+        """Return the peers whose training this node is waiting for."""
         state = self._state
         peers = state.neighbours if state.has_stopped_training else state.facts.awaited
         return [
@@ -314,7 +315,7 @@ class MeshValidation:
     def _unscored(self, last: int) -> int:
         """Return a height that this node still has to score in full, or 0."""
         state, train = self._state, self._state.settings.train
-        if not train.enabled or train.program or state.facts.state.startswith("failed"):
+        if not train.enabled or train.program or state.has_failed:
             return 0
         missing = (h for h in self._wanted(last) if not self._has_full(state.node_id, h))
         return next((height for height in missing if self._directory(height).is_dir()), 0)

@@ -165,7 +165,16 @@ class NodeState:
     @property
     def has_stopped_training(self) -> bool:
         """Whether this node's training has finished, has failed or is disabled."""
-        return self.facts.state.startswith((*IDLE_STATES, "failed"))
+        return self.has_failed or self.facts.state.startswith(IDLE_STATES)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether this node's training has failed."""
+        return self.facts.state.startswith("failed")
+
+    def has_training_neighbour(self) -> bool:
+        """Whether a neighbour is online, and has not reported that it does not train."""
+        return not self.presence().offline.issuperset(self.neighbours)
 
     @property
     def budgets_are_spent(self) -> bool:

@@ -25,6 +25,8 @@ CHECK_S = 0.25
 TRAINING_CHECK_S = 10.0
 # Slower members may still need this node for the last checkpoints.
 QUIET_S = 15.0
+# After its own training has failed, a node waits this long for another member to start or resume.
+STALLED_S = 60.0
 # The longest wait for the final scores of connected members.
 COLLECT_S = 60.0
 # Once every member has every score, only `shoal status --watch` and dashboards need to catch up.
@@ -32,21 +34,28 @@ LINGER_S = 1.5
 
 
 async def until_done(
-    status: Callable[[], StatusReply], checkpoints: Watch, *, endless: str
+    status: Callable[[], StatusReply],
+    checkpoints: Watch,
+    *,
+    endless: str,
+    others_train: Callable[[], bool] = lambda: True,
 ) -> StatusReply:
     """Wait until the run has ended and the other members no longer need this node.
 
-    Returns the last status. Raises UserError if the only member's training has failed, or with the
-    message `endless` if the run has no end.
+    Returns the last status. Raises UserError if training has failed and no other member trains, or
+    with the message `endless` if the run has no end.
     """
     loop = asyncio.get_running_loop()
     since, seen = loop.time(), -1
+    trained_at = loop.time()
     while True:
         reply = status()
         if not (reply.run.length or reply.HasField("privacy")):
             raise UserError(endless)
         members = reply.consensus.members
-        if members == 1 and _has_failed(reply):
+        if not _has_failed(reply) or has_ended(reply) or others_train():
+            trained_at = loop.time()
+        if _has_failed(reply) and (members == 1 or loop.time() - trained_at > STALLED_S):
             raise UserError(f"training {reply.training.state}")
         if not has_ended(reply):
             await checkpoints.wait(scaled(TRAINING_CHECK_S, members))

@@ -8,6 +8,8 @@ import pytest
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch
 from shoal.node.daemon import until_done
+from shoal.node.daemon.trainer import TrainingFailed
+from testing.mesh import found_mesh, running, until
 from tests.node.fake_node import example_checkpoint, example_reply, example_validation
 
 
@@ -67,6 +69,34 @@ def test_failed_training_is_an_error_for_the_only_member_and_otherwise_a_note() 
     reply.run.done, reply.consensus.members = False, 1
     with pytest.raises(UserError, match="training failed: out of memory"):
         asyncio.run(until_done.until_done(lambda: reply, Watch(), endless=""))
+
+
+def test_a_failed_node_stays_only_while_a_neighbour_trains(tmp_path, monkeypatch):
+    homes = found_mesh(tmp_path, nodes=2, ends=True, epochs=1000)
+    for name in ("until_done.STALLED_S", "until_done.TRAINING_CHECK_S"):
+        monkeypatch.setattr(f"shoal.node.daemon.{name}", 0.1)
+    for name in ("ASK_S", "ASK_FOR_S", "IDLE_S"):
+        monkeypatch.setattr(f"shoal.node.daemon.mesh_validation.{name}", 0.1)
+
+    async def fail():
+        raise TrainingFailed("out of memory")
+
+    async def story():
+        async with running(homes, rounds=0) as nodes:
+            node = nodes[0].node
+            nodes[0].training.next_result = fail
+            others_train = node.state.has_training_neighbour
+            await until(lambda: node.state.has_failed and node.state.has_stopped, nodes)
+            end = asyncio.create_task(
+                until_done.until_done(node.status, Watch(), endless="", others_train=others_train)
+            )
+            await asyncio.sleep(0.5)
+            assert not end.done()
+            nodes[1].training.next_result = fail
+            await until(end.done, nodes)
+            return end.exception()
+
+    assert str(asyncio.run(story())) == "training failed: out of memory"
 
 
 def test_the_summary_has_the_metrics_the_answers_and_the_next_commands() -> None:
