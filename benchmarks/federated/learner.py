@@ -44,6 +44,8 @@ class Learner(ABC):
     has_relative_rates: ClassVar[bool] = False
     # The share of the run after the warm-up for which the learning rate stays at its peak.
     stable_share: ClassVar[float] = 0.0
+    # Whether adapters get Shoal's preconditioner.
+    whiten: ClassVar[bool] = False
 
     @abstractmethod
     def build(self) -> Any:

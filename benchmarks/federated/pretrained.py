@@ -267,9 +267,9 @@ class Instruction(Chat):
 
 
 class StratifiedInstruction(Instruction):
-    """The same task with Shoal's order of examples and its learning rate schedule."""
+    """The same task with Shoal's order of examples, learning rate schedule and whitening."""
 
-    stable_share = STABLE_SHARE
+    stable_share, whiten = STABLE_SHARE, True
 
     def training_batches(self, encoded: Sequence[Tensors], seed: int) -> Iterator[Tensors]:
         answers = [str(each["labels"][each["labels"] != IGNORED].tolist()) for each in encoded]

@@ -180,8 +180,8 @@ CHOICES = Workload(
     "banking77",
     partial(datasets.banking77_choices, size=600, spare=140, test=400),
     StratifiedInstruction(SMOLLM, epochs=2, batch=4, local_steps=1),
-    first_rate=1e-3,
-    rates=(1e-3, 3e-3),
+    first_rate=3e-3,
+    rates=(3e-3,),
 )
 SUMMARIES = Workload(
     "summaries",

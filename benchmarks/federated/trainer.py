@@ -9,6 +9,7 @@ import torch
 from benchmarks.federated.learner import Learner, Tensors
 from shoal.training.optim.local_steps import damping, has_one_label
 from shoal.training.optim.optimiser import relative_groups, set_learning_rate
+from shoal.training.optim.whitening import Whitening
 
 WARMUP_SHARE = 0.05
 WEIGHT_DECAY = 0.01
@@ -39,6 +40,7 @@ class Trainer:
             relative_groups(self._parameters) if learner.has_relative_rates else self._parameters
         )
         self._optimizer = torch.optim.AdamW(groups, weight_decay=WEIGHT_DECAY, fused=True)
+        self._whitening = Whitening(trainable(model) if learner.whiten else {})
         self._output = learner.output_optimiser(model, encoded, has_peers=steps is not None)
 
     def train(self, steps: int) -> None:
@@ -63,7 +65,7 @@ class Trainer:
             torch.nn.utils.clip_grad_norm_(self._parameters, GRADIENT_NORM_MAX)
             if self._output is not None:
                 self._output.step(rate)
-            self._optimizer.step()
+            self._whitening.step(self._optimizer)
             self._optimizer.zero_grad()
             self._done += 1
 

@@ -12,6 +12,8 @@ LATE_WARMUP_STEPS = 8
 # An instruction task with labels may stay at chance level for half of a run, after which a cosine
 # would leave too little to learn it. Its peak learning rate holds for this share of the run.
 STABLE_SHARE = 0.55
+# Without whitening, so long a peak can make training diverge.
+LABEL_ANSWERS = {"stable_share": STABLE_SHARE, "whiten": True}
 # The number of checkpoints in a run, and the longest time that a delta waits for one. The best one
 # is kept, and they show the user that training makes progress.
 CHECKPOINTS = 8
@@ -60,5 +62,5 @@ def schedule(
         "schedule_tokens": length,
         "last_share": 0.0,
         "late_warmup_steps": LATE_WARMUP_STEPS,
-        "stable_share": STABLE_SHARE if in_short_rounds and mesh.short_rate_share else 0.0,
+        **(LABEL_ANSWERS if in_short_rounds and mesh.short_rate_share else {}),
     }

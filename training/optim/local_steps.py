@@ -88,7 +88,7 @@ class LocalTrainer:
             self._late = tokens > 0
         loss = self._add_gradient(round=round, step=step)
         factor = damping(_mean_of_ranks(loss)) if self._is_damped else 1.0
-        self.optimiser.step(factor * self._learning_rate(tokens))
+        self.optimiser.step(factor * self._learning_rate(tokens), whiten=self.schedule.whiten)
         self._model.gradient.zero_()
         self._steps_done += 1
         return loss

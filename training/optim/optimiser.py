@@ -15,6 +15,7 @@ from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.inspection import output_layer
 from shoal.training.optim.muon import Muon
 from shoal.training.optim.normalised_steps import NormalisedSteps
+from shoal.training.optim.whitening import Whitening
 
 BETAS = (0.9, 0.95)
 # Members' deltas arrive late, which acts as further momentum. With the usual ten steps on top of
@@ -31,6 +32,7 @@ class Optimiser:
         """muon_scale: Muon's learning rate as a multiple of AdamW's; 0: AdamW trains all."""
         self._muon_scale, self._trained = muon_scale, model.trained
         self._needs_groups = False
+        self._whitening = Whitening({} if muon_scale else model.tensors)
         # Trains the output layer instead of AdamW, if it is set.
         self.output: NormalisedSteps | None = None
         self.muon: Muon | None = None
@@ -66,15 +68,18 @@ class Optimiser:
         """
         self._needs_groups = self.muon is None
 
-    def step(self, learning_rate: float) -> None:
-        """Update the parameters by their gradients."""
+    def step(self, learning_rate: float, *, whiten: bool = False) -> None:
+        """Update the parameters by their gradients. For `whiten`, see whitening.py."""
         if self.output is not None:
             self.output.step(learning_rate)
         if self.adamw is not None:
             if self._needs_groups:
                 self._group_by_size(self.adamw)
             set_learning_rate(self.adamw, learning_rate)
-            self.adamw.step()
+            if whiten:
+                self._whitening.step(self.adamw)
+            else:
+                self.adamw.step()
         if self.muon is not None:
             self.muon.step(learning_rate * self._muon_scale)
 

@@ -27,6 +27,8 @@ class Schedule:
     late_warmup_steps: int = LATE_WARMUP_STEPS
     # If set, the peak holds for this share of the time after the warm-up, then decays linearly.
     stable_share: float = 0.0
+    # Whether adapters take shorter steps in their dominant directions (whitening.py).
+    whiten: bool = False
 
     def at(self, tokens: int) -> float:
         """Return the learning rate after `tokens` tokens."""

@@ -86,6 +86,7 @@ def test_only_nodes_with_peers_use_short_rounds(tmp_path, monkeypatch, members, 
     training = asyncio.run(story())
     assert (training.steps[0], training.schedule["learning_rate"]) == (steps, rate)
     schedule = Schedule(**training.schedule)
+    assert schedule.whiten == (members > 1)
     middle, late, end = (
         schedule.at(round(x * schedule.schedule_tokens)) / rate for x in (0.5, 0.8, 1)
     )
