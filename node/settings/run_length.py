@@ -56,11 +56,13 @@ def schedule(
             "warmup_tokens": mesh.warmup_tokens,
             "schedule_tokens": mesh.schedule_tokens,
         }
+    # Muon's steps are not whitened.
+    holds_peak = in_short_rounds and mesh.short_rate_share and not mesh.muon_scale
     return {
         "learning_rate": mesh.learning_rate,
         "warmup_tokens": int(WARMUP_SHARE * length),
         "schedule_tokens": length,
         "last_share": 0.0,
         "late_warmup_steps": LATE_WARMUP_STEPS,
-        **(LABEL_ANSWERS if in_short_rounds and mesh.short_rate_share else {}),
+        **(LABEL_ANSWERS if holds_peak else {}),
     }

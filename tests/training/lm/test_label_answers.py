@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from shoal.node.settings import run_length
 from shoal.node.storage.genesis import load_genesis
 from shoal.training.lm.label_answers import are_labels
 from shoal.training.optim.schedule import Schedule
@@ -63,6 +64,13 @@ def test_the_high_rate_of_a_small_dataset_does_not_fall_in_short_rounds(tmp_path
     assert rates_of(genesis, 10**6) == pytest.approx([1e-3, 3e-3], rel=0.01)
 
 
+@pytest.mark.parametrize("flags", [{}, {"mesh.muon_scale": 5}, {"mesh.learning_rate": 1e-3}])
+def test_only_the_default_optimiser_and_rate_hold_their_peak(tmp_path, flags):
+    mesh = create(tmp_path, ["ABCD"], flags).parameters
+    schedule = Schedule(**run_length.schedule(mesh, 1000, in_short_rounds=True))
+    assert (schedule.at(500) == mesh.learning_rate) == schedule.whiten == (not flags)
+
+
 def test_small_weights_also_limit_the_rate_of_short_rounds(tmp_path):
     usual, short = rates_of(create(tmp_path, ["ABCD"], {}, deviation=0.02), 10**6)
     assert usual == short < 1e-3
@@ -72,6 +80,7 @@ def test_small_weights_also_limit_the_rate_of_short_rounds(tmp_path):
 def test_only_nodes_with_peers_use_short_rounds(tmp_path, monkeypatch, members, steps, rate):
     write_base(base := tmp_path / "base", TINY_MODEL)
     short = {"short_rounds": True, "short_rate_share": 2.0, "learning_rate": 1e-3, "local_steps": 0}
+    short["muon_scale"] = 0.0
     homes = found_mesh(
         tmp_path, nodes=members, base=base, lora={"rank": 2}, ends=True, epochs=0.01, **short
     )
