@@ -217,7 +217,7 @@ class TrainerProcess:
     ) -> None:
         """Queue a round; do this before the previous one ends, so that the child never idles.
 
-        `schedule` has learning_rate, warmup_tokens and schedule_tokens from this round on.
+        `schedule` has the fields of the `Schedule` that applies from this round on.
         `batch` replaces the batch size, if the child has reported `batch_bounds`.
         """
         self._reported_at = self._reported_at or asyncio.get_running_loop().time()

@@ -32,7 +32,7 @@ class Optimiser:
         """muon_scale: Muon's learning rate as a multiple of AdamW's; 0: AdamW trains all."""
         self._muon_scale, self._trained = muon_scale, model.trained
         self._needs_groups = False
-        self._whitening = Whitening({} if muon_scale else model.tensors)
+        self._whitening = Whitening(model.tensors)
         # Trains the output layer instead of AdamW, if it is set.
         self.output: NormalisedSteps | None = None
         self.muon: Muon | None = None

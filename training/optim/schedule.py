@@ -18,7 +18,7 @@ LATE_WARMUP_STEPS = 50
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """Linear warm-up, then cosine decay to a fraction of the peak, by the mesh's total tokens."""
+    """A cosine or warmup-stable-decay schedule over the mesh's total tokens."""
 
     learning_rate: float
     warmup_tokens: int
