@@ -44,7 +44,8 @@ def fedavg(
 
     steps = learner.local_steps
     factors = factors_of(clients) if is_proportional else [1.0] * len(clients)
-    batches = [round(factor * learner.batch) for factor in factors]
+    usual = learner.client_batch or learner.batch
+    batches = [round(factor * usual) for factor in factors]
     rounds = math.ceil(learner.epochs * sum(map(len, clients)) / (steps * sum(batches)))
     client = partial(Trainer, rate=rate, steps=rounds * steps, is_damped=is_damped)
     trainers = [
@@ -71,7 +72,7 @@ def fedavg(
         for trainer, data, batch in zip(trainers, clients, batches, strict=True):
             set_weights(model, weights)
             trainer.train(steps)
-            size = round(len(data) * math.sqrt(learner.batch / batch))
+            size = round(len(data) * math.sqrt(usual / batch))
             reply = FitRes(Status(Code.OK, ""), serialised(), size, {})
             replies.append((None, reply))
             sent += sum(map(len, (*shared.tensors, *reply.parameters.tensors)))

@@ -21,6 +21,8 @@ IGNORED = -100
 # Examples are sorted by length within so many batches, as `group_by_length` of transformers does.
 GROUPED_BATCHES = 20
 
+USUAL_BETAS = (0.9, 0.999)
+
 
 @dataclass(frozen=True)
 class Learner(ABC):
@@ -35,6 +37,8 @@ class Learner(ABC):
     labels: Sequence[str] = ()
     # The steps of a FedAvg round, which are those that Shoal chooses.
     local_steps: int = USUAL_STEPS
+    # The batch size of a FedAvg client, if it differs from pooled training's.
+    client_batch: int = 0
 
     metric: ClassVar[str] = "accuracy"
     # The ending of a member's data file.
@@ -46,6 +50,8 @@ class Learner(ABC):
     stable_share: ClassVar[float] = 0.0
     # Whether adapters get Shoal's preconditioner.
     whiten: ClassVar[bool] = False
+    # AdamW's betas in a FedAvg client.
+    client_betas: ClassVar[tuple[float, float]] = USUAL_BETAS
 
     @abstractmethod
     def build(self) -> Any:

@@ -21,6 +21,7 @@ from shoal.training.lm.shuffled_epochs import stratified_order
 from shoal.training.models.flat_model import BFLOAT16_WIDTH
 from shoal.training.models.inspection import input_of
 from shoal.training.optim.normalised_steps import NormalisedSteps
+from shoal.training.optim.optimiser import BETAS, FINE_TUNING_MOMENTUM_STEPS
 from shoal.training.tasks.output_steps import output_steps
 from shoal.training.tasks.recipe import RATES, output_factor
 
@@ -256,6 +257,9 @@ class Instruction(Chat):
     """
 
     metric = "accuracy"
+    # The baselines get Shoal's learning rate schedule, optimizer and order of examples.
+    stable_share, whiten = STABLE_SHARE, True
+    client_betas = (1 - 1 / FINE_TUNING_MOMENTUM_STEPS, BETAS[1])
 
     def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
         logits, labels, counts = self.answers(model, batch)
@@ -264,12 +268,6 @@ class Instruction(Chat):
         return torch.tensor(
             [(float(hit.all()), 1, loss.sum()) for hit, loss in zip(hits, losses, strict=True)]
         )
-
-
-class StratifiedInstruction(Instruction):
-    """The same task with Shoal's order of examples, learning rate schedule and whitening."""
-
-    stable_share, whiten = STABLE_SHARE, True
 
     def training_batches(self, encoded: Sequence[Tensors], seed: int) -> Iterator[Tensors]:
         answers = [str(each["labels"][each["labels"] != IGNORED].tolist()) for each in encoded]

@@ -12,7 +12,6 @@ from benchmarks.federated.pretrained import (
     Chat,
     ImageClassifier,
     Instruction,
-    StratifiedInstruction,
     TextClassifier,
     TokenClassifier,
 )
@@ -169,17 +168,16 @@ MTS_DIALOG = Workload(
     "MTS-Dialog (600 shortened dialogues, `--epochs 3`), SmolLM2 with LoRA",
     "mts-dialog",
     partial(datasets.mts_dialog, size=600, spare=100),
-    Instruction(SMOLLM, epochs=3, batch=4),
-    first_rate=1e-3,
-    rates=(1e-3, 3e-3),
-    hardest_split=IID,
+    Instruction(SMOLLM, epochs=3, batch=4, local_steps=1, client_batch=3),
+    first_rate=3e-3,
+    rates=(3e-3,),
 )
 CHOICES = Workload(
     "choices",
     "Banking77 (600 multiple-choice questions, `--epochs 2`), SmolLM2 with LoRA",
     "banking77",
     partial(datasets.banking77_choices, size=600, spare=140, test=400),
-    StratifiedInstruction(SMOLLM, epochs=2, batch=4, local_steps=1),
+    Instruction(SMOLLM, epochs=2, batch=4, local_steps=1, client_batch=3),
     first_rate=3e-3,
     rates=(3e-3,),
 )

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.federated.learner import Learner, Tensors
+from benchmarks.federated.learner import USUAL_BETAS, Learner, Tensors
 from shoal.training.optim.local_steps import damping, has_one_label
 from shoal.training.optim.optimiser import relative_groups, set_learning_rate
 from shoal.training.optim.whitening import Whitening
@@ -39,7 +39,10 @@ class Trainer:
         groups = (
             relative_groups(self._parameters) if learner.has_relative_rates else self._parameters
         )
-        self._optimizer = torch.optim.AdamW(groups, weight_decay=WEIGHT_DECAY, fused=True)
+        betas = learner.client_betas if steps else USUAL_BETAS
+        self._optimizer = torch.optim.AdamW(
+            groups, betas=betas, weight_decay=WEIGHT_DECAY, fused=True
+        )
         self._whitening = Whitening(trainable(model) if learner.whiten else {})
         self._output = learner.output_optimiser(model, encoded, has_peers=steps is not None)
 
