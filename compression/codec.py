@@ -8,12 +8,12 @@ frame.py, the compressed streams in streams.py, the choice of values in select.p
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.compression.counts import count_planes
 from shoal.compression.frame import (
     Frame,
     FrameError,
@@ -22,7 +22,7 @@ from shoal.compression.frame import (
     pack_frame,
     parse_frame,
 )
-from shoal.compression.layout import CHUNK, Layout, Positions, pieces, spans
+from shoal.compression.layout import CHUNK, Layout, Positions
 from shoal.compression.lookup import looked_up
 from shoal.compression.streams import (
     bytes_to_gaps,
@@ -86,8 +86,7 @@ class SparseDelta:
                 np.add.at(vector, self.indices[piece].astype(np.intp, copy=False), part)
 
     def _pieces(self, table: NDArray[Any]) -> Iterator[tuple[slice, NDArray[Any]]]:
-        for row, (start, end) in zip(table, spans(self.counts.sum(axis=1)), strict=True):
-            yield from looked_up(row, self.codes, start, end)
+        return looked_up(table, self.codes, self.counts.sum(axis=1))
 
     def scaled(self, scales: NDArray[np.float64]) -> NDArray[np.float32]:
         """What a receiver adds for each code: float32(centroid * scale of its tensor), [T, 4]."""
@@ -137,7 +136,8 @@ def expand(frame: Frame, layout: Layout) -> SparseDelta:
     magnitude_plane = decompress(
         body[magnitudes_start:signs_start], at_least=plane_bytes, at_most=plane_bytes
     )
-    codes = planes_to_codes(magnitude_plane, body[signs_start:], kept)
+    sign_plane = body[signs_start:]
+    codes = planes_to_codes(magnitude_plane, sign_plane, kept)
     delta = SparseDelta(
         layout=layout,
         kept_per_chunk=frame.kept_per_chunk,
@@ -147,7 +147,7 @@ def expand(frame: Frame, layout: Layout) -> SparseDelta:
         counts=frame.counts,
     )
     _check_chunks(delta)
-    if not np.array_equal(count_codes(codes, kept_per_tensor), delta.counts):
+    if not np.array_equal(count_planes(magnitude_plane, sign_plane, kept_per_tensor), delta.counts):
         raise FrameError(
             "bad-counts",
             "the delta's header declares how often each quantization level occurs, but the "
@@ -171,23 +171,6 @@ def _positions(compressed: memoryview, layout: Layout, kept: int) -> Positions:
 def _no_gaps(total: int) -> bytes:
     """Return the compressed gaps of a dense delta, which are the same for every delta."""
     return compress(bytes(total))
-
-
-def count_codes(codes: NDArray[np.uint8], per_tensor: NDArray[np.int64]) -> NDArray[np.int64]:
-    """How many of each tensor's values have each code: int64 [T, 4].
-
-    codes: uint8 [K], in the order of the tensors; per_tensor: int64 [T], how many each has.
-    """
-    counts = []
-    for start, end in spans(per_tensor):
-        above = [0, 0, 0]
-        for piece in pieces(start, end):
-            # Count booleans, which numpy does many times faster than it bins integers.
-            part = codes[piece]
-            for code, found in enumerate((part, part > 1, part > 2)):
-                above[code] += int(np.count_nonzero(found))
-        counts.append([more - fewer for more, fewer in pairwise((end - start, *above, 0))])
-    return np.array(counts, dtype=np.int64)
 
 
 @lru_cache(maxsize=8)

@@ -16,12 +16,14 @@ magnitude as in EF-signSGD (Karimireddy et al., 2019, arXiv:1901.09847).
 """
 
 import math
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.compression.codec import SparseDelta, count_codes
+from shoal.compression.codec import SparseDelta
+from shoal.compression.counts import count_codes
 from shoal.compression.layout import (
     CHUNK,
     Layout,
@@ -41,9 +43,8 @@ CPU_BLOCK = 64 * CHUNK
 DEVICE_BLOCK = 1 << 24
 # Up to this many values kept per chunk of 4096, each value is encoded by its sign alone.
 ONE_MAGNITUDE_MAX = 256
-# Where a tensor is sampled to choose its threshold, as fractions of its length. Multiples of the
-# golden ratio cover rows and columns evenly, whereas a fixed stride may hit only a few columns.
-SAMPLE = np.sort(np.arange(CHUNK) * (math.sqrt(5) - 1) / 2 % 1)
+# The threshold of a tensor is chosen on this many of its values.
+SAMPLE = 4096
 
 
 class NonFiniteError(ArithmeticError):
@@ -201,11 +202,20 @@ def _best_threshold(values: NDArray[np.float32]) -> float:
     It lies far above the mean if a few rows of a tensor change much more than the others, as the
     rows of a member's own labels do in an output layer.
     """
-    sample = values[(SAMPLE * values.size).astype(np.intp)] if values.size > SAMPLE.size else values
-    if sample.size == 1:
+    if values.size == 1:
         return 0.0
-    sums = np.sort(np.abs(sample)).cumsum(dtype=np.float64)
-    counts = np.arange(1, sample.size)
-    low, high = sums[:-1] / counts, (sums[-1] - sums[:-1]) / counts[::-1]
-    best = np.argmax(counts * low**2 + counts[::-1] * high**2)
+    sums = np.sort(np.abs(values.take(_sample(values.size)))).astype(np.float64).cumsum()
+    below, above, counts = sums[:-1], sums[-1] - sums[:-1], np.arange(1.0, sums.size)
+    low, high = below / counts, above / counts[::-1]
+    best = (below * low + above * high).argmax()
     return float(low[best] + high[best]) / 2
+
+
+@lru_cache(maxsize=64)
+def _sample(size: int) -> NDArray[np.intp]:
+    """Return the positions at which a tensor of this size is sampled."""
+    if size <= SAMPLE:
+        return np.arange(size)
+    # Multiples of the golden ratio cover rows and columns evenly, whereas a fixed stride may hit
+    # only a few columns.
+    return (np.sort(np.arange(SAMPLE) * (math.sqrt(5) - 1) / 2 % 1) * size).astype(np.intp)

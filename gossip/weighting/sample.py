@@ -10,7 +10,8 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from shoal.compression.codec import SparseDelta, count_codes
+from shoal.compression.codec import SparseDelta
+from shoal.compression.counts import count_codes
 from shoal.gossip.schema import ModelSchema, TensorSchema
 
 # The approximate number of parameters in a sample. Smaller models are measured in full.

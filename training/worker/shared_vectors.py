@@ -14,7 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.compression.codec import SparseDelta, count_codes
+from shoal.compression.codec import SparseDelta
+from shoal.compression.counts import count_codes
 from shoal.compression.layout import Layout, position_type
 from shoal.compression.vectors import Array
 from shoal.training.errors import TrainingError
