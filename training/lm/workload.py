@@ -56,6 +56,7 @@ from shoal.training.models.config import (
 from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
 from shoal.training.models.frozen import convert_to_float32
 from shoal.training.models.fused_adapters import fuse_adapters
+from shoal.training.models.fused_norms import fuse_norms
 from shoal.training.models.inspection import context_length, layers_of, output_layer
 from shoal.training.models.sharded_base import shard_base
 from shoal.training.models.weights_file import load_weights
@@ -266,9 +267,10 @@ class LanguageWorkload(Workload):
     def _speed_up_float32(self, model: LanguageModel) -> None:
         if prefers_float32_base(self.settings):
             convert_to_float32([model.module])
-        # The fused operation has no per-record gradients.
+        # The fused operations have no per-record gradients.
         if self.settings.privacy is None:
             fuse_adapters(model.module)
+            fuse_norms(model.module)
 
     def _use_int8(self, model: LanguageModel, data: Corpus) -> None:
         tokens = data.train[: min(PROBE_TOKENS, self.settings.sequence)].astype(np.int64)

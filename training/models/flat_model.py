@@ -23,6 +23,7 @@ from shoal.training.models.attention import speed_up_attention
 from shoal.training.models.config import KEPT_TENSORS, name_in_files
 from shoal.training.models.frozen import is_compact
 from shoal.training.models.fused_adapters import fuse_adapters
+from shoal.training.models.fused_norms import fuse_norms
 from shoal.training.models.inspection import evaluating, text_config
 from shoal.training.scores import Score
 
@@ -165,6 +166,7 @@ class FlatModel(ABC):
         if self.in_bfloat16:
             speed_up_attention()
             fuse_adapters(self.module)
+            fuse_norms(self.module)
 
     def checkpoint_activations(self) -> None:
         """Enable activation checkpointing; raises TrainingError if the model lacks it."""
