@@ -36,4 +36,5 @@ def _ones(words: NDArray[np.uint64], sizes: NDArray[np.int64]) -> NDArray[np.int
     word, bit = np.divmod(sizes.cumsum(), 64)
     beyond = np.bitwise_count(words[:, word] >> bit.astype(np.uint64))
     before_ends = np.bitwise_count(words).cumsum(axis=1, dtype=np.int64)[:, word] - beyond
-    return np.diff(before_ends, prepend=0)
+    ones: NDArray[np.int64] = np.diff(before_ends, prepend=0)
+    return ones

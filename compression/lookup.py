@@ -37,7 +37,7 @@ def looked_up(
     per_tensor: int64 [T], how many codes each tensor has.
     """
     for (tensors, in_fours), run in groupby(_pieces(tuple(per_tensor.tolist())), _same_entries):
-        entries = table[tensors].reshape(-1)
+        entries: NDArray[Any] = table[tensors].reshape(-1)
         if in_fours:
             # NumPy copies four values per index almost as fast as one.
             entries = table[tensors].take(CODES_OF_BYTE, axis=1, mode="clip").reshape(-1, 4)
