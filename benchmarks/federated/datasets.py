@@ -26,6 +26,7 @@ NCBI_WORDS = 40
 RATINGS_MIN = 3
 # Shorter prompts are mostly single numbers and letters.
 PROMPT_WORDS = range(2, 26)
+CHOICE_WORDS = 10
 
 
 class Example(NamedTuple):
@@ -89,17 +90,8 @@ def banking77_choices(folder: Path, size: int, spare: int, test: int) -> Data:
     """A query with four lettered intents, and the letter of its own. They are grouped by intent."""
     data, draws = banking77(folder, size, spare), random.Random(0)
     intents = sorted({each.group for each in data.owned})
-
-    def question(query: Example) -> Example:
-        others = [each for each in intents if each != query.group]
-        options = draws.sample(others, len(CHOICE_LETTERS) - 1)
-        options.insert(at := draws.randrange(len(CHOICE_LETTERS)), query.group)
-        lines = map("{}. {}".format, CHOICE_LETTERS, (each.replace("_", " ") for each in options))
-        text = "\n".join([query.input.strip(), *lines])
-        return Example(_prompt(CHOICE_INSTRUCTION, text), CHOICE_LETTERS[at], query.group)
-
     data = data._replace(test=shuffled(data.test)[:test])
-    return Data(*([*map(question, part)] for part in data))
+    return _changed(data, lambda each: _lettered(each, CHOICE_INSTRUCTION, intents, draws))
 
 
 def ncbi_disease(folder: Path, size: int | None = None, spare: int | None = None) -> Data:
@@ -147,6 +139,23 @@ def medquad_topics(folder: Path, size: int, spare: int, test: int) -> Data:
         for share in _split_pages(folder, "*/*.xml")
     )
     return divided(owned[:size], validation[:spare], unseen[:test])
+
+
+def medquad_choices(folder: Path, size: int, spare: int, test: int) -> Data:
+    """Two multiple-choice tasks with two groups each: a question's type, and an answer's disease.
+
+    All questions of a web page stay on one side of the division."""
+    parts, draws = [], random.Random(0)
+    for pages, count in zip(_split_pages(folder, "*/*.xml"), (size, spare, test), strict=True):
+        examples, part = shuffled([each for page in pages for each in _subjects(page)]), []
+        for task in ("topic", "disease"):
+            own = [each for each in examples if each.group == task]
+            options = sorted({each.target for each in own})
+            for number, each in enumerate(own[: count // 2]):
+                question = _lettered(each, f"Choose the {task}.", options, draws)
+                part.append(question._replace(group=f"{task} {number % 2}"))
+        parts.append(part)
+    return divided(*parts)
 
 
 def mts_dialog(folder: Path, size: int, spare: int) -> Data:
@@ -299,6 +308,27 @@ def _topics(page: Path) -> Iterator[Example]:
         if topic in MEDQUAD_TOPICS:
             sentences = re.split(r"(?<=[.?!])\s+", pair.findtext("Answer", "").strip())
             yield from (Example(_start(s, MEDQUAD_WORDS), topic, topic) for s in sentences if s)
+
+
+def _subjects(page: Path) -> Iterator[Example]:
+    root = ElementTree.parse(page)
+    for pair in root.iter("QAPair"):
+        question, disease = next(pair.iter("Question")), root.findtext("Focus")
+        if disease and (answer := pair.findtext("Answer", "").strip()):
+            yield Example(question.text, question.get("qtype"), "topic")
+            yield Example(_start(answer, CHOICE_WORDS), disease, "disease")
+
+
+def _lettered(
+    example: Example, instruction: str, targets: Sequence[str], draws: random.Random
+) -> Example:
+    """Turn an example into a choice between its own target and random other ones."""
+    others = [each for each in targets if each != example.target]
+    options = draws.sample(others, len(CHOICE_LETTERS) - 1)
+    options.insert(at := draws.randrange(len(CHOICE_LETTERS)), example.target)
+    lines = map("{}. {}".format, CHOICE_LETTERS, (each.replace("_", " ") for each in options))
+    text = "\n".join([example.input.strip(), *lines])
+    return Example(_prompt(instruction, text), CHOICE_LETTERS[at], example.group)
 
 
 def _prompt(instruction: str, text: str) -> list[dict[str, str]]:

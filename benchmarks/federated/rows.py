@@ -181,6 +181,15 @@ CHOICES = Workload(
     first_rate=3e-3,
     rates=(3e-3,),
 )
+TWO_TASKS = Workload(
+    "two-tasks",
+    "MedQuAD (600 multiple-choice questions, `--epochs 2`), SmolLM2 with LoRA",
+    "medquad",
+    partial(datasets.medquad_choices, size=600, spare=140, test=400),
+    CHOICES.learner,
+    first_rate=3e-3,
+    rates=(3e-3,),
+)
 SUMMARIES = Workload(
     "summaries",
     "MTS-Dialog summaries (489 short dialogues, `--epochs 3`), FLAN-T5 small",
@@ -341,6 +350,7 @@ ROWS = {
         Row("mts-dialog-late", "IID, three join late", MTS_DIALOG, IID, (), True),
         Row("choices", "disjoint intents", CHOICES, BY_GROUP),
         Row("choices-late", "disjoint intents, three join late", CHOICES, BY_GROUP, (), True),
+        Row("two-tasks", "one of two tasks per member", TWO_TASKS, BY_GROUP),
         Row("summaries", "by note section", SUMMARIES, BY_GROUP),
         Row("summaries-late", "by note section, three join late", SUMMARIES, BY_GROUP, (), True),
         Row("retrieval", "by source site", RETRIEVAL, BY_GROUP),

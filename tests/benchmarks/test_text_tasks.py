@@ -96,6 +96,22 @@ def test_the_answer_to_a_multiple_choice_question_is_the_letter_of_its_intent(tm
         assert len({each[-1] for each in options}) == 4
 
 
+def test_each_group_has_one_multiple_choice_task_and_test_pages_are_unseen(tmp_path):
+    (tmp_path / "site").mkdir()
+    for n in range(40):
+        pair = f'<Question qtype="topic {n}">{n}</Question><Answer>{n}</Answer>'
+        page = f"<Document><Focus>disease {n}</Focus><QAPair>{pair}</QAPair></Document>"
+        (tmp_path / f"site/{n}.xml").write_text(page)
+    data = datasets.medquad_choices(tmp_path, size=40, spare=8, test=12)
+    assert [*map(len, data)] == [36, 4, 8, 12]
+    assert len({each.group for each in data.train}) == 4
+    for messages, letter, group in (each for part in data for each in part):
+        page, *options = messages[-1]["content"].splitlines()
+        assert f"{letter}. {group.split()[0]} {page}" in options
+    seen, unseen = ({it.input[-1]["content"][:2] for it in p} for p in (data.owned, data.test))
+    assert seen.isdisjoint(unseen)
+
+
 def test_a_pair_is_encoded_as_the_tokenizer_joins_it(tmp_path):
     learner = PairClassifier(str(pretrained(tmp_path, "bert")), 1, 1, ["different", "same"])
     [pair] = learner.encode([Example(["red tent", "a loom"], "same", "")])
