@@ -17,7 +17,7 @@ from xml.etree import ElementTree
 T = TypeVar("T")
 # Shoal's nodes hold out this share of their examples, so the baselines do as well.
 HELD_OUT_SHARE = 0.1
-CHOICE_INSTRUCTION, CHOICE_LETTERS = "Choose the topic.", "ABCD"
+CHOICE_INSTRUCTION, CHOICE_LETTERS, CHOICE_WORDS = "Choose the topic.", "ABCD", 10
 MEDQUAD_INSTRUCTION, MEDQUAD_WORDS = "Answer briefly.", 24
 MEDQUAD_TOPICS = ("information", "treatment", "research", "outlook")
 MTS_INSTRUCTION, MTS_WORDS = "Name the section of the clinical note.", 20
@@ -26,7 +26,6 @@ NCBI_WORDS = 40
 RATINGS_MIN = 3
 # Shorter prompts are mostly single numbers and letters.
 PROMPT_WORDS = range(2, 26)
-CHOICE_WORDS = 10
 
 
 class Example(NamedTuple):

@@ -133,6 +133,8 @@ def mesh_parameters(
     ends = bool(has_epochs or (is_pretrained and not is_open_ended))
     may_end = privacy is None or (not privacy.has_budget and is_by_epochs(config))
     values.setdefault("ends", ends and may_end)
+    if values["ends"] and not may_end:
+        raise UserError(f"--epochs (mesh.ends) cannot be used {_why_no_epochs(request)}")
     # A delta's header shows its batch size, which would disclose the size of a private dataset.
     if privacy is not None or not values["ends"]:
         values["proportional_batches"] = request.mesh.get("proportional_batches", False)
@@ -147,6 +149,18 @@ def mesh_parameters(
     if problems := parameters.problems():
         raise UserError(f"{request.origin}: [mesh] {problems[0]}")
     return parameters
+
+
+def _why_no_epochs(request: MeshRequest) -> str:
+    if request.dp is None:
+        return (
+            "with secure aggregation, except to fine-tune a causal language model or a built-in "
+            "task; remove it"
+        )
+    why = "with differential privacy, whose budget ends the run; set privacy.steps instead"
+    if request.dp.masked_sums and "mode" not in request.privacy_table:
+        why += ". For secure aggregation without differential privacy, set privacy.mode=none"
+    return why
 
 
 def _with_round_length(defaults: Mapping[str, Any], request: MeshRequest) -> Mapping[str, Any]:

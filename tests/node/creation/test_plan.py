@@ -82,7 +82,7 @@ def test_a_secure_mesh_does_not_disclose_whether_its_labels_are_skewed(tmp_path,
     request = MeshRequest(tmp_path, nodes=4, flags={"mesh.ends": True} | flags)
     short = {"local_steps": 1, "rounds_per_checkpoint": 40, "round_wait_s": 10.0}
     skewed, even = (
-        mesh_parameters(request, MEASURED.config, defaults, True)
+        mesh_parameters(request, {BY_EPOCHS: True}, defaults, True)
         for defaults in ({"short_rounds": False, **short}, {"short_rounds": True})
     )
     assert skewed == even and (even.local_steps, even.short_rounds) == expected
@@ -161,3 +161,18 @@ def test_a_dry_run_prints_the_partition(tmp_path, capsys):
     for index in range(3):
         assert f"split:  {tmp_path}/mesh/data/node{index} has 18 examples with 1 label" in printed
     assert not (tmp_path / "mesh").exists()
+
+
+@pytest.mark.parametrize(
+    ("privacy", "advice"),
+    [
+        ({"epsilon": 8}, "set privacy.steps instead$"),
+        ({"secure_aggregation": True}, "set privacy.mode=none$"),
+        ({"secure_aggregation": True, "mode": "none"}, "except to fine-tune"),
+    ],
+)
+def test_epochs_that_conflict_with_privacy_are_refused_with_advice(tmp_path, privacy, advice):
+    flags = {f"privacy.{name}": value for name, value in privacy.items()}
+    request = MeshRequest(tmp_path, nodes=4, flags=flags | {"mesh.ends": True, "mesh.epochs": 2})
+    with pytest.raises(UserError, match=f"^--epochs .*{advice}"):
+        mesh_parameters(request, {}, {}, False)
