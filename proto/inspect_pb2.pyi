@@ -367,7 +367,7 @@ class Validation(_message.Message):
     count: _builtins.int
     """examples or tokens (Training.unit); 0 if unknown"""
     generated: _builtins.int
-    """examples with generated text, if fewer than `count`"""
+    """examples with generated text, or answers, if below `count`"""
     members: _builtins.int
     """members that are included; 0 before the first score"""
     mesh_members: _builtins.int

@@ -26,6 +26,8 @@ MOMENTS = tuple(f"moment/{name}" for name in ("x", "y", "xx", "yy", "xy"))
 # The mean "size/NAME" is the number of tokens, words or queries per example that the metric NAME
 # averages over. It weights that metric across members, and is not shown either.
 SIZE = "size/"
+# A language model has this metric only on short answers, so some members may lack it.
+EXACT_MATCH = "exact_match"
 # A variance below this share of the mean square is a rounding error.
 VARIANCE_MIN = 1e-12
 
@@ -52,7 +54,7 @@ class Score(Mapping[str, float]):
         count: The number of examples or tokens that were scored; 0 if it is unknown.
         labels: The counts from which the F1 scores are computed.
         generated: If text was generated for only some examples, their number. The metrics other
-            than the loss then cover only those.
+            than the loss then cover only those. For a language model, it is the number of answers.
     """
 
     means: Mapping[str, float] = field(default_factory=dict)
@@ -171,6 +173,8 @@ def totals_of(score: Score) -> dict[str, float]:
     """
     totals: dict[str, float] = {"count": score.count, "generated": score.generated or score.count}
     totals |= _summed([LabelCounts(0, 0, 0), *score.labels.values()])._asdict()
+    # All members must sum the same names.
+    totals |= {f"sum/{EXACT_MATCH}": 0, f"weight/{EXACT_MATCH}": 0}
     for name, mean in score.means.items():
         if name != "spearman" and not name.startswith(SIZE):
             examples = totals["count" if name == "loss" else "generated"] or 1
@@ -189,6 +193,9 @@ def from_totals(totals: Mapping[str, float]) -> Score:
     if min(labels) >= 0 and labels.references and "accuracy" not in means:
         means = {"micro_f1": labels.f1, **means}
     count, generated = round(totals["count"]), round(totals["generated"])
+    # As in `combine`, a metric must cover all members.
+    if round(totals[f"weight/{EXACT_MATCH}"]) != generated:
+        means.pop(EXACT_MATCH, None)
     return Score(means, count, generated=0 if generated == count else generated)
 
 

@@ -275,10 +275,12 @@ def _reported(statuses: Sequence[dict[str, Any]], metric: str) -> Result:
     )
     metrics = {each["name"]: each["value"] for each in validation.get("metrics", ())}
     name = "micro_f1" if metric == "F1" else metric.lower()
+    if name == "accuracy" and name not in metrics:
+        name = "exact_match"
     if metrics.get(name) is None:
         return {"reported": None}
     return {
         "reported": round(metrics[name], 4),
-        "reported_count": validation["count"],
+        "reported_count": validation["generated" if name == "exact_match" else "count"],
         "reported_height": validation["height"],
     }

@@ -12,7 +12,7 @@ from shoal.node.models.model_files import read_configuration
 from shoal.node.models.open_model import open_checkpoint, own_base, own_settings
 from shoal.node.settings.hub import local_data
 from shoal.node.storage.checkpoint_dirs import is_certified
-from shoal.node.telemetry.validation_text import describe_metrics, worst_labels
+from shoal.node.telemetry.validation_text import describe_metrics, in_answers, worst_labels
 from shoal.training.scores import Score
 from shoal.training.workloads import describe, with_known_loss
 
@@ -36,7 +36,7 @@ class Result(NamedTuple):
         """Describe it for the terminal."""
         context = f" (sequence length {self.sequence:,})" if self.sequence else ""
         worst = worst_labels(self.score)
-        size = f"{self.score.count:,} {self.unit}"
+        size = f"{self.score.count:,} {self.unit}{in_answers(self.score, self.score.generated)}"
         lines = [
             f"Evaluated {self.checkpoint} on {size} of {self.data}{context}",
             describe_metrics(self.score.summary),

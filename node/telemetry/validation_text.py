@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterable, Mapping
 
 from shoal.node.telemetry.status_client import MetricReply, StatusReply
+from shoal.training.scores import EXACT_MATCH
 
 # The stages of the final evaluation, as `Validation.stage` in inspect.proto describes them.
 SCORING, COLLECTING, COLLECTED, EXCHANGED = "scoring", "collecting", "collected", "exchanged"
@@ -52,6 +53,13 @@ def worst_labels(metrics: Mapping[str, float]) -> str:
     return ", ".join(f"{name.removeprefix(LABEL_F1):.60} {value:.3f}" for value, name in shown)
 
 
+def in_answers(metrics: Mapping[str, float], answers: int) -> str:
+    """Return the sample size of a language model's exact match, to follow its number of tokens."""
+    if not (answers and EXACT_MATCH in metrics):
+        return ""
+    return f" in {answers:,} answer{'s' * (answers > 1)}"
+
+
 def validation_scope(reply: StatusReply) -> str:
     """Return which checkpoint was scored on how much data of which members."""
     validation, unit = reply.validation, unit_of(reply)
@@ -67,6 +75,11 @@ def validation_scope(reply: StatusReply) -> str:
     elif validation.secure_sum == SUMMED:
         owners += ", combined by secure aggregation"
     generated = f", with text generated for {validation.generated:,}" * bool(validation.generated)
+    if unit == "tokens":
+        data, generated = (
+            data + in_answers(metrics_of(validation.metrics), validation.generated),
+            "",
+        )
     return f"checkpoint {validation.height} on {data} from {owners}{generated}"
 
 

@@ -12,6 +12,7 @@ import torch
 
 from shoal.training.device import to_device
 from shoal.training.lm.activations import TokenActivations
+from shoal.training.lm.exact_match import matches_in, with_exact_match
 from shoal.training.lm.masking import mask
 from shoal.training.lm.output_loss import (
     adding_gradient,
@@ -74,8 +75,7 @@ class LanguageModel(FlatModel):
     ) -> torch.Tensor:
         """A causal model predicts every next token, or the labels of a packed batch. A masked model
         predicts tokens that `random` selects (masking.py)."""
-        # The probe calls the model, so it must run before the activation cache replaces layers.
-        self.chunks_loss = self.chunks_loss and self.ends_with_output
+        self._probe_output()
         if isinstance(batch, Packed):
             count = batch.targets
             arranged = self._arranged(batch.map(lambda each: each[part::parts]))
@@ -93,15 +93,29 @@ class LanguageModel(FlatModel):
         # With sparse answers, a batch may have no target at all.
         return total * parts / max(1, count)
 
+    @torch.no_grad()
     def score(self, batches: Iterable[Batch]) -> Score:
         total, count, random = 0.0, 0, np.random.default_rng(MASK_SEED)
+        matches: list[bool] = []
+        self._probe_output()
         for batch in batches:
-            tokens = batch.targets if isinstance(batch, Packed) else batch[:, 1:].numel()
-            total += tokens * float(self.loss(batch, random))
-            count += tokens
-        return Score(finite({"loss": total / max(1, count)}), count)
+            if isinstance(batch, Packed):
+                for each in self._arranged(batch):
+                    predicted = torch.full(each.labels.shape, IGNORE_INDEX)
+                    total += float(self._packed_loss(each, predicted))
+                    matches += matches_in(each, predicted)
+                count += batch.targets
+            else:
+                tokens = batch[:, 1:].numel()
+                total += tokens * float(self.loss(batch, random))
+                count += tokens
+        return with_exact_match(Score(finite({"loss": total / max(1, count)}), count), matches)
 
-    def _packed_loss(self, batch: Packed) -> torch.Tensor:
+    def _probe_output(self) -> None:
+        # The probe calls the model, so it must run before the activation cache replaces layers.
+        self.chunks_loss = self.chunks_loss and self.ends_with_output
+
+    def _packed_loss(self, batch: Packed, predicted: torch.Tensor | None = None) -> torch.Tensor:
         inputs, is_packed = {"input_ids": batch.input_ids}, False
         if self.separates:
             is_packed = bool((batch.positions[:, 1:] == 0).any())
@@ -114,12 +128,25 @@ class LanguageModel(FlatModel):
                 states = self.activations.of(batch.windows, batch.indices)
             frozen_layers = self.activations.cache.replaying(to_device(states, self.device))
         with _declaring_packing(is_packed=is_packed), frozen_layers:
-            return self._summed_loss(inputs, batch.labels, batch)
+            return self._summed_loss(inputs, batch.labels, batch, predicted)
 
     def _summed_loss(
-        self, inputs: dict[str, torch.Tensor], labels: torch.Tensor, packed: Packed | None = None
+        self,
+        inputs: dict[str, torch.Tensor],
+        labels: torch.Tensor,
+        packed: Packed | None = None,
+        predicted: torch.Tensor | None = None,
     ) -> torch.Tensor:
-        """The output layer is expensive, so it runs only where there are targets, if possible."""
+        """The output layer is expensive, so it runs only where there are targets, if possible.
+
+        `predicted` has the shape of `labels`, and receives the most likely token for each target.
+        """
+
+        def loss_at(kept: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
+            if predicted is not None:
+                predicted.view(-1)[kept] = logits.argmax(-1).cpu()
+            return cross_entropy(logits.float(), self._targets(labels, packed, kept))
+
         head = output_layer(self.module)
         # A separate tensor for this gradient would be the largest allocation of a step.
         adding = adding_gradient(head if self.adds_in_place else None)
@@ -131,20 +158,23 @@ class LanguageModel(FlatModel):
                 kept, inputs["logits_to_keep"] = kept[:, columns], to_device(columns, self.device)
             with self.autocast(), adding:
                 logits = self.module(**inputs, **self.no_cache).logits.flatten(0, 1).float()
-            return cross_entropy(logits, self._targets(labels, packed, kept.flatten()))
+            return loss_at(kept.flatten(), logits)
         kept = _nonzero(labels.flatten() != IGNORE_INDEX)
-        targets = self._targets(labels, packed, kept)
         # With the output layer bypassed, the model's `logits` are its last hidden states.
         with self.autocast(), replacing_forward(head, lambda hidden: hidden):
             hidden = self.module(**inputs, **self.no_cache).logits.flatten(0, 1)
         if len(kept) < len(hidden):
             hidden = hidden.index_select(0, to_device(kept, self.device))
-        if len(kept) > (rows := tokens_at_once(head, self.vocabulary_size)):
-            with self.autocast():
-                return summed_loss(head, hidden, targets, rows)
-        with self.autocast(), adding:
-            logits = head(hidden).float()
-        return cross_entropy(logits, targets)
+        rows = tokens_at_once(head, self.vocabulary_size)
+        with self.autocast():
+            if predicted is not None:
+                chunks = map(head, torch.split(hidden, rows))
+                return torch.stack([*map(loss_at, torch.split(kept, rows), chunks)]).sum()
+            if len(kept) > rows:
+                return summed_loss(head, hidden, self._targets(labels, packed, kept), rows)
+            with adding:
+                logits = head(hidden).float()
+        return loss_at(kept, logits)
 
     def _targets(
         self, labels: torch.Tensor, packed: Packed | None, kept: torch.Tensor
