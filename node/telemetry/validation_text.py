@@ -74,13 +74,11 @@ def validation_scope(reply: StatusReply) -> str:
         owners = f"this node only ({why})"
     elif validation.secure_sum == SUMMED:
         owners += ", combined by secure aggregation"
-    generated = f", with text generated for {validation.generated:,}" * bool(validation.generated)
     if unit == "tokens":
-        data, generated = (
-            data + in_answers(metrics_of(validation.metrics), validation.generated),
-            "",
-        )
-    return f"checkpoint {validation.height} on {data} from {owners}{generated}"
+        data += in_answers(metrics_of(validation.metrics), validation.generated)
+    elif validation.generated:
+        owners += f", with text generated for {validation.generated:,}"
+    return f"checkpoint {validation.height} on {data} from {owners}"
 
 
 def validation_state(reply: StatusReply) -> str:
