@@ -181,14 +181,11 @@ CHOICES = Workload(
     first_rate=3e-3,
     rates=(3e-3,),
 )
-TWO_TASKS = Workload(
-    "two-tasks",
-    "MedQuAD (600 multiple-choice questions, `--epochs 2`), SmolLM2 with LoRA",
-    "medquad",
-    partial(datasets.medquad_choices, size=600, spare=140, test=400),
-    CHOICES.learner,
-    first_rate=3e-3,
-    rates=(3e-3,),
+TWO_TASKS = CHOICES._replace(
+    name="two-tasks",
+    title="MedQuAD (600 multiple-choice questions, `--epochs 2`), SmolLM2 with LoRA",
+    source="medquad",
+    read=partial(datasets.medquad_choices, size=600, spare=140, test=400),
 )
 SUMMARIES = Workload(
     "summaries",
