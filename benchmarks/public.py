@@ -28,6 +28,7 @@ import torch
 
 from benchmarks.federated.baselines import Baselines
 from benchmarks.federated.experiment import Experiment
+from benchmarks.federated.machine import cpu_name
 from benchmarks.federated.nodes import ONE_COMMAND, run_shoal
 from benchmarks.federated.processes import ROOT, exit_on_signals
 from benchmarks.federated.results import METHODS, Results, current_commit, key_of
@@ -56,8 +57,8 @@ def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespa
         else:
             result = getattr(baselines, method)(row.split, seed)
         date = datetime.now(UTC).date().isoformat()
-        metric = experiment.learner.metric
-        results.add(key | {"metric": metric} | result | {"commit": commit, "date": date})
+        origin = {"commit": commit, "date": date, "cpu": cpu_name()}
+        results.add(key | {"metric": experiment.learner.metric} | result | origin)
 
 
 def parser() -> argparse.ArgumentParser:

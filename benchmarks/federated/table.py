@@ -17,6 +17,7 @@ Runs = list[Result]
 
 def table(rows: Sequence["Row"], results: Results) -> str:
     """Return the tables. A cell is the mean of the latest result of each seed."""
+    times = _Times()
     quality, cost, milestones = [], [], []
     for row in rows:
         title, metric = f"{row.workload.title}: {row.title}", row.workload.learner.metric
@@ -38,18 +39,15 @@ def table(rows: Sequence["Row"], results: Results) -> str:
         cost.append(
             [
                 title,
-                *(_seconds(runs[method]) for method in NAMES),
+                *(times.total(runs[method]) for method in NAMES),
                 *(_mean(runs[method], "bytes", _megabytes) for method in ("fedavg", "shoal")),
                 ", ".join(dict.fromkeys(each["commit"] for each in runs["shoal"])),
             ]
         )
         timed = {name: [each for each in runs[name] if "milestone_cpu_s" in each] for name in runs}
         if timed["shoal"]:
-            times = (
-                _mean(each, "milestone_cpu_s", "{:,.0f}".format, "not reached")
-                for each in (timed["pooled"], timed["shoal"])
-            )
-            milestones.append([title, number(row.workload.milestone or 0), *times])
+            cells = (times.cell(timed[name], "milestone_cpu_s") for name in ("pooled", "shoal"))
+            milestones.append([title, number(row.workload.milestone or 0), *cells])
     names = [*NAMES.values()]
     parts = [
         "Test metric, with the worst member's in parentheses:",
@@ -57,6 +55,7 @@ def table(rows: Sequence["Row"], results: Results) -> str:
         "CPU seconds (* with cached activations), megabytes sent by all participants, and the "
         "commit of Shoal's runs:",
         markdown(["Data, model and split", *names, "FedAvg, MB", "Shoal, MB", "Commit"], cost),
+        times.legend(),
     ]
     if milestones:
         parts += [
@@ -79,8 +78,29 @@ def _quality(runs: Runs, number: Callable[[float], str]) -> str:
     return f"{_mean(runs, 'value', number)} ({_mean(runs, 'worst_member', number)})"
 
 
-def _seconds(runs: Runs) -> str:
-    return _mean(runs, "cpu_s", "{:,.0f}".format) + "*" * any(run.get("cached") for run in runs)
+class _Times:
+    """Formats CPU times, each with a letter for its CPU."""
+
+    def __init__(self) -> None:
+        self._letters: dict[str, str] = {}
+
+    def cell(self, runs: Runs, name: str) -> str:
+        """Return the mean time on the CPU of the latest run, since other CPUs' do not compare."""
+        if not runs:
+            return MISSING
+        cpu = max(runs, key=lambda run: run["date"]).get("cpu")
+        alike = [run for run in runs if run.get("cpu") == cpu]
+        letter = self._letters.setdefault(cpu or "not recorded", chr(ord("A") + len(self._letters)))
+        return f"{_mean(alike, name, '{:,.0f}'.format, 'not reached')} {letter}"
+
+    def total(self, runs: Runs) -> str:
+        """Return the time of whole runs, with a mark if they used cached activations."""
+        return self.cell(runs, "cpu_s") + "*" * any(run.get("cached") for run in runs)
+
+    def legend(self) -> str:
+        """Explain the letters that have been used."""
+        cpus = "; ".join(f"{letter}: {cpu}" for cpu, letter in self._letters.items())
+        return f"Compare only times from the same CPU. {cpus}."
 
 
 def _megabytes(count: float) -> str:

@@ -23,7 +23,6 @@ import argparse
 import logging
 import math
 import os
-import platform
 import random
 import re
 import signal
@@ -34,6 +33,7 @@ from pathlib import Path
 
 import psutil
 
+from benchmarks.federated.machine import cpu_name
 from benchmarks.federated.processes import ROOT, STOP_SIGNALS, exit_on_signals
 from benchmarks.federated.results import Result, Results, current_commit
 from benchmarks.federated.table import write_tables
@@ -99,9 +99,8 @@ def parser() -> argparse.ArgumentParser:
 
 def machine() -> Result:
     """The hardware, and the cores that the benchmark may use."""
-    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     return {
-        "cpu": model[1] if model else platform.machine(),
+        "cpu": cpu_name(),
         "cores": sorted(os.sched_getaffinity(0)),
         "memory_gib": round(psutil.virtual_memory().total / 2**30),
     }

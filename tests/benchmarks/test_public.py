@@ -206,6 +206,18 @@ def test_baselines_are_tuned_recorded_once_and_tabulated(experiment, tmp_path):
     assert "| not run | 85.0 (50.0) | none | 2 |" in table([row], results)
 
 
+def test_times_from_different_cpus_are_marked_and_not_averaged(experiment, tmp_path):
+    row, results = Row("things", "IID", experiment.workload, "iid"), Results(tmp_path / "results")
+    common = {"value": 1, "worst_member": 1, "bytes": 0, "commit": "abc"}
+    runs = [("pooled", "old", 7), ("shoal", "old", 900), ("shoal", "new", 10), ("shoal", "new", 20)]
+    for seed, (method, cpu, seconds) in enumerate(runs):
+        run = {"seed": seed, "cpu": cpu, "cpu_s": seconds, "date": f"2027-01-1{seed}"}
+        results.add(key_of(row, method) | common | run)
+    text = table([row], results)
+    assert "| 7 A | not run | not run | 15 B |" in text
+    assert "A: old; B: new." in text
+
+
 def test_each_number_of_members_has_its_own_baselines(experiment, tmp_path):
     path, workload = tmp_path / "results.jsonl", experiment.workload
     arguments = public.parser().parse_args(["run", "--methods", "alone", "--results", str(path)])
