@@ -98,6 +98,7 @@ nav:
       - Glossary: glossary.md
   - Benchmarks:
       - Results: benchmarks/results.md
+      - Ablations: benchmarks/ablations.md
       - Model compression: reference/compression-results.md
   - Reference:
       - Command line: reference/commands.md
