@@ -643,6 +643,7 @@ class MeshParameters(_message.Message):
     PROPORTIONAL_BATCHES_FIELD_NUMBER: _builtins.int
     MIN_MEMBERS_FIELD_NUMBER: _builtins.int
     SHORT_RATE_SHARE_FIELD_NUMBER: _builtins.int
+    WARMUP_LOCAL_STEPS_FIELD_NUMBER: _builtins.int
     local_steps: _builtins.int
     """0: derived from the budget"""
     rounds_per_checkpoint: _builtins.int
@@ -680,6 +681,8 @@ class MeshParameters(_message.Message):
     """training starts once the mesh has this many members"""
     short_rate_share: _builtins.float
     """to what multiple the learning rate is raised in short rounds"""
+    warmup_local_steps: _builtins.int
+    """steps per round until the first checkpoint; 0: local_steps"""
     def __init__(
         self,
         *,
@@ -707,10 +710,11 @@ class MeshParameters(_message.Message):
         proportional_batches: _builtins.bool = ...,
         min_members: _builtins.int = ...,
         short_rate_share: _builtins.float = ...,
+        warmup_local_steps: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_members", b"min_members", "min_rate_share", b"min_rate_share", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "proportional_batches", b"proportional_batches", "round_wait_s", b"round_wait_s", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rate_share", b"short_rate_share", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alpha", b"alpha", "beta", b"beta", "budget", b"budget", "clip_factor", b"clip_factor", "ends", b"ends", "epochs", b"epochs", "evict_harmful", b"evict_harmful", "learning_rate", b"learning_rate", "local_steps", b"local_steps", "min_members", b"min_members", "min_rate_share", b"min_rate_share", "muon_scale", b"muon_scale", "normalise_steps", b"normalise_steps", "proportional_batches", b"proportional_batches", "round_wait_s", b"round_wait_s", "rounds_per_checkpoint", b"rounds_per_checkpoint", "schedule_tokens", b"schedule_tokens", "short_rate_share", b"short_rate_share", "short_rounds", b"short_rounds", "stage_shrink", b"stage_shrink", "staleness", b"staleness", "start_share", b"start_share", "trust", b"trust", "warmup_local_steps", b"warmup_local_steps", "warmup_tokens", b"warmup_tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

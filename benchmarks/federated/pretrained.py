@@ -16,8 +16,8 @@ from torch.nn.functional import cross_entropy
 from benchmarks.federated.datasets import Example
 from benchmarks.federated.learner import IGNORED, Learner, Tensors, chunks, collate
 from shoal.node.settings.run_length import STABLE_SHARE
+from shoal.training.data.stratified import stratified_order
 from shoal.training.device import multiplies_bfloat16
-from shoal.training.lm.shuffled_epochs import stratified_order
 from shoal.training.models.flat_model import BFLOAT16_WIDTH
 from shoal.training.models.inspection import input_of
 from shoal.training.optim.normalised_steps import NormalisedSteps

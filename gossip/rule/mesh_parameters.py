@@ -145,6 +145,11 @@ class MeshParameters:
         ),
     )
     """multiple of learning_rate to which the peak is raised while `short_rounds` applies"""
+    warmup_local_steps: int = _declare(
+        0,
+        Declared(0, 1000, since=STAGES_VERSION, fixed="it applies only until the first checkpoint"),
+    )
+    """steps of the synchronous rounds before the first checkpoint; 0: rounds do not warm up"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.

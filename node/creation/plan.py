@@ -29,6 +29,7 @@ ROUND_LENGTH = (
     "round_wait_s",
     "short_rounds",
     "short_rate_share",
+    "warmup_local_steps",
 )
 
 
@@ -137,12 +138,13 @@ def mesh_parameters(
         raise UserError(f"--epochs (mesh.ends) cannot be used {_why_no_epochs(request)}")
     # A delta's header shows its batch size, which would disclose the size of a private dataset.
     if privacy is not None or not values["ends"]:
-        values["proportional_batches"] = request.mesh.get("proportional_batches", False)
-        if values["proportional_batches"]:
-            raise UserError(
-                f"{request.origin}: [mesh] proportional_batches needs a run of fixed length "
-                "without differential privacy or secure aggregation"
-            )
+        for name in ("proportional_batches", "warmup_local_steps"):
+            values.pop(name, None)
+            if request.mesh.get(name):
+                raise UserError(
+                    f"{request.origin}: [mesh] {name} needs a run of fixed length "
+                    "without differential privacy or secure aggregation"
+                )
     if privacy is not None and privacy.masked_sums:
         values = _with_secure_aggregation(values, request.mesh, request.origin)
     parameters = MeshParameters(**values)

@@ -30,6 +30,7 @@ from shoal.gossip.rule.rule import Change, Expired, Summed
 from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
 from shoal.gossip.rule.short_rounds import short_steps
+from shoal.gossip.rule.warmup_rounds import warmup_batch
 from shoal.gossip.weighting.barrier import Barrier
 from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors, scaled_batch
 from shoal.gossip.weighting.pace import Pace
@@ -111,7 +112,7 @@ class RoundLoop:
         self._batches: dict[bytes, float] = {}
         self._is_first_start = True
         self.facts = publisher.facts
-        self.facts.step_tokens = int(trainer.ready["step_tokens"])
+        self.facts.step_tokens = self.facts.full_step_tokens = int(trainer.ready["step_tokens"])
         place = InTrainer if trainer.ready.get("has_residual") else InNode
         self._residual = place(self._sender, model, trainer)
         self._pace, self._barrier = Pace(self._me), Barrier(self._me)
@@ -408,7 +409,8 @@ class RoundLoop:
         """Shorten the rounds, or restore them, for a stage of this many tokens."""
         mesh, steps = self._model.mesh(), 0
         if tokens and mesh.short_rounds and not mesh.local_steps:
-            steps = short_steps(self._dominant_labels(), tokens // self._step_tokens_of_all)
+            per_step = self.facts.full_step_tokens * len(self._model.terms.members)
+            steps = short_steps(self._dominant_labels(), tokens // per_step)
         if steps and not self._model.short_steps:
             why = "in longer rounds, the model would swing between labels"
             log.info("rounds.shortened", steps=steps, why=why)
@@ -421,7 +423,10 @@ class RoundLoop:
             return None
         later = self._model.run_plan.later_batch([*self._shards().values()], bounds)
         # The progress of the run is estimated from an average member's batch.
-        self.facts.step_tokens = usual = later or int(ready["step_tokens"])
+        self.facts.full_step_tokens = usual = later or int(ready["step_tokens"])
+        if self._model.is_warming_up:
+            usual = warmup_batch(usual, bounds[0])
+        self.facts.step_tokens = usual
         batch = scaled_batch(usual, self._factors.get(self._me, 1), bounds[0])
         if batch != self._batch:
             log.info("training.batch", examples=batch)

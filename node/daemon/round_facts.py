@@ -18,8 +18,9 @@ class RoundFacts:
     loss: float = 0.0
     losses: RecentLosses = field(default_factory=RecentLosses)
     steps: int = 0
-    # The current size of a step, in tokens or examples.
+    # The current size of a step, in tokens or examples, and its size after the warm-up.
     step_tokens: int = 0
+    full_step_tokens: int = 0
     tokens: int = 0
     tokens_per_second: float = 0.0
     round_seconds: float = 0.0

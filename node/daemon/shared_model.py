@@ -27,6 +27,7 @@ from shoal.gossip.rule.mesh_parameters import MeshParameters, most_kept_per_chun
 from shoal.gossip.rule.rule import Change, Cut, Earlier, Outcome, Roster, Rule
 from shoal.gossip.rule.run_plan import RunPlan
 from shoal.gossip.rule.short_rounds import shortened
+from shoal.gossip.rule.warmup_rounds import is_warming_up, warmup_parameters
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
@@ -153,11 +154,16 @@ class SharedModel:
         return self.terms.tokens >= tokens and self.tally.is_applied()
 
     @property
+    def is_warming_up(self) -> bool:
+        """Whether rounds are shorter and batches smaller, until the first checkpoint."""
+        return not self.short_steps and is_warming_up(self.mesh(), self.terms)
+
+    @property
     def mesh_now(self) -> MeshParameters:
         """The mesh parameters for the current members."""
         mesh = self.mesh().worked_out(len(self.terms.members))
         if not self.short_steps:
-            return mesh
+            return warmup_parameters(mesh) if self.is_warming_up else mesh
         if self.tally.cuts_freely:
             return shortened(mesh, self.short_steps)
         # With secure aggregation, each round already has a checkpoint and waits for its sum.

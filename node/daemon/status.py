@@ -40,7 +40,7 @@ from shoal.node.network.peer_record import PeerRecord
 from shoal.node.replication.archive import retention_of
 from shoal.node.settings.node_settings import Settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
-from shoal.node.settings.run_length import seconds_to_checkpoint
+from shoal.node.settings.run_length import CHECKPOINTS, seconds_to_checkpoint
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.run_events import other_metrics
@@ -357,6 +357,18 @@ def _training(state: NodeState) -> inspect_pb2.Training:
     )
 
 
+def _rounds_left(state: NodeState, per_round: int) -> int:
+    """Estimate this node's remaining rounds, given the mesh's tokens in the current one."""
+    model, length = state.model, state.run_tokens()
+    end, later = length, 0.0
+    if model.is_warming_up:
+        members = len(model.terms.members)
+        usual = model.mesh().worked_out(members).local_steps * state.facts.full_step_tokens
+        end = min(length // CHECKPOINTS, per_round * model.mesh_now.rounds_per_checkpoint)
+        later = max(0, length - max(end, model.tokens)) / (usual * members)
+    return math.ceil(max(0, end - model.tokens) / per_round + later)
+
+
 def _run(state: NodeState) -> inspect_pb2.Run | None:
     length, model, facts = state.run_tokens(), state.model, state.facts
     if not length:
@@ -367,7 +379,7 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         members = max(1, len(model.terms.members))
         step_tokens = facts.step_tokens * members
         per_round = step_tokens * model.mesh_now.local_steps
-        left = math.ceil(max(0, length - tokens) / per_round)
+        left = _rounds_left(state, per_round)
         # Rounds are counted by sequence number, and secure aggregation uses two per round.
         rounds += left if model.tally.cuts_freely else 2 * left
         # Assume that the other members are as far into their rounds as this node.

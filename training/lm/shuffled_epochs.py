@@ -15,6 +15,7 @@ from statistics import fmean
 
 import numpy as np
 
+from shoal.training.data.stratified import stratified_order
 from shoal.training.errors import TrainingError
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.label_answers import answer_in
@@ -62,18 +63,6 @@ def default_step_tokens(
     if parameters >= LARGE_MODEL_PARAMETERS:
         suitable = max(suitable, LARGE_MODEL_TOKENS_MIN)
     return min(suitable, batch * sequence)
-
-
-def stratified_order(strata: Indices, random: np.random.Generator) -> Indices:
-    """Return a random permutation in which the items of each stratum are evenly spaced.
-
-    `strata` has the number of each item's stratum.
-    """
-    order, sizes = random.permutation(len(strata)), np.bincount(strata)
-    order = order[np.argsort(strata[order], kind="stable")]
-    ranks = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
-    positions = (ranks + np.repeat(random.random(len(sizes)), sizes)) / np.repeat(sizes, sizes)
-    return order[np.argsort(positions)]
 
 
 class ShuffledEpochs:

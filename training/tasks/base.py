@@ -53,6 +53,8 @@ class BuiltinTask(ABC):
     suits_linear_probe: ClassVar[bool] = False
     # Whether a new output layer is aligned with the labels' names (fixed_head.py).
     aligns_output: ClassVar[bool] = False
+    # Whether each label's examples are spread evenly over an epoch.
+    is_stratified: ClassVar[bool] = False
     # Whether a new output layer on the top layers is trained instead of fixed.
     learns_output: ClassVar[bool] = False
     # Whether a batch mixes short and long texts, and the task reads only `last_hidden_state`. A CPU
@@ -133,7 +135,8 @@ class BuiltinTask(ABC):
             text = examples[index].inputs
             return len(self.processor.tokenize(text)) if isinstance(text, str) else 0
 
-        return shuffled_batches(len(examples), size, length, random)
+        labels = [each.target for each in examples] if self.is_stratified else []
+        return shuffled_batches(len(examples), size, length, random, labels)
 
     @abstractmethod
     def encode(self, inputs: Sequence[Any], targets: Sequence[Any]) -> Tensors:

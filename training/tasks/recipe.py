@@ -6,6 +6,7 @@ from typing import Any, Literal, NamedTuple
 
 from shoal.gossip.rule.run_plan import task_batch, task_epochs
 from shoal.gossip.rule.short_rounds import dominant_label, initial_parameters, short_steps
+from shoal.gossip.rule.warmup_rounds import WARMUP_LOCAL_STEPS
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
 
@@ -101,6 +102,8 @@ def task_recipe(
     has_single_labels = all(isinstance(each.target, str) for each in chain(*members))
     if trains in ("top", "top and output") and task.labels and has_single_labels:
         mesh |= _round_length(members, epochs * examples // (len(members) * batch))
+    if trains == "top" and task.aligns_output and "local_steps" not in mesh:
+        mesh["warmup_local_steps"] = WARMUP_LOCAL_STEPS
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
 
