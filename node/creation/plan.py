@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.gossip.rule.warmup_rounds import WARMUP_ALPHA
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import UserError
@@ -145,6 +146,8 @@ def mesh_parameters(
                     f"{request.origin}: [mesh] {name} needs a run of fixed length "
                     "without differential privacy or secure aggregation"
                 )
+    if values.get("warmup_local_steps") and request.nodes > 1:
+        values.setdefault("alpha", WARMUP_ALPHA)
     if privacy is not None and privacy.masked_sums:
         values = _with_secure_aggregation(values, request.mesh, request.origin)
     parameters = MeshParameters(**values)

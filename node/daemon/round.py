@@ -41,7 +41,7 @@ from shoal.node.daemon.residuals import InNode, InTrainer
 from shoal.node.daemon.slow_members import Presence, SlowMembers
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.settings.node_settings import TrainSettings
-from shoal.node.settings.run_length import schedule
+from shoal.node.settings.run_length import schedule, warmup_cycle, warmup_end
 from shoal.node.telemetry.learning_state import AWAITING_MEMBERS
 from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
 from shoal.training.privacy.settings import Privacy
@@ -280,8 +280,10 @@ class RoundLoop:
 
     async def _wait_for_deltas(self) -> None:
         """After a synchronous round, wait until the live anchor has the other members' deltas."""
-        began_s, limit_s = self._loop.time(), self._model.mesh_now.round_wait_s
-        while limit_s and not (self._in_flight or self._run_is_complete):
+        began_s = self._loop.time()
+        while limit_s := self._model.mesh_now.round_wait_s:
+            if self._in_flight or self._run_is_complete:
+                return
             shards = self._shards()
             pending = await self._model.pending_counts(filter(shards.get, shards))
             now_s = self._loop.time()
@@ -425,7 +427,7 @@ class RoundLoop:
         # The progress of the run is estimated from an average member's batch.
         self.facts.full_step_tokens = usual = later or int(ready["step_tokens"])
         if self._model.is_warming_up:
-            usual = warmup_batch(usual, bounds[0])
+            usual = warmup_batch(self._model.mesh(), usual, bounds[0])
         self.facts.step_tokens = usual
         batch = scaled_batch(usual, self._factors.get(self._me, 1), bounds[0])
         if batch != self._batch:
@@ -453,14 +455,16 @@ class RoundLoop:
             # Steps after the end of the run would have a learning rate of 0.
             left = math.ceil((span.end - tokens_done) / self._step_tokens_of_all)
             steps = min(steps, max(1, left))
+        rates = schedule(replace(mesh, learning_rate=rate), span.length, in_short_rounds=is_short)
+        if self._model.is_warming_up:
+            end = warmup_end(span.length, mesh.local_steps * self._step_tokens_of_all)
+            rates |= warmup_cycle(end, tokens_done)
         self._trainer.order_round(
             self._ordered,
             steps=steps,
             tokens_done=max(0, tokens_done - span.start),
             step_tokens=self._step_tokens_of_all,
-            schedule=schedule(
-                replace(mesh, learning_rate=rate), span.length, in_short_rounds=is_short
-            ),
+            schedule=rates,
             batch=batch,
         )
 

@@ -40,7 +40,7 @@ from shoal.node.network.peer_record import PeerRecord
 from shoal.node.replication.archive import retention_of
 from shoal.node.settings.node_settings import Settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
-from shoal.node.settings.run_length import CHECKPOINTS, seconds_to_checkpoint
+from shoal.node.settings.run_length import seconds_to_checkpoint, warmup_end
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.run_events import other_metrics
@@ -364,7 +364,7 @@ def _rounds_left(state: NodeState, per_round: int) -> int:
     if model.is_warming_up:
         members = len(model.terms.members)
         usual = model.mesh().worked_out(members).local_steps * state.facts.full_step_tokens
-        end = min(length // CHECKPOINTS, per_round * model.mesh_now.rounds_per_checkpoint)
+        end = warmup_end(length, per_round)
         later = max(0, length - max(end, model.tokens)) / (usual * members)
     return math.ceil(max(0, end - model.tokens) / per_round + later)
 

@@ -4,6 +4,7 @@ Lengths are in tokens of the whole mesh, and come from gossip/rule/run_plan.py.
 """
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.warmup_rounds import WARMUP_ROUNDS
 
 WARMUP_SHARE = 0.05
 # The warm-up of a member that joins late is short, since the whole run may have only a hundred
@@ -14,6 +15,10 @@ LATE_WARMUP_STEPS = 8
 STABLE_SHARE = 0.55
 # Without whitening, so long a peak can make training diverge.
 LABEL_ANSWERS = {"stable_share": STABLE_SHARE, "whiten": True}
+# In the cycle of the warm-up rounds, the learning rate rises, holds briefly, and falls linearly.
+CYCLE_RISE, CYCLE = 0.1, {"stable_share": 0.2, "last_share": 0.05}
+# If no checkpoint follows within this many cycles, as without a quorum, the run's schedule applies.
+CYCLES_MAX = 1.5
 # The number of checkpoints in a run, and the longest time that a delta waits for one. The best one
 # is kept, and they show the user that training makes progress.
 CHECKPOINTS = 8
@@ -66,3 +71,15 @@ def schedule(
         "late_warmup_steps": LATE_WARMUP_STEPS,
         **(LABEL_ANSWERS if holds_peak else {}),
     }
+
+
+def warmup_end(length: int, round_tokens: int) -> int:
+    """Return the tokens at which the checkpoint after the warm-up rounds is due."""
+    return max(1, min(length // CHECKPOINTS, WARMUP_ROUNDS * round_tokens))
+
+
+def warmup_cycle(end: int, tokens: int) -> dict[str, float]:
+    """Return what changes in the schedule after `tokens`, during a warm-up with this end."""
+    if tokens >= CYCLES_MAX * end:
+        return {}
+    return {"warmup_tokens": int(CYCLE_RISE * end), "schedule_tokens": end, **CYCLE}

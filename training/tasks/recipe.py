@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple
 
 from shoal.gossip.rule.run_plan import task_batch, task_epochs
 from shoal.gossip.rule.short_rounds import dominant_label, initial_parameters, short_steps
-from shoal.gossip.rule.warmup_rounds import WARMUP_LOCAL_STEPS
+from shoal.gossip.rule.warmup_rounds import warmup_steps
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
 
@@ -103,7 +103,7 @@ def task_recipe(
     if trains in ("top", "top and output") and task.labels and has_single_labels:
         mesh |= _round_length(members, epochs * examples // (len(members) * batch))
     if trains == "top" and task.aligns_output and "local_steps" not in mesh:
-        mesh["warmup_local_steps"] = WARMUP_LOCAL_STEPS
+        mesh["warmup_local_steps"] = warmup_steps(batch, task.batch_range[0])
     is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
     return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
 
