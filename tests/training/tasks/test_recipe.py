@@ -264,10 +264,19 @@ def test_bfloat16_gives_the_same_gradient_from_the_first_step_on(tmp_path):
 
 
 @pytest.mark.parametrize(("examples", "size"), [(640, 4), (96, 32), (3, 4)])
-def test_every_example_occurs_once_per_epoch(examples, size):
-    batches = shuffled_batches(examples, size, lambda index: index % 7, np.random.default_rng(0))
+@pytest.mark.parametrize("is_stratified", [False, True])
+def test_every_example_occurs_once_per_epoch(examples, size, is_stratified):
+    labels = ["aab"[index % 3] for index in range(examples)] * is_stratified
+    batches = shuffled_batches(examples, size, lambda at: at % 7, np.random.default_rng(0), labels)
     seen = Counter(index for batch in islice(batches, 2 * examples) for index in batch)
     assert seen == dict.fromkeys(range(examples), 2 * size)
+
+
+def test_eight_stratified_batches_have_each_labels_share_even_if_lengths_follow_labels():
+    labels = ["common"] * 600 + ["rare"] * 40
+    batches = shuffled_batches(640, 4, lambda at: len(labels[at]), np.random.default_rng(0), labels)
+    for _ in range(40):
+        assert [labels[at] for batch in islice(batches, 8) for at in batch].count("rare") == 2
 
 
 def test_batches_have_examples_of_similar_length():

@@ -1,0 +1,95 @@
+"""A text classifier's run starts with short, synchronous rounds and small batches."""
+
+import asyncio
+import json
+from collections import defaultdict
+
+import pytest
+
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.warmup_rounds import warmup_batch, warmup_steps
+from shoal.node.settings.run_length import schedule, warmup_cycle, warmup_end
+from shoal.node.storage.audit import audit_checkpoint
+from shoal.node.storage.genesis import load_genesis, parse_document
+from shoal.training.optim.schedule import Schedule
+from testing.mesh import MadeUpTraining, running, until, until_rebuilt
+from tests.node.test_frozen_mesh import SECURE, create
+from tests.node.test_run_end import is_done
+from tests.training.tasks import tiny
+
+
+@pytest.mark.parametrize(("members", "first"), [(3, (4, 8)), (1, (5, 32))])
+def test_several_members_warm_up_until_the_first_checkpoint(tmp_path, monkeypatch, members, first):
+    orders, order_round = defaultdict(list), MadeUpTraining.order_round
+
+    async def shard_tokens(self):
+        self.ready["batch_bounds"] = (4, 32)
+        return 3200
+
+    def record(self, number, **order):
+        orders[self].append(order)
+        order_round(self, number, **order)
+
+    monkeypatch.setattr(MadeUpTraining, "shard_tokens", shard_tokens)
+    monkeypatch.setattr(MadeUpTraining, "order_round", record)
+    monkeypatch.setattr("shoal.gossip.rule.run_plan.RunPlan.later_batch", lambda *_: 32)
+    options = (f"--nodes={members}", "--epochs=2", "--set=mesh.warmup_local_steps=4")
+    homes = create(tmp_path, *options)[:members]
+
+    async def story():
+        async with running(homes, rounds=0, retention__keep_whole=100) as nodes:
+            await until(lambda: nodes[0].node.state.run_tokens() >= 6400 * members, nodes)
+            await until(lambda: all(map(is_done, nodes)), nodes)
+            await until_rebuilt(nodes, nodes[0].height)
+
+    asyncio.run(story())
+    assert len(orders) == members
+    for start, *_, end in orders.values():
+        assert (start["steps"], start["batch"]) == first
+        assert ("stable_share" in start["schedule"]) == (members > 1)
+        assert end["batch"] == 32 and "stable_share" not in end["schedule"]
+    assert all(audit_checkpoint(homes[0] / "checkpoints" / each).reproduced for each in "12")
+
+
+@pytest.mark.parametrize(
+    ("options", "steps", "alpha"),
+    [
+        ((), 2, 2.0),
+        (("--nodes=1",), 2, 1.0),
+        (("--set=mesh.alpha=0.5",), 2, 0.5),
+        (("--set=mesh.warmup_local_steps=0",), 0, 1.0),
+        (("--set=mesh.local_steps=10",), 0, 1.0),
+        (("--epochs=0",), 0, 1.0),
+        (SECURE, 0, 1.0),
+    ],
+)
+def test_only_new_finite_runs_with_default_rounds_warm_up(tmp_path, options, steps, alpha):
+    genesis = load_genesis(create(tmp_path, *options)[0] / "genesis")[0]
+    assert (genesis.parameters.warmup_local_steps, genesis.parameters.alpha) == (steps, alpha)
+    content = json.loads(genesis.document)
+    content["parameters"].pop("warmup_local_steps", None)
+    assert not parse_document(json.dumps(content).encode()).parameters.warmup_local_steps
+
+
+def test_warmup_rounds_are_refused_with_secure_aggregation(tmp_path, capsys):
+    tiny.examples(tmp_path / "data", "text-classification")
+    assert tiny.init(tmp_path, "bert", *SECURE, "--nodes=3", "--set=mesh.warmup_local_steps=2")
+    assert "warmup_local_steps needs a run of fixed length" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("usual", "steps", "batch"), [(32, 4, 8), (15, 3, 5), (4, 2, 4), (1, 2, 1)]
+)
+def test_a_round_splits_one_batch_but_keeps_the_smallest_size(usual, steps, batch):
+    assert warmup_steps(usual, 4) == steps
+    assert warmup_batch(MeshParameters(warmup_local_steps=steps), usual, 4) == batch
+
+
+def test_the_rate_falls_before_the_checkpoint_and_recovers_if_none_comes():
+    usual, end = schedule(MeshParameters(learning_rate=1.0), 20_000), warmup_end(20_000, 100)
+    rates = [Schedule(**usual | warmup_cycle(end, at)).at(at) for at in (0, 400, 2000, 3000)]
+    assert rates == pytest.approx([0.1, 1.0, 0.05, Schedule(**usual).at(3000)])
+
+
+def test_the_warmup_of_a_short_run_ends_with_its_first_eighth():
+    assert warmup_end(800, 100) == 100
