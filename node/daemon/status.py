@@ -360,13 +360,12 @@ def _training(state: NodeState) -> inspect_pb2.Training:
 def _rounds_left(state: NodeState, per_round: int) -> int:
     """Estimate this node's remaining rounds, given the mesh's tokens in the current one."""
     model, length = state.model, state.run_tokens()
-    end, later = length, 0.0
+    members, mesh, early = len(model.terms.members), model.mesh_now, 0
     if model.is_warming_up:
-        members = len(model.terms.members)
-        usual = model.mesh().worked_out(members).local_steps * state.facts.full_step_tokens
-        end = warmup_end(length, per_round)
-        later = max(0, length - max(end, model.tokens)) / (usual * members)
-    return math.ceil(max(0, end - model.tokens) / per_round + later)
+        mesh = model.mesh().worked_out(members)
+        early = max(0, warmup_end(length, per_round) - model.tokens)
+    usual = members * mesh.local_steps * state.facts.full_step_tokens
+    return math.ceil(early / per_round + max(0, length - model.tokens - early) / usual)
 
 
 def _run(state: NodeState) -> inspect_pb2.Run | None:

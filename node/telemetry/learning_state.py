@@ -71,9 +71,11 @@ def overfitting(reply: StatusReply) -> str:
     # A smaller difference may be chance, or be outweighed by the other members' data.
     if best not in losses or losses[newest] < losses[best] + WORSE:
         return ""
-    # A new stage starts with a higher loss, from which it may recover.
+    # The loss rises with the learning rate in a new stage or after the warm-up, and may recover.
     run, tokens = reply.run, {each.height: each.tokens for each in reply.checkpoints}
-    if 0 < tokens[best] <= run.stage_start and not run.done:
+    is_first = tokens[best] == min(filter(None, tokens.values()), default=0)
+    ends_warmup = is_first and reply.mesh_parameters.warmup_local_steps
+    if (ends_warmup or 0 < tokens[best] <= run.stage_start) and not run.done:
         return ""
     return (
         f"the model is overfitting: this node's validation loss rose from {losses[best]:.3f} to "

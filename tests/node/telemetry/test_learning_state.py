@@ -56,6 +56,17 @@ def test_a_newer_checkpoint_that_is_worse_is_called_so() -> None:
     assert best_state(reply) == "checkpoint 2 is the best so far"
 
 
+def test_a_higher_loss_after_the_warmup_counts_as_overfitting_only_at_the_end() -> None:
+    reply = in_a_run()
+    del reply.checkpoints[:]
+    reply.checkpoints.add(height=1, tokens=100, held_out_loss=1.0)
+    reply.checkpoints.add(height=2, tokens=200, held_out_loss=2.0)
+    reply.best_height, reply.mesh_parameters.warmup_local_steps = 1, 4
+    assert "overfitting" not in best_state(reply)
+    reply.run.done = True
+    assert "overfitting" in best_state(reply)
+
+
 def test_a_checkpoint_without_any_learned_delta_is_the_model_as_it_was() -> None:
     reply = in_a_run()
     del reply.checkpoints[:]
