@@ -25,7 +25,9 @@ def run_in_first_round(waited_s=None, stage_start=0, is_secure=False):
         state = Mock(run_tokens=lambda: 10_000, shards=lambda: {b"me": 1000})
         state.member.cut_history, state.run_span = history, lambda: Span(stage_start, 10_000)
         state.trainer = Mock(steps_done=2)
-        state.facts = RoundFacts(state="training", sequence=4, step_tokens=1, resumed_at=now - 220)
+        state.facts = RoundFacts(
+            state="training", sequence=4, step_tokens=1, full_step_tokens=1, resumed_at=now - 220
+        )
         state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
         state.model.terms = Mock(tokens=15, members=[b"me"])
         state.model.mesh_now = Mock(local_steps=5, epochs=10)
