@@ -13,7 +13,6 @@ from dataclasses import replace
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.short_rounds import shortened
-from shoal.gossip.weighting.delta_terms import DeltaTerms
 
 WARMUP_ROUNDS = 20
 # Without late deltas, the outer learning rate can be high from the start.
@@ -27,9 +26,9 @@ def warmup_steps(batch: int, least: int) -> int:
     return min(max(batch // least, STEPS_MIN), STEPS_MAX)
 
 
-def is_warming_up(mesh: MeshParameters, terms: DeltaTerms) -> bool:
-    """Whether the rounds after the checkpoint with these terms belong to the warm-up."""
-    return bool(mesh.warmup_local_steps) and not terms.tokens and len(terms.members) > 1
+def is_warming_up(mesh: MeshParameters, *, tokens: int, members: int) -> bool:
+    """Whether the rounds after a checkpoint with these tokens and members belong to the warm-up."""
+    return bool(mesh.warmup_local_steps) and not tokens and members > 1
 
 
 def warmup_parameters(mesh: MeshParameters) -> MeshParameters:

@@ -389,8 +389,12 @@ class RoundLoop:
         return took_s
 
     @property
+    def _members(self) -> int:
+        return max(1, len(self._model.terms.members))
+
+    @property
     def _step_tokens_of_all(self) -> int:
-        return self.facts.step_tokens * max(1, len(self._model.terms.members))
+        return self.facts.step_tokens * self._members
 
     @property
     def _tokens_soon(self) -> int:
@@ -411,7 +415,7 @@ class RoundLoop:
         """Shorten the rounds, or restore them, for a stage of this many tokens."""
         mesh, steps = self._model.mesh(), 0
         if tokens and mesh.short_rounds and not mesh.local_steps:
-            per_step = self.facts.full_step_tokens * len(self._model.terms.members)
+            per_step = self.facts.full_step_tokens * self._members
             steps = short_steps(self._dominant_labels(), tokens // per_step)
         if steps and not self._model.short_steps:
             why = "in longer rounds, the model would swing between labels"

@@ -156,7 +156,8 @@ class SharedModel:
     @property
     def is_warming_up(self) -> bool:
         """Whether rounds are shorter and batches smaller, until the first checkpoint."""
-        return not self.short_steps and is_warming_up(self.mesh(), self.terms)
+        tokens, members = self.terms.tokens, len(self.terms.members)
+        return not self.short_steps and is_warming_up(self.mesh(), tokens=tokens, members=members)
 
     @property
     def mesh_now(self) -> MeshParameters:
