@@ -227,7 +227,8 @@ def test_built_in_tasks_train_evaluate_and_serve(tmp_path, monkeypatch, name, ta
     member, device = Member(tmp_path, name, task, *options), torch.device(DEVICE)
     settings = worker_configuration(load_settings(tmp_path / "mesh" / "node0"), member.genesis)
     # Without warm-up and decay, the usual steps of an image classifier's output layer overshoot.
-    rate = 1e-5 if task == "image-classification" else 3e-4
+    # A random text encoder stays at chance level for some fifty steps at the other tasks' rate.
+    rate = {"image-classification": 1e-5, "text-classification": 3e-3}.get(task, 3e-4)
     session = session_of(settings, learning_rate=rate, warmup_tokens=0)
     session.rebase(member.first)
     expected = member.session.evaluate(member.first)["loss"]
@@ -235,6 +236,7 @@ def test_built_in_tasks_train_evaluate_and_serve(tmp_path, monkeypatch, name, ta
     # This also fills the activation cache.
     before = session.model.loss(session.data.train).item()
     require_few_waits(session)
+    train(session, 16)
     assert session.model.loss(session.data.train).item() < before
     place, base = member.written(), tmp_path / "base"
     served = serve_task.open_predictor(base, device, [SimpleNamespace(directory=place)], None)

@@ -69,6 +69,7 @@ async def one_round(place, pending=0, changes=()):
         schema=SCHEMA,
         live=Anchor.zeros(SCHEMA),
         mesh=MeshParameters,
+        is_warming_up=False,
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
         index=SimpleNamespace(pending_of=lambda member: pending),

@@ -88,6 +88,7 @@ def make_model() -> Model:
         live=Anchor(schema, np.zeros(SIZE, np.int32)),
         mesh=MeshParameters,
         short_steps=0,
+        is_warming_up=False,
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
         terms=SimpleNamespace(members=()),

@@ -29,6 +29,7 @@ def run_in_first_round(waited_s=None, stage_start=0, is_secure=False):
             state="training", sequence=4, step_tokens=1, full_step_tokens=1, resumed_at=now - 220
         )
         state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
+        state.model.is_warming_up = False
         state.model.terms = Mock(tokens=15, members=[b"me"])
         state.model.mesh_now = Mock(local_steps=5, epochs=10)
         state.model.tally.cuts_freely = not is_secure
