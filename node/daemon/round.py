@@ -107,6 +107,7 @@ class RoundLoop:
         # The newest round whose delta is included in the anchor and the residual.
         self._accounted = 0
         self._in_flight = 0
+        self._last_warmup_round = 0
         self._batch: int | None = None
         # The batch size in each member's latest delta.
         self._batches: dict[bytes, float] = {}
@@ -463,6 +464,7 @@ class RoundLoop:
         if self._model.is_warming_up:
             end = warmup_end(span.length, mesh.local_steps * self._step_tokens_of_all)
             rates |= warmup_cycle(end, tokens_done)
+            self._last_warmup_round = self._ordered
         self._trainer.order_round(
             self._ordered,
             steps=steps,
@@ -484,6 +486,9 @@ class RoundLoop:
         facts.round_seconds = result.seconds
         self._round_seconds.append(result.seconds)
         facts.tokens_per_second = result.tokens / max(result.seconds, 1e-9)
+        facts.was_warming_up = result.round <= self._last_warmup_round
+        if result.round == self._last_warmup_round:
+            facts.resumed_at, facts.resumed_tokens = self._loop.time(), self._model.tokens
         log.info(
             "round.published",
             round=facts.sequence,

@@ -24,9 +24,11 @@ class RoundFacts:
     tokens: int = 0
     tokens_per_second: float = 0.0
     round_seconds: float = 0.0
+    # Whether the newest finished round belonged to the warm-up.
+    was_warming_up: bool = False
     computing_seconds: float = 0.0
     began_at: float = 0.0
-    # The time and the mesh's total tokens when training last started or resumed.
+    # The time and the mesh's total tokens when training last started, resumed or left the warm-up.
     resumed_at: float = 0.0
     resumed_tokens: int = 0
     ended_at: float = 0.0

@@ -40,7 +40,7 @@ from shoal.node.network.peer_record import PeerRecord
 from shoal.node.replication.archive import retention_of
 from shoal.node.settings.node_settings import Settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
-from shoal.node.settings.run_length import seconds_to_checkpoint, warmup_end
+from shoal.node.settings.run_length import CHECKPOINTS, seconds_to_checkpoint, warmup_end
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.run_events import other_metrics
@@ -388,14 +388,17 @@ def _run(state: NodeState) -> inspect_pb2.Run | None:
         )
         # The first steps of a later stage share their time with the evaluation of its checkpoint.
         if seconds_per_token and (facts.tokens_per_second or not state.run_span().start):
-            left_s = seconds_per_token * max(0, length - tokens)
+            # Warm-up rounds are much slower per token than the rest of the run.
+            if not (model.is_warming_up or facts.was_warming_up):
+                left_s = seconds_per_token * max(0, length - tokens)
             waited_s = state.member.cut_history.waited_s(now)
             if waited_s is None:
                 # The wait begins with the delta of the current round.
                 steps_left = max(0, model.mesh_now.local_steps - state.trainer.steps_done)
                 waited_s = -seconds_per_token * step_tokens * steps_left
+            stage = state.run_span().length
             soon_s = seconds_to_checkpoint(
-                state.run_span().length,
+                warmup_end(stage, per_round) if model.is_warming_up else stage / CHECKPOINTS,
                 seconds_per_token,
                 learned=tokens - model.terms.tokens,
                 waited_s=waited_s,

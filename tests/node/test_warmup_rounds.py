@@ -41,8 +41,11 @@ def test_several_members_warm_up_until_the_first_checkpoint(tmp_path, monkeypatc
             await until(lambda: nodes[0].node.state.run_tokens() >= 6400 * members, nodes)
             await until(lambda: all(map(is_done, nodes)), nodes)
             await until_rebuilt(nodes, nodes[0].height)
+            return nodes[0].node.state.facts
 
-    asyncio.run(story())
+    facts = asyncio.run(story())
+    # The estimate of the remaining time leaves out the slow warm-up rounds.
+    assert not facts.was_warming_up and (members == 1 or facts.resumed_tokens > 0)
     assert len(orders) == members
     for start, *_, end in orders.values():
         assert (start["steps"], start["batch"]) == first

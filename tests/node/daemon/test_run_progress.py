@@ -2,10 +2,12 @@
 
 import asyncio
 import math
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.run_plan import RunPlan, Span
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import status
@@ -17,7 +19,7 @@ from tests.node.test_late_members import Classifier
 from tests.training.tasks import tiny
 
 
-def run_in_first_round(waited_s=None, stage_start=0, is_secure=False):
+def run_in_first_round(waited_s=None, stage_start=0, is_secure=False, warms_up=False, **facts):
     async def estimate():
         now, history = asyncio.get_running_loop().time(), CutHistory(dict)
         history.note_pending(now - (waited_s or 0), 0, has_pending=waited_s is not None)
@@ -28,8 +30,10 @@ def run_in_first_round(waited_s=None, stage_start=0, is_secure=False):
         state.facts = RoundFacts(
             state="training", sequence=4, step_tokens=1, full_step_tokens=1, resumed_at=now - 220
         )
+        state.facts = replace(state.facts, **facts)
         state.model = Mock(tokens=20, has_committed=lambda _: False, run_plan=RunPlan())
-        state.model.is_warming_up = False
+        state.model.is_warming_up = warms_up
+        state.model.mesh = lambda: MeshParameters(local_steps=10)
         state.model.terms = Mock(tokens=15, members=[b"me"])
         state.model.mesh_now = Mock(local_steps=5, epochs=10)
         state.model.tally.cuts_freely = not is_secure
@@ -50,6 +54,14 @@ def test_with_secure_aggregation_the_next_checkpoint_is_one_round_away():
 
 def test_a_later_stage_has_no_estimate_before_a_round_has_finished():
     assert run_in_first_round().seconds_left > 0 == run_in_first_round(stage_start=15).seconds_left
+
+
+def test_the_warmup_predicts_its_checkpoint_but_not_the_end_of_the_run():
+    # Twenty rounds of five tokens end the warm-up, and 7 tokens follow the last checkpoint.
+    run = run_in_first_round(warms_up=True, resumed_tokens=-198, full_step_tokens=9)
+    assert run.checkpoint_seconds == pytest.approx(100 - 7, rel=0.05) and not run.seconds_left
+    assert run.rounds == 4 + (100 - 20) // 5 + (10_000 - 100) // 90
+    assert not run_in_first_round(was_warming_up=True).seconds_left
 
 
 @pytest.mark.parametrize(
