@@ -488,6 +488,7 @@ class RoundLoop:
         facts.tokens_per_second = result.tokens / max(result.seconds, 1e-9)
         facts.was_warming_up = result.round <= self._last_warmup_round
         if result.round == self._last_warmup_round:
+            # Only the time estimate starts again; a member's lead over the others still counts.
             facts.resumed_at, facts.resumed_tokens = self._loop.time(), self._model.tokens
         log.info(
             "round.published",

@@ -42,13 +42,15 @@ def why_due(length: int, *, committed: int, tokens: int, waited_s: float, quiet_
     return f"a delta had waited for {waited_s:.0f} s" if waited_s >= CHECKPOINT_S else ""
 
 
-def seconds_to_checkpoint(due: float, token_s: float, *, learned: int, waited_s: float) -> float:
-    """Estimate the seconds until the next checkpoint, which is due `due` tokens after the last.
+def seconds_to_checkpoint(
+    interval: float, token_s: float, *, learned: int, waited_s: float
+) -> float:
+    """Estimate the seconds until the next checkpoint, `interval` tokens after the last one.
 
     token_s: the mesh's seconds per token. learned: the tokens since the last checkpoint. waited_s:
     the seconds since the first delta after that checkpoint; negative if it is still to come.
     """
-    return max(0.0, min(token_s * (due - learned), CHECKPOINT_S - waited_s))
+    return max(0.0, min(token_s * (interval - learned), CHECKPOINT_S - waited_s))
 
 
 def schedule(

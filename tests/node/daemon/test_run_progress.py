@@ -58,6 +58,7 @@ def test_a_later_stage_has_no_estimate_before_a_round_has_finished():
 
 def test_the_warmup_predicts_its_checkpoint_but_not_the_end_of_the_run():
     # Twenty rounds of five tokens end the warm-up, and 7 tokens follow the last checkpoint.
+    # With this start, the mesh has trained on 220 tokens in its 220 seconds.
     run = run_in_first_round(warms_up=True, resumed_tokens=-198, full_step_tokens=9)
     assert run.checkpoint_seconds == pytest.approx(100 - 7, rel=0.05) and not run.seconds_left
     assert run.rounds == 4 + (100 - 20) // 5 + (10_000 - 100) // 90
