@@ -34,7 +34,9 @@ def count_planes(
 def _ones(words: NDArray[np.uint64], sizes: NDArray[np.int64]) -> NDArray[np.int64]:
     """Count the set bits in consecutive ranges of these sizes, in each row of words."""
     word, bit = np.divmod(sizes.cumsum(), 64)
-    beyond = np.bitwise_count(words[:, word] >> bit.astype(np.uint64))
-    before_ends = np.bitwise_count(words).cumsum(axis=1, dtype=np.int64)[:, word] - beyond
-    ones: NDArray[np.int64] = np.diff(before_ends, prepend=0)
+    first = np.concatenate(([0], word))
+    whole = np.add.reduceat(np.bitwise_count(words), first, axis=1, dtype=np.int64)[:, :-1]
+    # A range has the low bits of the word in which it ends. `reduceat` never sums zero words.
+    low = np.bitwise_count(words[:, word] & (1 << bit.astype(np.uint64)) - 1).astype(np.int64)
+    ones: NDArray[np.int64] = whole * (np.diff(first) > 0) + np.diff(low, prepend=0)
     return ones

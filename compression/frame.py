@@ -209,7 +209,7 @@ def _count_fields(
 
 def _counts_size(kept: NDArray[np.int64]) -> int:
     """Bytes of all packed counts."""
-    bits: int = sum(count.bit_length() for count in kept.tolist())
+    bits = sum(map(int.bit_length, kept.tolist()))
     return (3 * bits + 7) // 8
 
 

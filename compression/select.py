@@ -43,8 +43,8 @@ CPU_BLOCK = 64 * CHUNK
 DEVICE_BLOCK = 1 << 24
 # Up to this many values kept per chunk of 4096, each value is encoded by its sign alone.
 ONE_MAGNITUDE_MAX = 256
-# The threshold of a tensor is chosen on this many of its values.
-SAMPLE = 4096
+# The threshold of a tensor is chosen on this share of its values, within these bounds.
+SAMPLE_SHARE, SAMPLE_MIN, SAMPLE_MAX = 1 / 16, 1024, 4096
 
 
 class NonFiniteError(ArithmeticError):
@@ -214,8 +214,9 @@ def _best_threshold(values: NDArray[np.float32]) -> float:
 @lru_cache(maxsize=64)
 def _sample(size: int) -> NDArray[np.intp]:
     """Return the positions at which a tensor of this size is sampled."""
-    if size <= SAMPLE:
+    count = min(max(int(SAMPLE_SHARE * size), SAMPLE_MIN), SAMPLE_MAX)
+    if size <= count:
         return np.arange(size)
     # Multiples of the golden ratio cover rows and columns evenly, whereas a fixed stride may hit
     # only a few columns.
-    return (np.sort(np.arange(SAMPLE) * (math.sqrt(5) - 1) / 2 % 1) * size).astype(np.intp)
+    return (np.sort(np.arange(count) * (math.sqrt(5) - 1) / 2 % 1) * size).astype(np.intp)
