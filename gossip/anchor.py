@@ -113,18 +113,21 @@ class Anchor:
     def from_weights(cls, schema: ModelSchema, weights: "torch.Tensor") -> "Anchor":
         """Round float32 [P] half to even; raises ValueError if a weight does not fit."""
         assert weights.shape == (schema.layout.total,), "weights are one flat vector"
-        scaled = weights.detach().float().clone()
+        import torch
+
+        values = torch.empty_like(weights, dtype=torch.int32)
         for run in schema.scale_runs:
-            # A power of two: the product is exact, so only round_ rounds.
-            scaled[run.start : run.end].mul_(2.0**run.fraction_bits)
-        scaled.round_()
-        # Written so that NaN fails as well.
-        if not bool((scaled.abs() <= MAGNITUDE_MAX).all()):
-            raise ValueError(
-                "a weight is NaN, infinite or too large to store in the shared model's "
-                "fixed-point format"
-            )
-        return cls(schema, scaled.int())
+            for block in blocks(weights, run.start, run.end):
+                # A power of two: the product is exact, so only round_ rounds.
+                scaled = (weights[block].detach().float() * 2.0**run.fraction_bits).round_()
+                # Written so that NaN fails as well.
+                if not bool(scaled.abs().max() <= MAGNITUDE_MAX):
+                    raise ValueError(
+                        "a weight is NaN, infinite or too large to store in the shared model's "
+                        "fixed-point format"
+                    )
+                values[block] = scaled
+        return cls(schema, values)
 
     def to_weights(self) -> "torch.Tensor":
         """The model as a tensor: float32 [P] on the anchor's device."""

@@ -13,6 +13,7 @@ from shoal.training.models.config import (
     DATA_RULES,
     EXACT_SPEEDS,
     OWN_GAIN,
+    SAMPLED_GAIN,
     is_by_epochs,
     is_masked_lm,
     labels_of,
@@ -73,6 +74,8 @@ class Description:
     ignores_timing: bool = False
     # The outer learning rate for dense deltas, or None for the usual rule.
     gain: float | None = None
+    # Whether the usual rule measures only a few rounds of each checkpoint.
+    samples_rounds: bool = False
 
 
 def _gain_of(config: Mapping[str, Any]) -> float | None:
@@ -110,6 +113,7 @@ def describe(config: Mapping[str, Any]) -> Description:
         pipeline="text-generation" if is_causal else "fill-mask",
         reads_data=True,
         generates_text=is_causal,
+        samples_rounds=config.get(SAMPLED_GAIN) is True,
     )
 
 

@@ -77,7 +77,7 @@ def weigh(
 class ClearRule:
     """schema: the trainable tensors. sampled: measure the gain and trust on a sample of them, with
     about `sample_size` parameters; None is the default of weighting/sample.py. own_gain,
-    ignores_timing and ignores_speed: as in `next_terms`."""
+    ignores_timing, ignores_speed and sample_rounds: as in `next_terms`."""
 
     schema: ModelSchema
     verify: Verify
@@ -87,6 +87,7 @@ class ClearRule:
     ignores_timing: bool = False
     read_initial: ReadInitial = no_initial_weights
     ignores_speed: bool = False
+    sample_rounds: bool = False
     is_sparse = True
 
     def first_terms(self, roster: Roster) -> DeltaTerms:
@@ -143,6 +144,7 @@ class ClearRule:
             gain,
             ignores_timing=self.ignores_timing,
             ignores_speed=self.ignores_speed,
+            sample_rounds=self.sample_rounds,
         )
 
     def apply_cut(

@@ -5,8 +5,9 @@ weighting/delta_terms.py has the formulas.
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
+from functools import partial
 
 import numpy as np
 
@@ -40,12 +41,13 @@ def next_terms(
     *,
     ignores_timing: bool = False,
     ignores_speed: bool = False,
+    sample_rounds: bool = False,
 ) -> DeltaTerms:
     """Gives identical bits on every machine, for any order of members and contributions.
 
     While deltas are dense, `own_gain` replaces GAIN and kappa, after a warm-up. With
     `ignores_timing`, one delta more or less in a cut does not change a member's measured speed.
-    With `ignores_speed`, all members count as equally fast.
+    With `ignores_speed`, all members count as equally fast. For `sample_rounds`, see gain.py.
     """
     mesh, members, weights = roster.mesh, effective_members(roster, contributions), roster.weights
     keys = {(contribution.member, contribution.sequence) for contribution in contributions}
@@ -63,9 +65,10 @@ def next_terms(
     trust = next_trust(previous.trusted, contributions, schema) if mesh.trust else {}
     trusted = [MemberShare(*member, trust.get(member[0], FULL_PERMILLE)) for member in members]
     weights = weights or objective_weights(trusted, speeds)
+    kappa = partial(measure_gain, contributions, schema, sample_rounds=sample_rounds)
     return DeltaTerms(
         height=previous.height + 1,
-        alpha=_next_alpha(previous, contributions, schema, weights, speeds, own_gain),
+        alpha=_next_alpha(previous, kappa, weights, speeds, own_gain),
         weights=weights,
         clip=_next_clip(previous.clip, contributions, mesh.clip_factor),
         kept_per_chunk=mesh.kept_per_chunk(len(members)),
@@ -95,8 +98,7 @@ def _scaled_steps(part: Contribution) -> int:
 
 def _next_alpha(
     previous: DeltaTerms,
-    contributions: Sequence[Contribution],
-    schema: ModelSchema,
+    measure: Callable[[], Fraction | None],
     weights: Sequence[tuple[bytes, float]],
     speeds: Mapping[bytes, int],
     own_gain: float | None,
@@ -107,7 +109,7 @@ def _next_alpha(
     if own_gain is not None and previous.kept_per_chunk == CHUNK:
         share = min(1.0, previous.height / WARMUP_HEIGHTS)
         return (1 + share * (own_gain - 1)) * pace_gain(weights, speeds)
-    kappa = measure_gain(contributions, schema)
+    kappa = measure()
     if kappa is None:
         return previous.alpha
     # kappa exceeds sqrt(n) only if a sum of magnitudes wrapped around.

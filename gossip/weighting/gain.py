@@ -35,6 +35,8 @@ from shoal.gossip.schema import FRACTION_BITS_MAX, ModelSchema
 
 # Fraction bits of a square root, so that kappa is as precise for a tiny model as for a large one.
 ROOT_BITS = 32
+# Measuring a round costs about as much as applying its deltas, and kappa changes slowly.
+SAMPLED_ROUNDS = 3
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -57,14 +59,20 @@ class Contribution:
     load: Callable[[], SparseDelta]
 
 
-def measure_gain(contributions: Iterable[Contribution], schema: ModelSchema) -> Fraction | None:
+def measure_gain(
+    contributions: Iterable[Contribution], schema: ModelSchema, *, sample_rounds: bool = False
+) -> Fraction | None:
     """kappa: the median over groups, where group g is every member's g-th delta of the cut.
 
     Groups with a single member or a sum of zero are skipped; None if no group is left. Exact,
-    hence independent of order, device and number of threads.
+    hence independent of order, device and number of threads. With `sample_rounds`, at most
+    SAMPLED_ROUNDS evenly spaced groups are measured.
     """
-    scratch = np.zeros(schema.layout.total, dtype=np.int32)
-    ratios = [_ratio(group, scratch, schema) for group in _groups(contributions)]
+    scratch, groups = np.zeros(schema.layout.total, dtype=np.int32), _groups(contributions)
+    if sample_rounds and len(groups) > SAMPLED_ROUNDS:
+        parts = 2 * SAMPLED_ROUNDS
+        groups = [groups[middle * len(groups) // parts] for middle in range(1, parts, 2)]
+    ratios = [_ratio(group, scratch, schema) for group in groups]
     known = [ratio for ratio in ratios if ratio is not None]
     return median(known) if known else None
 

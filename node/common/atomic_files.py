@@ -21,7 +21,7 @@ def sync(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
-def write_durably(path: Path, data: bytes, *, private: bool = False) -> None:
+def write_durably(path: Path, data: bytes | memoryview, *, private: bool = False) -> None:
     """Write `data` to `path` atomically; it is on disk when this returns.
 
     Only the owner can read a `private` file.

@@ -160,7 +160,10 @@ class Genesis:
                     ignores_speed=self.is_full_batch,
                     read_initial=read_initial,
                 )
-            return ClearRule(schema, verify, self.sampled, read_initial=read_initial)
+            sample_rounds = self.workload.samples_rounds
+            return ClearRule(
+                schema, verify, self.sampled, read_initial=read_initial, sample_rounds=sample_rounds
+            )
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(
                 "genesis-privacy",
@@ -246,11 +249,6 @@ def anchor_from_bytes(schema: ModelSchema, data: bytes | bytearray | memoryview)
     values = np.frombuffer(data, dtype="<i4")
     own = values.astype(np.int32, copy=not values.flags.writeable)
     return Anchor(schema, own)
-
-
-def anchor_to_bytes(anchor: Anchor) -> bytes:
-    """Return the anchor's values as int32 little-endian bytes."""
-    return bytes(anchor.data)
 
 
 def make_document(
@@ -455,7 +453,7 @@ def write_genesis(
     """
     (directory / "tokenizer").mkdir(parents=True, exist_ok=True)
     if anchor is not None:
-        write_durably(directory / "anchor.bin", anchor_to_bytes(anchor))
+        write_durably(directory / "anchor.bin", anchor.data)
     for name, data in tokenizer.items():
         (directory / "tokenizer" / name).parent.mkdir(exist_ok=True)
         write_durably(directory / "tokenizer" / name, data)

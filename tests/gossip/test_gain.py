@@ -142,3 +142,14 @@ def test_squares_are_exact_for_small_and_for_huge_values(runs: list[list[int]], 
     values = np.array([value for run in runs for value in run], dtype=np.int32)
     starts = np.cumsum([0, *(len(run) for run in runs[:-1])])
     assert squares_per_tensor(values, starts) == [sum(v * v for v in run) for run in runs]
+
+
+@pytest.mark.parametrize(("rounds", "measured"), [(2, [1, 2]), (4, [1, 3, 4]), (13, [3, 7, 11])])
+def test_a_sample_of_the_rounds_is_evenly_spaced(rounds, measured) -> None:
+    parts = [
+        contribution(who, sequence, hashed_delta(f"delta {who} {sequence}"))
+        for who in (1, 2, 3)
+        for sequence in range(1, rounds + 1)
+    ]
+    expected = measure_gain([each for each in parts if each.sequence in measured], SCHEMA)
+    assert measure_gain(parts[::-1], SCHEMA, sample_rounds=True) == expected

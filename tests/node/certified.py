@@ -38,7 +38,6 @@ from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import (
     Genesis,
     InitialMember,
-    anchor_to_bytes,
     make_document,
     parse_document,
 )
@@ -274,7 +273,7 @@ class CertifiedMesh:
                 operation=self.operation,
                 certificate=self.commit(self.operation).to_bytes(),
                 settled=self.settled,
-                anchor=anchor_to_bytes(self.anchor),
+                anchor=bytes(self.anchor.data),
                 links=self.links,
             ),
             self.anchor,

@@ -19,7 +19,7 @@ from shoal.node.creation.create import create_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
-from shoal.node.storage.genesis import anchor_to_bytes, load_genesis
+from shoal.node.storage.genesis import load_genesis
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
@@ -125,7 +125,7 @@ def checkpoint_of(node, text):
     assert not delta.any()
     store = CheckpointStore(node / "checkpoints")
     store.write(
-        CheckpointFiles(1, b"operation", b"certificate", b"settled", anchor_to_bytes(anchor)),
+        CheckpointFiles(1, b"operation", b"certificate", b"settled", bytes(anchor.data)),
         anchor,
         Manifest.of(anchor),
         genesis=genesis.document,

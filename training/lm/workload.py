@@ -49,6 +49,7 @@ from shoal.training.models.config import (
     BY_EPOCHS,
     DATA_RULES,
     KEPT_TENSORS,
+    SAMPLED_GAIN,
     has_legacy_data_rules,
     is_by_epochs,
     is_masked_lm,
@@ -71,6 +72,8 @@ EPOCH_STEPS = 16
 LARGE_PARAMETERS = 50_000_000
 # The context for evaluating a model that belongs to no node on this machine.
 EVALUATION_SEQUENCE = 512
+# The configuration of a new mesh that fine-tunes in epochs.
+FINE_TUNING_MARKS = {BY_EPOCHS: True, SAMPLED_GAIN: True}
 
 
 class LanguageWorkload(Workload):
@@ -394,12 +397,12 @@ def _configured(request: ModelRequest) -> tuple[dict[str, Any], Tokenizer, dict[
     config, tokenizer, files = plan.with_tokenizer(
         request.config, request.base or request.tokenizer
     )
-    # A checkpoint of another mesh may bring the mark along.
-    config.pop(BY_EPOCHS, None)
+    # A checkpoint of another mesh may bring these marks along.
+    config = {key: each for key, each in config.items() if key not in FINE_TUNING_MARKS}
     # A new model on the built-in text needs no mark, so older versions can still join.
     if request.base or not all(each.startswith("builtin") for each in request.sources):
         config[DATA_RULES] = True
     # DP-SGD needs its own sampling.
     if request.base is not None and request.privacy is None and not is_masked_lm(config):
-        config[BY_EPOCHS] = True
+        config |= FINE_TUNING_MARKS
     return config, tokenizer, files

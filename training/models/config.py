@@ -30,6 +30,8 @@ BY_EPOCHS = "shoal_by_epochs"
 BATCH = "shoal_batch"
 # The configuration key with a built-in task's own outer learning rate (gossip/rule/next_terms.py).
 OWN_GAIN = "shoal_gain"
+# Marks a mesh that measures its outer learning rate on a few rounds (gossip/weighting/gain.py).
+SAMPLED_GAIN = "shoal_sampled_gain"
 # Marks a mesh whose learning rate is scaled by the size of each tensor (optim/optimiser.py).
 RELATIVE_RATES = "shoal_relative_rates"
 # Marks a mesh of a built-in task in which every delta counts towards its member's measured speed.

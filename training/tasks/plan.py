@@ -19,6 +19,7 @@ from shoal.training.models.config import (
     OUTPUT_FACTOR,
     OWN_GAIN,
     RELATIVE_RATES,
+    SAMPLED_GAIN,
     as_trained,
 )
 from shoal.training.models.flat_model import tensors_to_keep
@@ -33,7 +34,7 @@ LABELS_MAX = 4096
 # Configuration keys that describe the model's previous task.
 _PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
 _PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN, RELATIVE_RATES, OUTPUT_FACTOR}
-_PREVIOUS |= {EXACT_SPEEDS}
+_PREVIOUS |= {EXACT_SPEEDS, SAMPLED_GAIN}
 
 
 def requested_task(request: ModelRequest) -> BuiltinTask:

@@ -10,11 +10,11 @@ from shoal.node.common.errors import UserError
 from shoal.node.creation.summary import summary_lines
 from shoal.node.daemon import daemon
 from shoal.node.settings.node_settings import load_settings
-from shoal.node.storage.genesis import load_genesis
+from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.lm.build import count_parameters
 from shoal.training.lm.plan import rate_share, tuning_defaults
 from shoal.training.lora import Lora
-from shoal.training.models.config import is_by_epochs
+from shoal.training.models.config import SAMPLED_GAIN, is_by_epochs
 from tests.node.creation.test_create_mesh import make
 from tests.training.base_models import write_base
 from tests.training.lm.test_step_memory import EIGHT_BILLION
@@ -174,7 +174,10 @@ def test_only_a_pretrained_causal_model_trains_in_shuffled_epochs(tmp_path, mode
         write_base(base, model)
     make(tmp_path / "mesh", nodes=1, model=base, flags={"train.sequence": 16})
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
-    assert is_by_epochs(genesis.model_config) == by_epochs
+    assert is_by_epochs(genesis.model_config) == genesis.rule.sample_rounds == by_epochs
+    stored = json.loads(genesis.document)
+    stored["model"].pop(SAMPLED_GAIN, None)
+    assert not parse_document(json.dumps(stored).encode()).rule.sample_rounds
 
 
 def test_a_mesh_from_before_shuffled_epochs_keeps_replay_and_its_run_length(tmp_path):

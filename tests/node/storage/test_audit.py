@@ -35,7 +35,7 @@ from shoal.node.storage.checkpoints import (
     read_checkpoint,
     read_list,
 )
-from shoal.node.storage.genesis import anchor_from_bytes, anchor_to_bytes, load_genesis
+from shoal.node.storage.genesis import anchor_from_bytes, load_genesis
 from shoal.node.verify.formats import Refused
 from shoal.node.verify.verify import verify_checkpoint
 from testing.mesh import found_mesh, running, until
@@ -293,7 +293,7 @@ def lie(mesh: list[Path], node: Path, *, moved: int = 0, alpha: float = 1.0) -> 
     operation, certificate = signed_by_all(mesh, record)
     shutil.rmtree(honest)
     CheckpointStore(node / "checkpoints").write(
-        CheckpointFiles(2, operation, certificate, files.settled, anchor_to_bytes(anchor)),
+        CheckpointFiles(2, operation, certificate, files.settled, bytes(anchor.data)),
         anchor,
         Manifest.of(anchor),
         genesis=genesis.document,

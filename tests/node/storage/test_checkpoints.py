@@ -19,7 +19,6 @@ from shoal.node.storage.checkpoints import (
     read_checkpoint,
     read_list,
 )
-from shoal.node.storage.genesis import anchor_to_bytes
 
 # Three chunks, of which two are equal and so lie in one file.
 SCHEMA = ModelSchema((TensorSchema("weight", (2 * CHUNK_BYTES // 4 + 5,), 28),))
@@ -35,7 +34,7 @@ def files_at(height: int) -> tuple[CheckpointFiles, Anchor]:
         operation=b"operation",
         certificate=b"certificate",
         settled=b"settled",
-        anchor=anchor_to_bytes(anchor),
+        anchor=bytes(anchor.data),
         links=(b"link 1", b"link 2"),
     ), anchor
 
