@@ -38,6 +38,8 @@ from shoal.training.scores import MASK_SEED, Score, finite
 
 # Windows of one stream of text, int64 [n, sequence + 1], or packed documents.
 Batch = torch.Tensor | Packed
+# See `FlatModel.compiles_shapes`. AMX multiplies this many rows at a time anyway.
+LENGTH_MULTIPLE = 16
 # The position ids of a probe.
 _TWO_DOCUMENTS = torch.tensor([[0, 1, 2, 3, 0, 1, 2, 3]])
 
@@ -195,7 +197,9 @@ class LanguageModel(FlatModel):
         if self.device.type != "cpu":
             return [batch]
         if self.separates and batch.labels.shape[1] <= self._window and self.shares_prefixes:
-            return [without_repeated_prefixes(batch)]
+            return [
+                without_repeated_prefixes(batch, LENGTH_MULTIPLE if self.compiles_shapes else 1)
+            ]
         # Tokens after the last target do not affect the loss.
         columns = (batch.labels != IGNORE_INDEX).any(0).nonzero()
         length = int(columns[-1]) + 1 if len(columns) else batch.labels.shape[1]

@@ -16,8 +16,11 @@ from shoal.training.lm.unpacking import Document, documents_in, rearranged
 LENGTH = 512
 
 
-def without_repeated_prefixes(batch: Packed) -> Packed:
-    """Return an equivalent batch without repeated prefixes or tokens after the last target."""
+def without_repeated_prefixes(batch: Packed, multiple: int = 1) -> Packed:
+    """Return an equivalent batch without repeated prefixes or tokens after the last target.
+
+    Its length is padded to a multiple of `multiple`.
+    """
     input_ids = batch.input_ids.flatten()
     documents = documents_in(batch)
     fewest = 1 + sum(each.length for each in documents) // (2 * LENGTH)
@@ -25,7 +28,7 @@ def without_repeated_prefixes(batch: Packed) -> Packed:
         _rows(input_ids.numpy(), documents, count) for count in range(fewest, 2 * fewest + 2)
     )
     cheapest = min(layouts, key=_cost)
-    return rearranged(batch, cheapest)
+    return rearranged(batch, cheapest, multiple)
 
 
 def _rows(input_ids: Indices, documents: list[Document], count: int) -> list[Indices]:

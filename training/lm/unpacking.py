@@ -4,6 +4,7 @@ Recurrent and convolutional layers carry their state from one packed document to
 models with attention accept no mask for documents. These models get one document per sequence.
 """
 
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -43,9 +44,12 @@ def documents_in(batch: Packed) -> list[Document]:
     return sorted(documents, key=lambda each: each.length, reverse=True)
 
 
-def rearranged(batch: Packed, rows: Sequence[Indices]) -> Packed:
-    """Return one padded sequence for each row of indices into the flattened batch."""
-    length = max(map(len, rows), default=1)
+def rearranged(batch: Packed, rows: Sequence[Indices], multiple: int = 1) -> Packed:
+    """Return one sequence for each row of indices into the flattened batch.
+
+    They are padded to a common length, which is a multiple of `multiple`.
+    """
+    length = multiple * math.ceil(max(map(len, rows), default=1) / multiple)
     indices = torch.zeros((len(rows) or 1, length), dtype=torch.long)
     padding = torch.ones_like(indices)
     for number, row in enumerate(map(torch.from_numpy, rows)):
@@ -55,8 +59,9 @@ def rearranged(batch: Packed, rows: Sequence[Indices]) -> Packed:
     selected = batch.map(lambda each: each.flatten()[indices])
     return selected._replace(
         labels=selected.labels.masked_fill(padding.bool(), IGNORE_INDEX),
-        # The padding continues the last document of its sequence.
-        positions=selected.positions + padding.cumsum(1),
+        # The padding continues the last document of its sequence, but a model may have no
+        # positions beyond those of the batch.
+        positions=(selected.positions + padding.cumsum(1)) % (batch.positions.max() + 1),
     )
 
 

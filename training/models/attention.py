@@ -34,9 +34,38 @@ def speed_up_attention() -> None:
         if is_generating or not (query.is_cpu and torch.is_autocast_enabled("cpu")):
             return original(module, query, *args, **kwargs)
         with _ReplacingKernel():
-            return original(module, query, *args, **kwargs)
+            return original(_Ungrouped(module), query, *args, **kwargs)
 
     interface.register("sdpa", attend)
+
+
+def round_rotations(module: torch.nn.Module) -> None:
+    """Under autocast, give rotary position embeddings the type of the queries and keys.
+
+    A model in bfloat16 does the same. Otherwise each layer would convert both to float32 and back.
+    """
+
+    def rounded(layer: torch.nn.Module, inputs: Any, output: Any) -> Any:
+        is_pair = isinstance(output, tuple) and all(map(torch.is_tensor, output))
+        if not (is_pair and torch.is_autocast_enabled("cpu")):
+            return output
+        return tuple(each.bfloat16() if each.is_floating_point() else each for each in output)
+
+    for each in module.modules():
+        if type(each).__name__.endswith("RotaryEmbedding"):
+            each.register_forward_hook(rounded)
+
+
+class _Ungrouped:
+    """Stands in for an attention layer, so that transformers does not repeat keys and values."""
+
+    num_key_value_groups = 1
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module = module
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._module, name)
 
 
 class _ReplacingKernel(TorchFunctionMode):
@@ -53,6 +82,7 @@ class _ReplacingKernel(TorchFunctionMode):
         if func is not functional.scaled_dot_product_attention:
             return func(*args, **kwargs)
         # The first arguments are the query, key and value.
+        kwargs = kwargs | {"enable_gqa": args[0].shape[1] != args[1].shape[1]}
         if args[1].shape[-2] <= SHORT_TOKENS:
             return plain_attention(*args, **kwargs)
         if not any(each.requires_grad for each in args[:3]):
@@ -73,17 +103,23 @@ def plain_attention(
     enable_gqa: bool = False,
 ) -> torch.Tensor:
     """Compute `scaled_dot_product_attention` of tensors [batch, heads, tokens, width]."""
-    if enable_gqa:
-        groups = query.shape[1] // key.shape[1]
-        key, value = (each.repeat_interleave(groups, 1) for each in (key, value))
-    scores = query * (query.shape[-1] ** -0.5 if scale is None else scale) @ key.mT
+    heads, tokens = query.shape[1:3]
+
+    def times(rows: torch.Tensor, shared: torch.Tensor) -> torch.Tensor:
+        if not enable_gqa:
+            return rows @ shared
+        # The heads that share a key and a value form one matrix.
+        product = rows.reshape(*shared.shape[:2], -1, rows.shape[-1]) @ shared
+        return product.view(len(product), heads, tokens, -1)
+
+    scores = times(query * (query.shape[-1] ** -0.5 if scale is None else scale), key.mT)
     if is_causal:
         attn_mask = torch.ones(scores.shape[-2:], dtype=torch.bool).tril()
     if attn_mask is not None:
         if attn_mask.dtype == torch.bool:
             attn_mask = torch.where(attn_mask, 0.0, MASKED)
         scores = scores + attn_mask.clamp(min=MASKED).to(scores.dtype)
-    return functional.dropout(scores.softmax(-1), dropout_p) @ value
+    return times(functional.dropout(scores.softmax(-1), dropout_p), value)
 
 
 def _widened(value: Any) -> Any:

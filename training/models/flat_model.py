@@ -19,7 +19,7 @@ import torch
 
 from shoal.training.device import ACCELERATORS, multiplies_bfloat16
 from shoal.training.errors import TrainingError
-from shoal.training.models.attention import speed_up_attention
+from shoal.training.models.attention import round_rotations, speed_up_attention
 from shoal.training.models.config import KEPT_TENSORS, name_in_files
 from shoal.training.models.frozen import is_compact
 from shoal.training.models.fused_adapters import fuse_adapters
@@ -157,6 +157,14 @@ class FlatModel(ABC):
         """Whether this model may be trained with bfloat16 products on a CPU."""
         return False
 
+    @property
+    def compiles_shapes(self) -> bool:
+        """Whether each new shape of a batch is costly, so that some padding saves time.
+
+        A CPU compiles a bfloat16 product for each shape, and these kernels fragment the heap.
+        """
+        return self.in_bfloat16 and self.device.type == "cpu"
+
     def use_bfloat16_if_faster(self) -> None:
         """Use a CPU's bfloat16 instructions. Trained weights and moments stay in float32."""
         if self.device.type != "cpu" or not self.suits_bfloat16:
@@ -165,6 +173,7 @@ class FlatModel(ABC):
         self.in_bfloat16 = is_wide and multiplies_bfloat16(self.device)
         if self.in_bfloat16:
             speed_up_attention()
+            round_rotations(self.module)
             fuse_adapters(self.module)
             fuse_norms(self.module)
 

@@ -1,5 +1,6 @@
 """Interface for built-in Transformers tasks: data columns, loss and metrics."""
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import cache, cached_property
@@ -66,6 +67,8 @@ class BuiltinTask(ABC):
         self.config, self.files = config, files
         self.labels = [*labels_of(config)]
         self.label_numbers = {label: number for number, label in enumerate(self.labels)}
+        # Texts are padded to a multiple of this length, unless that could exceed their limit.
+        self.length_multiple = 1
 
     @cached_property
     def processor(self) -> Any:
@@ -191,13 +194,15 @@ class BuiltinTask(ABC):
             TOKENS_MAX,
             self.processor.model_max_length,
             self.config.get("max_position_embeddings", TOKENS_MAX),
+            options.pop("max_length", None) or TOKENS_MAX,
         )
         return self.processor(
             texts and list(texts),
             padding=True,
             padding_side="right",
             truncation=True,
-            max_length=min(limit, options.pop("max_length", None) or limit),
+            max_length=limit,
+            pad_to_multiple_of=math.gcd(limit, self.length_multiple),
             return_tensors="pt",
             **options,
         )

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.nn import functional
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.utils.rnn import pad_sequence
 
@@ -21,7 +22,7 @@ from shoal.training.models.inspection import assuming_padding, evaluating, is_fr
 from shoal.training.scores import SIZE, Score, finite
 from shoal.training.tasks import first_token
 from shoal.training.tasks.base import BuiltinTask, Tensors
-from shoal.training.tasks.length_groups import length_groups
+from shoal.training.tasks.length_groups import LENGTH_MULTIPLE, length_groups
 
 # Every n-th frozen weight is sampled to detect that the weights have changed.
 SAMPLE_EVERY = 1009
@@ -56,6 +57,10 @@ class BuiltinModel(FlatModel):
     @property
     def suits_bfloat16(self) -> bool:
         return is_by_epochs(self.task.config)
+
+    def use_bfloat16_if_faster(self) -> None:
+        super().use_bfloat16_if_faster()
+        self.task.length_multiple = LENGTH_MULTIPLE if self.compiles_shapes else 1
 
     def encode(self, examples: Sequence[Example]) -> Tensors:
         """Return the model's inputs for a batch, on its device."""
@@ -111,11 +116,12 @@ class BuiltinModel(FlatModel):
     def _output_by_length(self, tensors: Tensors, states: torch.Tensor | None) -> Any:
         """Return the last hidden states of a batch, without computing most of its padding."""
         rows: dict[int, torch.Tensor] = {}
-        for group, inputs in length_groups(tensors, range(len(tensors["input_ids"]))):
+        every = range(len(tensors["input_ids"]))
+        for group, inputs in length_groups(tensors, every, self.task.length_multiple):
             length = inputs["input_ids"].shape[1]
             with self.replaying(None if states is None else states[group, :length]):
                 rows.update(zip(group, self._output(inputs).last_hidden_state, strict=True))
-        return SimpleNamespace(last_hidden_state=self._padded([rows[at] for at in sorted(rows)]))
+        return SimpleNamespace(last_hidden_state=self._padded([rows[at] for at in every], tensors))
 
     def _output(self, tensors: Tensors) -> Any:
         if self.device.type == "cpu":
@@ -148,7 +154,9 @@ class BuiltinModel(FlatModel):
 
         # `cache.get` would skip duplicates, and a batch of another size rounds differently.
         with evaluating(self.module), self._precision():
-            works = cache.works(results, lambda: self._padded(self._recorded(cache, tensors)))
+            works = cache.works(
+                results, lambda: self._padded(self._recorded(cache, tensors), tensors)
+            )
         self._cache = cache if works else None
         if not works:
             why = f"{type(self.module).__name__} does not support the activation cache"
@@ -185,11 +193,11 @@ class BuiltinModel(FlatModel):
 
         def compute(rows: list[int]) -> list[torch.Tensor]:
             states: dict[int, torch.Tensor] = {}
-            for group, inputs in length_groups(tensors, rows):
+            for group, inputs in length_groups(tensors, rows, self.task.length_multiple):
                 states.update(zip(group, self._recorded(cache, inputs), strict=True))
             return [states[row] for row in rows]
 
-        return self._padded(cache.get(self.task.row_keys(examples), compute))
+        return self._padded(cache.get(self.task.row_keys(examples), compute), tensors)
 
     def _recorded(self, cache: ActivationCache, inputs: Tensors) -> list[torch.Tensor]:
         """Return the frozen layers' output for each row, on the CPU and without padding."""
@@ -197,8 +205,12 @@ class BuiltinModel(FlatModel):
         lengths = [None] * len(states) if mask is None else mask.sum(1).tolist()
         return [row[:length] for row, length in zip(states.cpu(), lengths, strict=True)]
 
-    def _padded(self, rows: list[torch.Tensor]) -> torch.Tensor:
-        states: torch.Tensor = to_device(pad_sequence(rows, batch_first=True), self.device)
+    def _padded(self, rows: list[torch.Tensor], tensors: Tensors) -> torch.Tensor:
+        """Stack the rows of a batch, with as much padding as its inputs have."""
+        padded, mask = pad_sequence(rows, batch_first=True), tensors.get("attention_mask")
+        if self.task.length_multiple > 1 and mask is not None:
+            padded = functional.pad(padded, (0, 0, 0, mask.shape[1] - padded.shape[1]))
+        states: torch.Tensor = to_device(padded, self.device)
         return states
 
     def replaying(self, states: torch.Tensor | None) -> AbstractContextManager[Any]:

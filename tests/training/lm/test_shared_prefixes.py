@@ -93,3 +93,15 @@ def test_nothing_is_learned_twice_where_a_sequence_has_nothing_to_learn():
     marks[::8] = FIRST
     batch = without_repeated_prefixes(packed(tokens, marks, np.array([3, 12]), 16))
     assert batch.input_ids.shape == (1, 1) and batch.targets == 0
+
+
+@pytest.mark.parametrize("name", ["llama", "gpt2"])
+def test_padding_changes_nothing_even_if_a_document_fills_the_context(name):
+    config = {"model_type": name, **TINY, **CAUSAL[name][1], "max_position_embeddings": 20}
+    model = LanguageModel(build_model(config, 0))
+    model.module.eval()
+    tokens, marks = np.arange(3, 24, dtype=np.uint16), np.array([FIRST, *[TARGET] * 20], np.uint8)
+    batch = packed(tokens, marks, np.array([1]), 20)
+    padded = without_repeated_prefixes(batch, 16)
+    assert padded.input_ids.shape == (1, 32) and asked(padded) == asked(batch)
+    torch.testing.assert_close(model._packed_loss(padded), model._packed_loss(batch))

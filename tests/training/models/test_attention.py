@@ -70,3 +70,21 @@ def test_only_long_sequences_use_the_kernel(monkeypatch, checkpointing, short, k
     with torch.no_grad():
         model.loss(batch)
     assert [*dict.fromkeys(calls)] == kernels
+
+
+@pytest.mark.parametrize("short", [16, 15])
+@pytest.mark.parametrize("has_mask", [False, True])
+def test_grouped_heads_and_rounded_rotations_stay_close_to_float32(monkeypatch, short, has_mask):
+    monkeypatch.setattr(attention, "SHORT_TOKENS", short)
+    config = {**TINY_MODEL, "num_attention_heads": 4, "num_key_value_heads": 2}
+    module, types = build_model(config | {"initializer_range": 0.2}, seed=0), []
+    tokens = torch.randint(256, (2, 16), generator=torch.Generator().manual_seed(0))
+    mask = (torch.arange(16) != 3).expand(2, 16) if has_mask else None
+    expected = module(tokens, mask).logits
+    attention.speed_up_attention()
+    attention.round_rotations(module)
+    module.model.rotary_emb.register_forward_hook(lambda *call: types.append(call[2][0].dtype))
+    assert torch.equal(module(tokens, mask).logits, expected)
+    with torch.autocast("cpu"):
+        assert (module(tokens, mask).logits - expected).norm() < 0.03 * expected.norm()
+    assert types == [torch.float32, torch.bfloat16]

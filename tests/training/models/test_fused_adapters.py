@@ -1,5 +1,7 @@
 """Fused adapters compute what peft computes."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 
@@ -64,3 +66,42 @@ def test_a_merged_adapter_is_not_added_twice():
         expected = module(inputs)
         module[2].merge()
         torch.testing.assert_close(module(inputs), expected, atol=0.02, rtol=0)
+
+
+class Attention(torch.nn.Module):
+    """Has the layers of an attention block, and calls those in `calls` with the given input."""
+
+    def __init__(self, calls, key_width=16):
+        super().__init__()
+        torch.manual_seed(0)
+        self.calls = calls
+        self.q_proj = torch.nn.Linear(16, 24)
+        self.k_proj, self.v_proj = (torch.nn.Linear(key_width, 8, bias=False) for _ in "kv")
+        freeze(self)
+        add_adapters(self, replace(LORA, target_modules=["q_proj", "k_proj", "v_proj"]))
+        for layer in self.children():
+            torch.nn.init.normal_(layer.lora_B["default"].weight, std=0.1)
+
+    def forward(self, inputs):
+        given = {"same": inputs, "other": inputs.flip(-1), "narrow": inputs[..., :4]}
+        return torch.cat([getattr(self, name)(given[it]) for name, it in self.calls.items()], -1)
+
+
+@pytest.mark.parametrize(
+    ("calls", "key_width", "operations"),
+    [
+        ({"q_proj": "same", "k_proj": "same", "v_proj": "same"}, 16, 1),
+        ({"q_proj": "same", "k_proj": "other", "v_proj": "same"}, 16, 2),
+        ({"q_proj": "same", "k_proj": "narrow", "v_proj": "narrow"}, 4, 3),
+        ({"v_proj": "same", "q_proj": "same", "k_proj": "same"}, 16, 2),
+    ],
+)
+def test_layers_with_the_same_input_share_one_operation(calls, key_width, operations):
+    convert_to_float32([module := Attention(calls, key_width)])
+    batches = [torch.randn(2, 5, 16, requires_grad=True) for _ in range(2)]
+    expected = [results(module, inputs, autocast=False) for inputs in batches]
+    fuse_adapters(module)
+    found = [results(module, inputs, autocast=False) for inputs in batches]
+    torch.testing.assert_close(found, expected)
+    views = found[1][0].grad_fn.next_functions
+    assert len({view.next_functions[0][0] for view, _ in views}) == operations
