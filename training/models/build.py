@@ -5,6 +5,7 @@ refused, and the size is measured on torch's "meta" device before allocating mem
 raise TrainingError.
 """
 
+import logging
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -23,6 +24,8 @@ _CANNOT_BUILD = "transformers cannot build a model from this configuration"
 # transformers reads these when it is imported. Some types of models fetch kernels by themselves.
 os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
 os.environ.setdefault("USE_HUB_KERNELS", "0")
+# peft imports bitsandbytes, which would ask the user to install a kernel that Shoal does not use.
+logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
 
 
 class ModelFactory:
