@@ -1,4 +1,4 @@
-"""Attention with bfloat16 products on a CPU.
+"""Faster attention on a CPU.
 
 PyTorch's fused CPU kernel gains little from bfloat16, and its backward pass is several times slower
 in that type than in float32. Short sequences therefore use plain matrix products, which are about
@@ -6,6 +6,7 @@ as fast at 50 tokens and twice as fast from 160. Long ones would need too much m
 train with the kernel in float32.
 """
 
+import os
 from collections.abc import Callable
 from functools import cache
 from typing import Any
@@ -37,6 +38,16 @@ def speed_up_attention() -> None:
             return original(_Ungrouped(module), query, *args, **kwargs)
 
     interface.register("sdpa", attend)
+
+
+def use_grouped_query_kernel() -> None:
+    """Keep transformers from repeating grouped keys and values, in a process that uses no GPU.
+
+    It repeats them whenever there is a mask, because CUDA's fused kernels would not accept both.
+    """
+    # Older versions may fall back to the unfused kernel, which needs much more memory.
+    if torch.__version__ >= "2.13":
+        os.environ.setdefault("TRANSFORMERS_SDPA_FORCE_GQA", "1")
 
 
 def round_rotations(module: torch.nn.Module) -> None:

@@ -16,6 +16,9 @@ from shoal.training.models.int8_products import Products
 
 # The names of layers that usually read the same input, in the order in which they are called.
 SIBLINGS = (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj"))
+# With AVX2, MKL computes a float32 result with few rows much faster than one with few columns.
+# With AVX-512, it is up to five times slower.
+PREFERS_FEW_ROWS = torch.backends.cpu.get_cpu_capability() != "AVX512"
 
 
 def fuse_adapters(module: torch.nn.Module) -> None:
@@ -131,5 +134,5 @@ def _joined(matrices: Sequence[torch.Tensor], dimension: int) -> torch.Tensor:
 
 
 def _narrow_product(rows: torch.Tensor, narrow: torch.Tensor) -> torch.Tensor:
-    # MKL computes a float32 result with few rows much faster than one with few columns.
-    return (narrow.T @ rows.T).T if rows.dtype == torch.float32 else rows @ narrow
+    is_transposed = PREFERS_FEW_ROWS and rows.dtype == torch.float32
+    return (narrow.T @ rows.T).T if is_transposed else rows @ narrow

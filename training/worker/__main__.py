@@ -63,6 +63,7 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
 
     torch.set_num_threads(int(configuration.get("threads", 1)))
     from shoal.training.device import keeps_residual
+    from shoal.training.models.attention import use_grouped_query_kernel
     from shoal.training.session import TrainingSession, read_data
     from shoal.training.settings import SessionConfig
 
@@ -92,6 +93,8 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
         leader.connect(config.device)
     session = TrainingSession(config, (workload, data))
     release_memory()
+    if session.model.device.type == "cpu" and config.privacy is None:
+        use_grouped_query_kernel()
     if leader is not None:
         session.lead(leader)
     vectors = SharedVectors(memory, session.parameters, torch.from_numpy)

@@ -1,4 +1,7 @@
-"""Attention under a CPU's autocast."""
+"""Attention on a CPU."""
+
+import os
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -88,3 +91,24 @@ def test_grouped_heads_and_rounded_rotations_stay_close_to_float32(monkeypatch, 
     with torch.autocast("cpu"):
         assert (module(tokens, mask).logits - expected).norm() < 0.03 * expected.norm()
     assert types == [torch.float32, torch.bfloat16]
+
+
+@pytest.mark.skipif(torch.__version__ < "2.13", reason="older versions repeat keys and values")
+def test_the_fused_kernel_takes_grouped_heads_with_a_mask():
+    config = {**TINY_MODEL, "num_attention_heads": 4, "num_key_value_heads": 2}
+    module = build_model(config, seed=0)
+    tokens = torch.randint(256, (2, 16), generator=torch.Generator().manual_seed(0))
+
+    def step():
+        with torch.profiler.profile(record_shapes=True, acc_events=True) as profile:
+            loss = module(tokens, (torch.arange(16) != 3).expand(2, 16), labels=tokens).loss
+        calls = (each for each in profile.events() if "flash_attention" in each.name)
+        key_heads = {each.input_shapes[1][1] for each in calls}
+        return key_heads, torch.autograd.grad(loss, [*module.parameters()])
+
+    _, expected = step()
+    with patch.dict(os.environ):
+        attention.use_grouped_query_kernel()
+        key_heads, found = step()
+    assert key_heads == {2}
+    torch.testing.assert_close(found, expected)

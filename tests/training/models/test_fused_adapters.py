@@ -49,7 +49,9 @@ def test_without_autocast_nothing_is_rounded():
     torch.testing.assert_close(results(module, inputs, autocast=False), expected)
 
 
-def test_a_base_in_float32_is_fused_without_rounding():
+@pytest.mark.parametrize("transposes", [False, True])
+def test_a_base_in_float32_is_fused_without_rounding(monkeypatch, transposes):
+    monkeypatch.setattr("shoal.training.models.fused_adapters.PREFERS_FEW_ROWS", transposes)
     module, inputs = adapted(), torch.randn(2, 5, 16, requires_grad=True)
     expected = results(module, inputs, autocast=False)
     convert_to_float32([module])
