@@ -388,7 +388,8 @@ class Node:
             log.error("training.failed", why=str(error))
 
     async def _evaluate_initial_model(self, trainer: TrainerProcess) -> None:
-        if self.state.run_tokens() and not self._model.tokens:
+        # A classifier that warms up has its first checkpoint soon, and this would only delay it.
+        if self.state.run_tokens() and not (self._model.tokens or self._model.is_warming_up):
             await self._evaluation.before(trainer)
 
     def _on_written(self, found: CertifiedCheckpoint, directory: Path) -> None:

@@ -46,6 +46,7 @@ def test_several_members_warm_up_until_the_first_checkpoint(tmp_path, monkeypatc
     facts = asyncio.run(story())
     # The estimate of the remaining time leaves out the slow warm-up rounds.
     assert not facts.was_warming_up and (members == 1 or facts.resumed_tokens > 0)
+    assert (0 in facts.evaluations) == (members == 1) and max(facts.evaluations) > 0
     assert len(orders) == members
     for start, *_, end in orders.values():
         assert (start["steps"], start["batch"]) == first
