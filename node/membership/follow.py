@@ -18,6 +18,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -60,8 +61,8 @@ FOLLOW_NAME, PROXY_NAME = "follow.json", "proxy"
 KEPT = 2
 # The polling interval for the next checkpoint is a fraction of the time that the last one took.
 ASK_MIN_S, ASK_MAX_S, ASK_SHARE = 0.5, 30.0, 0.25
-# Members delete checkpoints, so the next one may never arrive. After this many seconds, request the
-# newest instead.
+# Members delete checkpoints, so the next one may never arrive. After this many seconds, check
+# whether they are past it.
 NEWEST_EVERY_S = 30.0
 # Members evaluate a checkpoint some time after it is committed.
 BEST_EVERY_S = 10.0
@@ -257,7 +258,7 @@ class Follower:
     async def _next(self, holders: "Holders") -> bool | None:
         """Build the next checkpoint from its deltas, and return whether it exists yet.
 
-        Returns None if a full download is needed or the next checkpoint may already be deleted.
+        Returns None if a full download is needed, as when the next checkpoint has been deleted.
         """
         unanswered = ""
         was_refused = False
@@ -274,8 +275,7 @@ class Follower:
                 if not await self._add_deltas(stub, described):
                     return None
             except transfers.NotHeld:
-                asked = self._clock() < self._newest_asked_s + NEWEST_EVERY_S
-                return False if asked else None
+                return None if await self._has_missed_next(holders) else False
             except transfers.FetchFailed as error:
                 unanswered = f"{name}: {error}"
             except INVALID as error:
@@ -287,6 +287,21 @@ class Follower:
             # The local checkpoint may be damaged.
             return None
         raise transfers.FetchFailed(unanswered)
+
+    async def _has_missed_next(self, holders: "Holders") -> bool:
+        """Return whether a member is already past the next checkpoint.
+
+        If none is, that checkpoint is still to come or is on another member, with its deltas.
+        """
+        if self._clock() < self._newest_asked_s + NEWEST_EVERY_S:
+            return False
+        for stub in holders.values():
+            with suppress(transfers.FetchFailed, *INVALID):
+                newest = await transfers.fetch_description(stub, self._genesis.mesh_id, 0)
+                if newest.height > self.height + 1:
+                    return True
+        self._newest_asked_s = self._clock()
+        return False
 
     async def _is_far_behind(self, stub: "Stub") -> bool:
         """Return whether the missed deltas are likely larger than the newest checkpoint.

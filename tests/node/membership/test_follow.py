@@ -14,6 +14,7 @@ from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.membership import follow
 from shoal.node.membership.contact_mesh import fetch_mesh, open_holders
 from shoal.node.membership.follow import Follower, begin_following
+from shoal.node.network import transfers
 from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, newest_checkpoint
 from shoal.node.verify.verify import verify_checkpoint
 from testing.mesh import found_mesh, running, until
@@ -75,6 +76,29 @@ def test_it_follows_masked_sums_by_deltas_too(tmp_path: Path) -> None:
             after = verify_checkpoint(newest_checkpoint(tmp_path / "follower")).record
             assert after.anchor_root != before.anchor_root, "sums were opened"
 
+    asyncio.run(story())
+
+
+def test_a_checkpoint_that_has_just_appeared_is_not_downloaded_whole(tmp_path, monkeypatch):
+    describe, misses = transfers.fetch_description, [transfers.NotHeld("not yet")]
+
+    async def late(stub, mesh_id, height):
+        if height and misses:
+            raise misses.pop()
+        return await describe(stub, mesh_id, height or newest)
+
+    async def story() -> None:
+        nonlocal newest
+        async with followed(tmp_path, keep_whole=100) as (follower, stubs, nodes):
+            newest = follower.height + 1
+            await until(
+                lambda: all(newest in n.node.holdings.whole_heights() for n in nodes), nodes
+            )
+            monkeypatch.setattr(transfers, "fetch_description", late)
+            (entry,) = await advanced(follower, stubs, newest)
+            assert not misses and entry["deltas"] > 0
+
+    newest = 0
     asyncio.run(story())
 
 
