@@ -388,7 +388,7 @@ class Node:
             log.error("training.failed", why=str(error))
 
     async def _evaluate_initial_model(self, trainer: TrainerProcess) -> None:
-        # A classifier that warms up has its first checkpoint soon, and this would only delay it.
+        # Warm-up rounds give an early first checkpoint, which an evaluation would delay.
         if self.state.run_tokens() and not (self._model.tokens or self._model.is_warming_up):
             await self._evaluation.before(trainer)
 

@@ -17,7 +17,7 @@ from shoal.training.models.int8_products import Products
 # The names of layers that usually read the same input, in the order in which they are called.
 SIBLINGS = (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj"))
 # With AVX2, MKL computes a float32 result with few rows much faster than one with few columns.
-# With AVX-512, it is up to five times slower.
+# With AVX-512, the form with few rows is up to five times slower instead.
 PREFERS_FEW_ROWS = torch.backends.cpu.get_cpu_capability() != "AVX512"
 
 

@@ -82,15 +82,16 @@ def test_it_follows_masked_sums_by_deltas_too(tmp_path: Path) -> None:
 def test_a_checkpoint_that_has_just_appeared_is_not_downloaded_whole(tmp_path, monkeypatch):
     describe, misses = transfers.fetch_description, [transfers.NotHeld("not yet")]
 
-    async def late(stub, mesh_id, height):
-        if height and misses:
-            raise misses.pop()
-        return await describe(stub, mesh_id, height or newest)
-
     async def story() -> None:
-        nonlocal newest
         async with followed(tmp_path, keep_whole=100) as (follower, stubs, nodes):
             newest = follower.height + 1
+
+            async def late(stub, mesh_id, height):
+                if height and misses:
+                    raise misses.pop()
+                # Height 0 asks for the newest checkpoint, which must not move on during the test.
+                return await describe(stub, mesh_id, height or newest)
+
             await until(
                 lambda: all(newest in n.node.holdings.whole_heights() for n in nodes), nodes
             )
@@ -98,7 +99,6 @@ def test_a_checkpoint_that_has_just_appeared_is_not_downloaded_whole(tmp_path, m
             (entry,) = await advanced(follower, stubs, newest)
             assert not misses and entry["deltas"] > 0
 
-    newest = 0
     asyncio.run(story())
 
 
