@@ -121,10 +121,7 @@ class RunPlan(NamedTuple):
         continued = stage._replace(size=size)
         if size < stage.size:
             return continued
-        # A Byzantine member must not be able to shrink the weights by declaring new sizes.
-        has_new_member = len(shards) > len(terms.members)
-        max_shrunk = round(WHOLE_SHARE * mesh.stage_shrink) if has_new_member else 0
-        shrunk = max_shrunk * _added(shards, stage.size) // sum(shards)
+        shrunk = max_shrunk(mesh, terms, len(shards)) * _added(shards, stage.size) // sum(shards)
         new = continued._replace(start=terms.tokens, old_size=stage.size, shrunk=shrunk)
         # A stage in progress continues if enough of it is left for the new data.
         return max(continued, new, key=lambda each: self._end(mesh, shards, each))
@@ -135,6 +132,12 @@ class RunPlan(NamedTuple):
         added = max(_added(shards, stage.old_size), size * stage.shrunk // WHOLE_SHARE)
         epochs = self.epochs(mesh, size)
         return math.ceil(max(epochs * size, stage.start + epochs * added))
+
+
+def max_shrunk(mesh: MeshParameters, terms: DeltaTerms, members: int) -> int:
+    """Return the limit of `Stage.shrunk` if the checkpoint after these terms starts a stage."""
+    # A Byzantine member must not be able to shrink the weights by declaring new sizes.
+    return round(WHOLE_SHARE * mesh.stage_shrink) if members > len(terms.members) else 0
 
 
 def _added(shards: Sequence[int], old_size: int) -> int:

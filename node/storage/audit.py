@@ -25,10 +25,9 @@ from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Deltas, Outcome, Roster, Rule
+from shoal.gossip.rule.run_plan import max_shrunk
 from shoal.gossip.rule.shrinkage import removed_share
-from shoal.gossip.weighting.delta_terms import (
-    DeltaTerms,
-)
+from shoal.gossip.weighting.delta_terms import WHOLE_SHARE, DeltaTerms
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.common.progress import report_progress
 from shoal.node.identity.identity import verify
@@ -158,6 +157,11 @@ def audit_checkpoint(directory: Path, previous: Path | None = None) -> Audit:
         # Like the weights, the stage depends on the sizes that members had declared at that time.
         terms = replace(rule.terms_after(base, cut, roster), stage=certified.stage)
         problems += _differences(record, outcome, terms)
+        limit = max_shrunk(roster.mesh, base.terms(base.height), len(members)) / WHOLE_SHARE
+        if shrinkage > limit:
+            why = f"stage_shrink and the change of members allow {limit:.1%}"
+            detail = f"the checkpoint shrinks the weights by {shrinkage:.1%}, but {why}"
+            problems.append(Problem("shrinkage-too-large", detail))
     parts = rule.parts(base, cut, outcome)
     total = sum(part.norm for part in parts.values()) or math.inf
     counts = Counter(delta.header.sender for delta in cut)

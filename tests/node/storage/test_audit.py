@@ -24,7 +24,7 @@ from shoal.gossip.anchor import Anchor
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.weighting import sample
-from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.gossip.weighting.delta_terms import DeltaTerms, Stage
 from shoal.node.commands import main
 from shoal.node.common.errors import BAD_INPUT, DAMAGED, OK, DamagedError, UserError
 from shoal.node.identity.identity import Identity
@@ -276,15 +276,15 @@ def signed_by_all(mesh: list[Path], record: CheckpointRecord) -> tuple[bytes, by
     return operation, commit.to_bytes()
 
 
-def lie(mesh: list[Path], node: Path, *, moved: int = 0, alpha: float = 1.0) -> Audit:
-    """Checkpoint 2 as a mesh of attackers would certify it: one weight moved, or another gain."""
+def lie(mesh: list[Path], node: Path, *, moved: int = 0, alpha: float = 1.0, stage=None) -> Audit:
+    """Checkpoint 2 as attackers would certify it, with a moved weight, another gain or a stage."""
     honest = node / "checkpoints" / "2"
     genesis, _, tokenizer = load_genesis(node / "genesis")
     files, record, deltas = read_checkpoint(honest, 2), record_of(honest), deltas_of(honest)
     anchor = anchor_from_bytes(genesis.schema, files.anchor)
     anchor.values[0] += moved
     parameters = DeltaTerms.from_bytes(record.parameters[:-32])
-    parameters = replace(parameters, alpha=parameters.alpha * alpha)
+    parameters = replace(parameters, alpha=parameters.alpha * alpha, stage=stage)
     record = replace(
         record,
         anchor_root=anchor.root(),
@@ -316,6 +316,12 @@ def test_parameters_that_a_quorum_invented_are_found_as_well(mesh: list[Path], n
     problems = lie(mesh, node, alpha=2.0).problems
     assert [problem.reason for problem in problems] == ["parameters-differ", "settled-differs"]
     assert "alpha" in problems[0].detail
+
+
+def test_a_stage_that_shrinks_more_than_the_mesh_allows_is_found(mesh, node):
+    problems = lie(mesh, node, stage=Stage(start=100, old_size=1, size=2, shrunk=500)).problems
+    assert problems[-1].reason == "shrinkage-too-large"
+    assert "by 50.0%" in problems[-1].detail and problems[-1].detail.endswith("allow 0.0%")
 
 
 def test_the_same_attackers_telling_the_truth_are_believed(mesh: list[Path], node: Path) -> None:
