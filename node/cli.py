@@ -1,5 +1,7 @@
 """Where the installed `shoal` command begins."""
 
+import atexit
+import gc
 import sys
 
 # Checked first, because the imports below need POSIX modules.
@@ -9,3 +11,6 @@ if sys.platform == "win32":
 from shoal.node.commands.main import main
 
 __all__ = ["main"]
+
+# On exit, the garbage collector would spend a second on the objects of torch and transformers.
+atexit.register(gc.freeze)

@@ -50,8 +50,10 @@ def limit_threads(threads: int) -> None:
         raise TrainingError(f"threads must be a whole number from 1 to 1024, not {threads!r}")
     os.environ["OMP_NUM_THREADS"] = str(threads)
     os.environ["MKL_NUM_THREADS"] = str(threads)
-    # Read by the tokenizers library.
+    # Read by the tokenizers library, which would otherwise hand each batch to a pool of one thread.
     os.environ["RAYON_NUM_THREADS"] = str(threads)
+    if threads == 1:
+        os.environ["TOKENIZERS_PARALLELISM"] = "false"
     avoid_spinning()
 
 

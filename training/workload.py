@@ -121,6 +121,9 @@ class Workload(ABC):
     `FlatModel.loss` of that model.
     """
 
+    # Set in a node, where the mesh's weights replace the random ones that `build` returns.
+    awaits_weights = False
+
     def __init__(self, settings: WorkloadSettings) -> None:
         self.settings = settings
         if settings.privacy is None:

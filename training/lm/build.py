@@ -26,11 +26,13 @@ def count_parameters(config: Mapping[str, Any]) -> int:
     return count(outline(config))
 
 
-def build_model(config: Mapping[str, Any], seed: int) -> torch.nn.Module:
+def build_model(
+    config: Mapping[str, Any], seed: int, *, is_placeholder: bool = False
+) -> torch.nn.Module:
     """Return a model with new float32 weights. The global random state is preserved."""
     factory = _factory(config)
     with seeded(seed):
-        module: torch.nn.Module = factory.new()
+        module: torch.nn.Module = factory.new(is_placeholder=is_placeholder)
     return module
 
 

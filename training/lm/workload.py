@@ -179,7 +179,8 @@ class LanguageWorkload(Workload):
     def build(self, seed: int, device: torch.device | None = None) -> LanguageModel:
         settings, config = self.settings, self.settings.model
         if settings.lora is None and self._pretrained is None:
-            return LanguageModel(build_model(config, seed), device)
+            new = build_model(config, seed, is_placeholder=self.awaits_weights)
+            return LanguageModel(new, device)
         if settings.lora is None:
             return LanguageModel(load_model(config, self._pretrained or Path()), device)
         base, bits = Path(settings.base), settings.base_bits

@@ -8,7 +8,7 @@ raise TrainingError.
 import logging
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ import torch
 
 from shoal.training.errors import TrainingError, one_line
 from shoal.training.models.config import PARAMETERS_MAX, names_other_code
+from shoal.training.models.placeholder_weights import PlaceholderWeights
 
 LAYERS_MAX = 1024
 QUANTIZATION = "quantization_config"
@@ -42,10 +43,14 @@ class ModelFactory:
         with torch.device("meta"), _converting(_CANNOT_BUILD):
             return self._auto_class.from_config(self.config)
 
-    def new(self) -> Any:
-        """Return a model with float32 weights from torch's global random state."""
+    def new(self, *, is_placeholder: bool = False) -> Any:
+        """Return a model with float32 weights from torch's global random state.
+
+        With `is_placeholder`, the caller will replace the weights (placeholder_weights.py).
+        """
         _require_size(count(self.outline()))
-        with _converting(_CANNOT_BUILD):
+        drawing = PlaceholderWeights() if is_placeholder else nullcontext()  # type: ignore[no-untyped-call]
+        with _converting(_CANNOT_BUILD), drawing:
             return self._auto_class.from_config(self.config).float()
 
     def load(self, directory: Path, dtype: torch.dtype, **options: Any) -> tuple[Any, Any]:

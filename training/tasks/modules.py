@@ -23,13 +23,21 @@ from shoal.training.tasks.base import BuiltinTask
 UNTIED = "shoal_untied"
 
 
-def module_of(task: BuiltinTask, weights: Path | None, lora: Lora | None = None) -> Any:
+def module_of(
+    task: BuiltinTask,
+    weights: Path | None,
+    lora: Lora | None = None,
+    *,
+    is_placeholder: bool = False,
+) -> Any:
     """Build the module and load the weights in a directory; raises TrainingError.
 
     A head that the directory lacks, or everything if `weights` is None, is newly initialised.
     """
     factory = ModelFactory(task.auto_model, task.config)
-    module = factory.new() if weights is None else _load(factory, weights)
+    module = (
+        factory.new(is_placeholder=is_placeholder) if weights is None else _load(factory, weights)
+    )
     if task.config.get(UNTIED) and is_tied(module):
         output = module.get_output_embeddings()
         output.weight = torch.nn.Parameter(output.weight.detach().clone())

@@ -202,7 +202,7 @@ class BuiltinWorkload(Workload):
     def build(self, seed: int, device: torch.device | None = None) -> BuiltinModel:
         lora = self.settings.lora
         with seeded(seed), task_errors(self.task.name), torch.no_grad():
-            module = module_of(self.task, self._weights, lora)
+            module = module_of(self.task, self._weights, lora, is_placeholder=self.awaits_weights)
             if self._new_output is not None and self.settings.privacy is not None:
                 linear_probe.initialise(module, self.task, self._new_output)
             elif self._new_output is not None:

@@ -91,6 +91,7 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
         importing.join()
     if leader is not None:
         leader.connect(config.device)
+    workload.awaits_weights = True
     session = TrainingSession(config, (workload, data))
     release_memory()
     if session.model.device.type == "cpu" and config.privacy is None:
