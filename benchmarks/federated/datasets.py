@@ -162,7 +162,7 @@ def mts_dialog(folder: Path, size: int, spare: int) -> Data:
     train, validation, test = (
         [
             Example(
-                _prompt(MTS_INSTRUCTION, _start(row["dialogue"], MTS_WORDS)),
+                _prompt(MTS_INSTRUCTION, start_of(row["dialogue"], MTS_WORDS)),
                 row["section_header"],
                 row["section_header"],
             )
@@ -246,6 +246,11 @@ def dat_rows(path: Path) -> list[list[str]]:
     return [line.split("::") for line in path.read_text(encoding="utf-8").splitlines()]
 
 
+def start_of(text: str, words: int) -> str:
+    """The first words of a text."""
+    return " ".join(text.split()[:words])
+
+
 def _pairs(queries: Sequence[Example]) -> list[Example]:
     """Give every other query a partner of its own intent, and the rest one of another."""
     draws, pairs, by_intent = random.Random(0), [], defaultdict(list)
@@ -298,7 +303,7 @@ def _answers(page: Path) -> Iterator[Example]:
         question, answer = (pair.findtext(name, "").strip() for name in ("Question", "Answer"))
         if question and answer:
             prompt = _prompt(MEDQUAD_INSTRUCTION, question)
-            yield Example(prompt, _start(answer, MEDQUAD_WORDS), page.parent.name)
+            yield Example(prompt, start_of(answer, MEDQUAD_WORDS), page.parent.name)
 
 
 def _topics(page: Path) -> Iterator[Example]:
@@ -306,7 +311,7 @@ def _topics(page: Path) -> Iterator[Example]:
         topic = next(pair.iter("Question")).get("qtype")
         if topic in MEDQUAD_TOPICS:
             sentences = re.split(r"(?<=[.?!])\s+", pair.findtext("Answer", "").strip())
-            yield from (Example(_start(s, MEDQUAD_WORDS), topic, topic) for s in sentences if s)
+            yield from (Example(start_of(s, MEDQUAD_WORDS), topic, topic) for s in sentences if s)
 
 
 def _subjects(page: Path) -> Iterator[Example]:
@@ -315,7 +320,7 @@ def _subjects(page: Path) -> Iterator[Example]:
         question, disease = next(pair.iter("Question")), root.findtext("Focus")
         if disease and (answer := pair.findtext("Answer", "").strip()):
             yield Example(question.text, question.get("qtype"), "topic")
-            yield Example(_start(answer, CHOICE_WORDS), disease, "disease")
+            yield Example(start_of(answer, CHOICE_WORDS), disease, "disease")
 
 
 def _lettered(
@@ -332,7 +337,3 @@ def _lettered(
 
 def _prompt(instruction: str, text: str) -> list[dict[str, str]]:
     return [{"role": "system", "content": instruction}, {"role": "user", "content": text}]
-
-
-def _start(text: str, words: int) -> str:
-    return " ".join(text.split()[:words])

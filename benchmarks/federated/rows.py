@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.federated import datasets, example_tasks
+from benchmarks.federated import datasets, example_tasks, unseen_datasets
 from benchmarks.federated.datasets import Data
 from benchmarks.federated.learner import Learner
 from benchmarks.federated.pretrained import (
@@ -153,6 +153,31 @@ TOPICS = Workload(
     partial(datasets.medquad_topics, size=2000, spare=800, test=2000),
     TextClassifier(MINILM, epochs=3, batch=16, local_steps=1),
     first_rate=1e-3,
+)
+TREC = Workload(
+    "trec",
+    "TREC questions (50 labels), MiniLM",
+    "qc",
+    partial(unseen_datasets.trec, test=1000),
+    BANKING77.learner,
+    first_rate=1e-3,
+)
+REUTERS = Workload(
+    "reuters",
+    "Reuters (3,000 shortened articles), MiniLM",
+    "reuters",
+    partial(unseen_datasets.reuters, size=3000, spare=700),
+    BANKING77.learner,
+    first_rate=1e-3,
+)
+POLARITY = Workload(
+    "polarity",
+    "Movie reviews (3,000 sentences, two labels), MiniLM",
+    "sentence_polarity",
+    partial(unseen_datasets.sentence_polarity, size=3000, spare=700, test=3000),
+    MENTIONS.learner,
+    first_rate=3e-4,
+    hardest_split=DIRICHLET,
 )
 MEDQUAD = Workload(
     "medquad",
@@ -340,6 +365,9 @@ ROWS = {
         Row("mentions", "Dirichlet 0.1", MENTIONS, DIRICHLET),
         Row("topics", "one label per member", TOPICS, BY_GROUP),
         Row("topics-late", "one label per member, three join late", TOPICS, BY_GROUP, (), True),
+        Row("trec", "disjoint labels", TREC, BY_GROUP),
+        Row("reuters", "disjoint labels", REUTERS, BY_GROUP),
+        Row("polarity", "Dirichlet 0.1", POLARITY, DIRICHLET),
         Row("medquad", "by source site", MEDQUAD, BY_GROUP),
         Row("medquad-late", "by source site, three join late", MEDQUAD, BY_GROUP, (), True),
         Row("mts-dialog", "IID", MTS_DIALOG, IID),

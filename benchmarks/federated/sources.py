@@ -7,6 +7,7 @@ import subprocess
 import tarfile
 import tempfile
 import urllib.request
+import zipfile
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
@@ -18,9 +19,12 @@ Files = dict[str, bytes]
 
 
 class Source(NamedTuple):
-    """The files that match `patterns` in one folder of a GitHub repository or Debian packages."""
+    """The files that match `patterns` in one folder of a GitHub repository or Debian packages.
 
-    # OWNER/NAME with a commit, or the names of the packages with their version.
+    In a repository, the folder may also be a ZIP file.
+    """
+
+    # OWNER/NAME with a commit or a branch, or the names of the packages with their version.
     repository: str
     commit: str
     folder: str
@@ -85,6 +89,27 @@ SOURCES = {
         ("asterisk/sounds/*/*.wav", "asterisk/sounds/*/*/*.wav", "doc/*/core-sounds-fr.txt.gz"),
         "ef42c57503ff4d82f4e216e01959c638651909041759c07b23436aec2ebc8a5e",
     ),
+    "qc": Source(
+        "nltk/nltk_data",
+        "gh-pages",
+        "packages/corpora/qc.zip",
+        ("train.txt", "test.txt"),
+        "00d78ce289ce30e2906500c39d6280ba35163094af27178f857d4fdd7c7482d8",
+    ),
+    "reuters": Source(
+        "nltk/nltk_data",
+        "gh-pages",
+        "packages/corpora/reuters.zip",
+        ("cats.txt", "training/*", "test/*"),
+        "ad3db8c1a62c16aa5b6d3e2a91d5533288d536ea9de6dbdea20cf6dac57647c6",
+    ),
+    "sentence_polarity": Source(
+        "nltk/nltk_data",
+        "gh-pages",
+        "packages/corpora/sentence_polarity.zip",
+        ("rt-polarity.neg", "rt-polarity.pos"),
+        "3f8074211d6e65b28ade61b46f27c162d522ca8684e3a8ec99c1b70f83294e14",
+    ),
 }
 
 
@@ -123,9 +148,13 @@ def digest(files: Files) -> str:
 
 
 def _downloaded(source: Source) -> Files:
-    address = f"https://github.com/{source.repository}/archive/{source.commit}.tar.gz"
+    is_zip, commit = source.folder.endswith(".zip"), source.commit
+    path = f"raw/{commit}/{source.folder}" if is_zip else f"archive/{commit}.tar.gz"
+    address = f"https://github.com/{source.repository}/{path}"
     try:
         with urllib.request.urlopen(address, timeout=60) as archive:
+            if is_zip:
+                return dict(_unzipped(source, archive))
             return dict(_extracted(source, archive, source.folder))
     except OSError as error:
         raise SystemExit(f"cannot download {address}: {error}; pass --data FOLDER") from None
@@ -161,3 +190,12 @@ def _extracted(source: Source, archive: IO[bytes], folder: str) -> Iterator[tupl
             is_wanted = any(fnmatch(path, folder + pattern) for pattern in source.patterns)
             if is_wanted and entry.isfile() and (file := entries.extractfile(entry)):
                 yield path.removeprefix(folder), file.read()
+
+
+def _unzipped(source: Source, archive: IO[bytes]) -> Iterator[tuple[str, bytes]]:
+    """The wanted files of a ZIP archive that has a single top-level directory."""
+    with zipfile.ZipFile(io.BytesIO(archive.read())) as entries:
+        for entry in entries.infolist():
+            path = entry.filename.partition("/")[2]
+            if not entry.is_dir() and any(fnmatch(path, each) for each in source.patterns):
+                yield path, entries.read(entry)
