@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from benchmarks.federated.learner import USUAL_BETAS, Learner, Tensors
-from shoal.training.optim.local_steps import damping, has_one_label
+from shoal.training.optim.one_label import damping, has_one_label
 from shoal.training.optim.optimiser import relative_groups, set_learning_rate
 from shoal.training.optim.whitening import Whitening
 

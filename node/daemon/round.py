@@ -461,6 +461,8 @@ class RoundLoop:
             left = math.ceil((span.end - tokens_done) / self._step_tokens_of_all)
             steps = min(steps, max(1, left))
         rates = schedule(replace(mesh, learning_rate=rate), span.length, in_short_rounds=is_short)
+        if batch and batch != self.facts.step_tokens:
+            rates["batch_factor"] = batch / self.facts.step_tokens
         if self._model.is_warming_up:
             end = warmup_end(span.length, mesh.local_steps * self._step_tokens_of_all)
             rates |= warmup_cycle(end, tokens_done)

@@ -35,7 +35,7 @@ from benchmarks.federated.results import Results, key_of
 from benchmarks.federated.rows import SMALL_FIRST, UNEQUAL_BY_GROUP, Row, Workload
 from benchmarks.federated.table import table
 from benchmarks.federated.trainer import Trainer
-from shoal.training.optim.local_steps import ONE_LABEL_LOSS
+from shoal.training.optim.one_label import ONE_LABEL_LOSS
 from testing.processes import SHOAL
 from tests.training.tasks.tiny import PHRASES, THINGS, pretrained
 

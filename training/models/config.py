@@ -34,6 +34,8 @@ OWN_GAIN = "shoal_gain"
 SAMPLED_GAIN = "shoal_sampled_gain"
 # Marks a mesh whose learning rate is scaled by the size of each tensor (optim/optimiser.py).
 RELATIVE_RATES = "shoal_relative_rates"
+# Marks a mesh that balances the steps of batches with one label (optim/one_label.py).
+BALANCED_LABELS = "shoal_balanced_labels"
 # Marks a mesh of a built-in task in which every delta counts towards its member's measured speed.
 EXACT_SPEEDS = "shoal_exact_speeds"
 # The norm of the output layer's steps as a multiple of the learning rate, in a mesh that does not

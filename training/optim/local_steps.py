@@ -3,7 +3,7 @@
 For tasks, every count of tokens is a count of examples.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.loss_scaling import LossScaler
+from shoal.training.optim.one_label import damping
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.optim.schedule import Schedule
 from shoal.training.task import Cursor
@@ -19,10 +20,6 @@ from shoal.training.task import Cursor
 GRADIENT_NORM_MAX = 1.0
 # Separates the random numbers for masks from those for batches.
 MASK_STREAM = 1
-# A batch with only one label mostly pulls all predictions towards that label, and AdamW takes a
-# full step however small its gradient is. Members with a low loss would then outweigh a member with
-# a high one. Below this loss, the learning rate of such a batch is proportional to its loss.
-ONE_LABEL_LOSS = 0.3
 
 
 class Sampler(NamedTuple):
@@ -31,10 +28,12 @@ class Sampler(NamedTuple):
     draw: Callable[[Cursor], Any]
     step_tokens: int
     parts: int = 1
-    # Whether a batch's learning rate is scaled by its loss; see ONE_LABEL_LOSS.
+    # Whether a batch's learning rate is scaled by its loss; see one_label.py.
     is_damped: Callable[[Any], bool] = lambda batch: False
     # Returns a sampler with another batch size, if that can change during training.
     resized: Callable[[int], "Sampler"] | None = None
+    # The factor for such a learning rate, given the loss and `Schedule.batch_factor`.
+    rate_factor: Callable[[float, float], float] = damping
 
 
 def in_sequence(start: Callable[[tuple[int, int]], Iterator[Any]]) -> Callable[[Cursor], Any]:
@@ -87,7 +86,9 @@ class LocalTrainer:
         if self._steps_done == 0:
             self._late = tokens > 0
         loss = self._add_gradient(round=round, step=step)
-        factor = damping(_mean_of_ranks(loss)) if self._is_damped else 1.0
+        factor = 1.0
+        if self._is_damped:
+            factor = self.sampler.rate_factor(_mean_of_ranks(loss), self.schedule.batch_factor)
         self.optimiser.step(factor * self._learning_rate(tokens), whiten=self.schedule.whiten)
         self._model.gradient.zero_()
         self._steps_done += 1
@@ -116,16 +117,6 @@ class LocalTrainer:
         late_steps = self.schedule.late_warmup_steps
         share = (self._steps_done + 1) / late_steps if self._late else 1.0
         return self.schedule.at(tokens) * min(1.0, share)
-
-
-def has_one_label(labels: Sequence[object]) -> bool:
-    """Whether a batch has several examples, all with the same label."""
-    return len(labels) > 1 and all(each == labels[0] for each in labels)
-
-
-def damping(loss: float) -> float:
-    """Return the factor for the learning rate of a batch with one label; see ONE_LABEL_LOSS."""
-    return min(1.0, loss / ONE_LABEL_LOSS)
 
 
 def _mean_of_ranks(loss: torch.Tensor) -> float:

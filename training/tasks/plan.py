@@ -8,6 +8,7 @@ from typing import Any
 from shoal.training.errors import TrainingError
 from shoal.training.lora import USUAL_ADAPTERS, Lora
 from shoal.training.models.config import (
+    BALANCED_LABELS,
     BATCH,
     BUILTIN_TASK,
     BY_EPOCHS,
@@ -34,6 +35,7 @@ LABELS_MAX = 4096
 # Configuration keys that describe the model's previous task.
 _PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
 _PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN, RELATIVE_RATES, OUTPUT_FACTOR}
+_PREVIOUS |= {BALANCED_LABELS}
 _PREVIOUS |= {EXACT_SPEEDS, SAMPLED_GAIN}
 
 

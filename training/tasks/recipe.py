@@ -55,6 +55,8 @@ class Recipe(NamedTuple):
     # Whether each tensor's learning rate follows the size of its weights, as in Adafactor. T5 was
     # pretrained that way, and its query weights are ten times smaller than its other matrices.
     has_relative_rates: bool
+    # Whether batches with one label use `balancing` (optim/one_label.py).
+    balances_labels: bool
 
 
 def task_recipe(
@@ -102,10 +104,11 @@ def task_recipe(
     has_single_labels = all(isinstance(each.target, str) for each in chain(*members))
     if trains in ("top", "top and output") and task.labels and has_single_labels:
         mesh |= _round_length(members, epochs * examples // (len(members) * batch))
-    if trains == "top" and task.aligns_output and "local_steps" not in mesh:
+    classifies_text = trains == "top" and task.aligns_output
+    if classifies_text and "local_steps" not in mesh:
         mesh["warmup_local_steps"] = warmup_steps(batch, task.batch_range[0])
-    is_classifier = trains == "top and output" or (trains == "top" and task.aligns_output)
-    return Recipe(mesh, batch, CLASSIFIER_GAIN if is_classifier else None, is_whole_t5)
+    gain = CLASSIFIER_GAIN if classifies_text or trains == "top and output" else None
+    return Recipe(mesh, batch, gain, is_whole_t5, classifies_text)
 
 
 def batch_bounds(task: BuiltinTask, examples: Sequence[Example]) -> tuple[int, int]:

@@ -18,6 +18,7 @@ from shoal.training.models.build import seeded
 from shoal.training.models.config import (
     ADAPTER_PREFIX,
     ADAPTER_WEIGHTS,
+    BALANCED_LABELS,
     BATCH,
     BY_EPOCHS,
     EXACT_SPEEDS,
@@ -30,7 +31,8 @@ from shoal.training.models.config import (
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.inspection import evaluating, input_of, layers_of
 from shoal.training.models.weights_file import load_weights
-from shoal.training.optim.local_steps import Sampler, has_one_label, in_sequence
+from shoal.training.optim.local_steps import Sampler, in_sequence
+from shoal.training.optim.one_label import balancing, damping, has_one_label
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.privacy.full_batch import Probe
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
@@ -140,6 +142,7 @@ class BuiltinWorkload(Workload):
         config |= {} if is_private else {BATCH: recipe.batch}
         config |= {} if is_private or recipe.gain is None else {OWN_GAIN: recipe.gain}
         config |= {RELATIVE_RATES: True} if recipe.has_relative_rates else {}
+        config |= {BALANCED_LABELS: True} if recipe.balances_labels and not is_private else {}
         config |= {EXACT_SPEEDS: True} if task.has_uneven_speeds else {}
         config = {**task.config, **config, "architectures": [type(module).__name__]}
         base = str(task.files)
@@ -268,7 +271,8 @@ class BuiltinWorkload(Workload):
                 indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
                 return [examples[index] for index in indices]
 
-            return Sampler(draw, size, math.ceil(size / micro_batch), is_damped, resized=sampler)
+            rule = balancing if self.task.config.get(BALANCED_LABELS) else damping
+            return Sampler(draw, size, math.ceil(size / micro_batch), is_damped, sampler, rule)
 
         label = dominant_label([each.target for each in examples]) if self.task.labels else ""
         status: dict[str, Any] = {"dominant_label": label}

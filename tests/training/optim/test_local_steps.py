@@ -9,7 +9,8 @@ from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.optim.local_steps import ONE_LABEL_LOSS, LocalTrainer
+from shoal.training.optim.local_steps import LocalTrainer
+from shoal.training.optim.one_label import BALANCED_LOSS, ONE_LABEL_LOSS, balancing
 from shoal.training.optim.schedule import LATE_WARMUP_STEPS, Schedule
 from shoal.training.task import Cursor
 from tests.training.worker_process import TINY_BERT, TINY_MODEL

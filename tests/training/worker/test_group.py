@@ -152,7 +152,7 @@ def test_all_processes_damp_a_step_by_the_loss_of_the_whole_batch(tmp_path):
     program = """
 import sys, torch
 from shoal.training.optim.group import connect
-from shoal.training.optim.local_steps import ONE_LABEL_LOSS
+from shoal.training.optim.one_label import ONE_LABEL_LOSS
 from tests.training.optim.test_local_steps import make_trainer
 connect("cpu", rank=(rank := int(sys.argv[1])), processes=2, rendezvous=sys.argv[2])
 _, trainer = make_trainer(1.0)
