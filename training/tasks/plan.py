@@ -35,8 +35,7 @@ LABELS_MAX = 4096
 # Configuration keys that describe the model's previous task.
 _PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
 _PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN, RELATIVE_RATES, OUTPUT_FACTOR}
-_PREVIOUS |= {BALANCED_LABELS}
-_PREVIOUS |= {EXACT_SPEEDS, SAMPLED_GAIN}
+_PREVIOUS |= {EXACT_SPEEDS, SAMPLED_GAIN, BALANCED_LABELS}
 
 
 def requested_task(request: ModelRequest) -> BuiltinTask:

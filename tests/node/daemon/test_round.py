@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -254,3 +255,21 @@ def test_rounds_shorten_when_dominant_labels_differ(tmp_path, mesh, labels, span
 
     asyncio.run(run())
     assert model.short_steps == expected
+
+
+@pytest.mark.parametrize(("own", "factor"), [(300, 1.5), (100, 0.5), (200, None)])
+def test_a_round_has_the_factor_of_a_proportional_batch(tmp_path, own, factor):
+    model, trainer, orders = make_model(), Trainer(in_last_step=False), []
+    model.mesh_now = replace(model.mesh_now, proportional_batches=True)
+    model.run_plan = RunPlan(initial_size=400)
+    trainer.ready = {"step_tokens": 16, "batch_bounds": (4, 32)}
+    trainer.order_round = lambda number, **values: orders.append(values)
+
+    async def order():
+        shards = {member(99): 400 - own}
+        loop = make_loop(tmp_path, model, trainer, shards=lambda: shards)
+        shards[loop._me] = own
+        loop._order_round()
+
+    asyncio.run(order())
+    assert orders[0]["schedule"].get("batch_factor") == factor

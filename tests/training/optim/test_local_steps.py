@@ -1,10 +1,12 @@
 """The schedule, and the steps that follow it."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
 
+from shoal.gossip.weighting.batch_sizes import batch_factors, effective_sizes
 from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
 from shoal.training.lm.model import LanguageModel
@@ -134,3 +136,27 @@ def test_a_batch_with_one_label_takes_a_step_in_proportion_to_a_low_loss(is_damp
     trainer.loss = lambda *_: torch.tensor(loss, requires_grad=True)
     trainer.step(round=1, step=0, tokens=0)
     assert trainer.optimiser.adamw.param_groups[0]["lr"] == pytest.approx(rate)
+
+
+@pytest.mark.parametrize(
+    ("loss", "batch_factor", "rate"),
+    [(BALANCED_LOSS / 2, 1, 0.5), (1.5 * BALANCED_LOSS, 1, 1.5), (9, 1, 2), (BALANCED_LOSS, 4, 2)],
+)
+def test_a_balanced_step_follows_the_loss_and_the_batch_size(loss, batch_factor, rate):
+    _, trainer = make_trainer(1.0)
+    trainer.sampler = trainer.sampler._replace(is_damped=lambda batch: True, rate_factor=balancing)
+    trainer.schedule = replace(trainer.schedule, batch_factor=batch_factor)
+    trainer.loss = lambda *_: torch.tensor(float(loss), requires_grad=True)
+    trainer.step(round=1, step=0, tokens=0)
+    assert trainer.optimiser.adamw.param_groups[0]["lr"] == pytest.approx(rate)
+
+
+def test_balanced_members_pull_in_proportion_to_their_data():
+    """One member has all examples of a label, and three share as many of the other label."""
+    sizes = {b"a": 1500, b"b": 800, b"c": 400, b"d": 300}
+    factors = batch_factors(sizes)
+    pulls = {
+        member: weight * balancing(0.5, float(factors[member]))
+        for member, weight in effective_sizes(sizes, factors).items()
+    }
+    assert pulls.pop(b"a") == pytest.approx(sum(pulls.values()))

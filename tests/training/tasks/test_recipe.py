@@ -16,6 +16,7 @@ from shoal.node.models.open_model import open_checkpoint
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.data.examples import Example
 from shoal.training.models.config import (
+    BALANCED_LABELS,
     BUILTIN_TASK,
     BY_EPOCHS,
     EXACT_SPEEDS,
@@ -23,6 +24,7 @@ from shoal.training.models.config import (
     OWN_GAIN,
 )
 from shoal.training.models.inspection import input_of, layers_of
+from shoal.training.optim.one_label import balancing, damping
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.rounds import RoundOrder
 from shoal.training.settings import WorkloadSettings
@@ -386,3 +388,19 @@ def test_only_classifiers_of_whole_examples_damp_one_label(
     assert damps([first, first]) == is_damped
     assert not damps([first, other])
     assert not damps([first]), "with a batch size of 1, every step would shrink"
+
+
+@pytest.mark.parametrize(
+    ("name", "task", "options", "rule"),
+    [
+        ("bert", SORT, (), balancing),
+        ("bert", SORT, ("--lora",), damping),
+        ("vit", SEE, (), damping),
+    ],
+)
+def test_only_new_text_classifiers_balance_their_labels(tmp_path, name, task, options, rule):
+    session = Member(tmp_path, name, task, *options).session
+    assert session.trainer.sampler.resized(3).rate_factor is rule
+    # A stored mesh lacks the mark.
+    session.workload.task.config = {**session.workload.task.config, BALANCED_LABELS: None}
+    assert session.workload.prepare(session.model, session.data).sampler.rate_factor is damping
