@@ -1,4 +1,4 @@
-"""Datasets that were added after Shoal's defaults had been chosen, as NLTK distributes them."""
+"""Text datasets that test Shoal's defaults on other domains, as NLTK distributes them."""
 
 from collections.abc import Iterator
 from pathlib import Path

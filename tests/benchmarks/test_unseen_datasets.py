@@ -1,4 +1,4 @@
-"""The datasets that test Shoal's defaults on data that they were not chosen on."""
+"""The datasets that test Shoal's defaults on other domains."""
 
 import io
 import zipfile
