@@ -50,7 +50,7 @@ from shoal.node.common import errors
 from shoal.node.common.addresses import DEFAULT_INSPECT
 from shoal.node.common.grpc_environment import configure_grpc
 from shoal.node.common.progress import progress_bar
-from shoal.training.process import avoid_spinning, loading
+from shoal.training.process import avoid_spinning
 
 app = typer.Typer(
     name="shoal",
@@ -191,12 +191,11 @@ def init(
         flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
     avoid_spinning()
     with progress_bar("loading"), ExitStack() as undo_on_error:
-        with loading():
-            from shoal.node.creation.create import create_mesh
-            from shoal.node.creation.partition_data import Share, partitioned
-            from shoal.node.creation.request import MeshRequest
-            from shoal.node.creation.summary import summary_facts, summary_lines
-            from shoal.node.settings.presets import load_preset
+        from shoal.node.creation.create import create_mesh
+        from shoal.node.creation.partition_data import Share, partitioned
+        from shoal.node.creation.request import MeshRequest
+        from shoal.node.creation.summary import summary_facts, summary_lines
+        from shoal.node.settings.presets import load_preset
 
         shares: list[Share] = []
         whole_data = "" if partition is None else data
