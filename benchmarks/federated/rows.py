@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.federated import datasets, example_tasks, unseen_datasets
+from benchmarks.federated import datasets, example_tasks, nltk_datasets
 from benchmarks.federated.datasets import Data
 from benchmarks.federated.learner import Learner
 from benchmarks.federated.pretrained import (
@@ -158,7 +158,7 @@ TREC = Workload(
     "trec",
     "TREC questions (50 labels), MiniLM",
     "qc",
-    partial(unseen_datasets.trec, test=1000),
+    partial(nltk_datasets.trec, test=1000),
     BANKING77.learner,
     first_rate=1e-3,
 )
@@ -166,7 +166,7 @@ REUTERS = Workload(
     "reuters",
     "Reuters (3,000 shortened articles), MiniLM",
     "reuters",
-    partial(unseen_datasets.reuters, size=3000, spare=700),
+    partial(nltk_datasets.reuters, size=3000, spare=700),
     BANKING77.learner,
     first_rate=1e-3,
 )
@@ -174,7 +174,7 @@ POLARITY = Workload(
     "polarity",
     "Movie reviews (3,000 sentences, two labels), MiniLM",
     "sentence_polarity",
-    partial(unseen_datasets.sentence_polarity, size=3000, spare=700, test=3000),
+    partial(nltk_datasets.sentence_polarity, size=3000, spare=700, test=3000),
     MENTIONS.learner,
     first_rate=3e-4,
     hardest_split=DIRICHLET,

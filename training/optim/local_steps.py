@@ -32,7 +32,7 @@ class Sampler(NamedTuple):
     is_damped: Callable[[Any], bool] = lambda batch: False
     # Returns a sampler with another batch size, if that can change during training.
     resized: Callable[[int], "Sampler"] | None = None
-    # The factor for such a learning rate, given the loss and `Schedule.batch_factor`.
+    # The learning rate factor of a damped batch, from its loss and `Schedule.batch_factor`.
     rate_factor: Callable[[float, float], float] = damping
 
 

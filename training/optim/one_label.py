@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 # Below this loss, `damping` reduces the learning rate.
 ONE_LABEL_LOSS = 0.3
-# `balancing` keeps the rate at about the loss of guessing between two labels. Its limit keeps the
-# first steps of a run with many labels from diverging.
+# At this loss, which is about that of guessing between two labels, `balancing` leaves the learning
+# rate unchanged. The factor is limited, because a run with many labels starts at a far higher loss.
 BALANCED_LOSS, BALANCED_FACTOR_MAX = 2 / 3, 2.0
 
 
@@ -21,7 +21,10 @@ def has_one_label(labels: Sequence[object]) -> bool:
 
 
 def damping(loss: float, batch_factor: float = 1.0) -> float:
-    """Return the factor for the learning rate in meshes without `balancing`."""
+    """Return the factor for the learning rate in meshes without `balancing`.
+
+    `batch_factor` is ignored, so that a sampler can call either function.
+    """
     return min(1.0, loss / ONE_LABEL_LOSS)
 
 
