@@ -322,9 +322,13 @@ def test_who_goes_the_other_way_counts_for_a_tenth_from_the_next_checkpoint_on(
             *honest, attacker = nodes
             expected = {node.id: 1000 for node in honest} | {attacker.id: 100}
             await until(lambda: all(n.model.terms.trusted == expected for n in nodes), nodes)
-            weights = dict(honest[0].model.terms.weights)
-            # Not exactly a tenth: who was slower in the cut counts for more.
-            assert weights[attacker.id] < weights[honest[0].id] / 4
+
+            def counts_for_little() -> bool:
+                weight_of = honest[0].model.terms.weight_of
+                return all(weight_of(attacker.id) < weight_of(node.id) / 4 for node in honest)
+
+            # A weight also depends on the member's speed, which a single cut measures poorly.
+            await until(counts_for_little, nodes)
             height = await until_rebuilt(nodes, honest[0].height + 1)
         for directory in directories:
             assert audit_checkpoint(directory / "checkpoints" / str(height)).reproduced
