@@ -17,6 +17,7 @@ from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
 from shoal.training.lm import generation, label_answers, plan, sizing
 from shoal.training.lm.activations import TokenActivations
+from shoal.training.lm.answer_words import AnswerWords, answer_words
 from shoal.training.lm.build import (
     adapted_model,
     build_model,
@@ -231,11 +232,12 @@ class LanguageWorkload(Workload):
         # Replay is mixed in by chance, at a fixed rate.
         in_epochs = is_by_epochs(settings.model) and own.marks is not None and replay is None
         if in_epochs and len(data.train) <= CORPUS_TOKENS_MAX:
+            words = None
             # New tokens in each epoch would make an activation cache useless.
             if settings.augment and data.summary.conversations and own.windows is None:
-                own = self._augmented(model, own)
+                own, words = self._augmented(model, own)
             epochs = ShuffledEpochs(own, tokens=step_tokens, sequence=sequence)
-            sampler = epochs.sampler(settings.micro_batch)
+            sampler = epochs.sampler(settings.micro_batch, words)
         else:
             sampler = own.sampler(self._batch, sequence, settings.micro_batch)
         if settings.paraphrase and not any(
@@ -254,7 +256,7 @@ class LanguageWorkload(Workload):
         settings = self.settings
         return bool(settings.lora) and settings.processes == 1 and settings.privacy is None
 
-    def _augmented(self, model: LanguageModel, data: Corpus) -> Corpus:
+    def _augmented(self, model: LanguageModel, data: Corpus) -> tuple[Corpus, AnswerWords | None]:
         seed, tokenizer = self.settings.seed, self.tokenizer
         is_wanted = self.settings.paraphrase and self._may_generate_data
 
@@ -266,7 +268,8 @@ class LanguageWorkload(Workload):
                 self._generated[model] = Generated(found, replay)
             return self._generated.get(model, Generated())
 
-        return with_varied_questions(data, tokenizer, seed, self.settings.run_tokens, generate)
+        varied = with_varied_questions(data, tokenizer, seed, self.settings.run_tokens, generate)
+        return varied, None if varied is data else answer_words(varied, tokenizer)
 
     def _speed_up_float32(self, model: LanguageModel) -> None:
         if prefers_float32_base(self.settings):
