@@ -64,7 +64,7 @@ class TrainingOptions(BaseModel):
     rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.0
     """fraction of sequences that replay the base chat model's answers, to reduce forgetting"""
     augment: bool = True
-    """regularize a small chat dataset with random words in questions and a bag-of-words loss"""
+    """insert random words into the short questions of a small chat dataset, against overfitting"""
     paraphrase: bool = False
     """also train on the base model's paraphrases of these questions, which delays the start"""
     activation_checkpointing: bool = False

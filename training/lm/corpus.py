@@ -104,7 +104,7 @@ class Corpus:
         own = draw(marks[:end], random, batch - replayed)
         targets = np.append(own, end + draw(marks[end:], random, replayed))
         rows = packed(self.train, marks, targets, sequence, self.windows and self.windows[0])
-        return rows._replace(soft_targets=self.replay)
+        return rows._replace(replay=self.replay)
 
 
 def stream_windows(tokens: Tokens, starts: np.ndarray, sequence: int) -> torch.Tensor:

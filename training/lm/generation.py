@@ -197,9 +197,3 @@ def before_question(tokenizer: Tokenizer) -> list[int]:
         return []
     before, separator, _ = text.partition(MESSAGE)
     return [*map(int, tokenizer.encode(before))] if separator else []
-
-
-def after_question(tokenizer: Tokenizer) -> list[int]:
-    """Return the template's tokens between a user message and its answer."""
-    prompts = [prompt(tokenizer, [{"role": "user", "content": text}]) for text in (MESSAGE, "?")]
-    return _common_prefix([each[::-1] for each in prompts])[::-1] if all(prompts) else []

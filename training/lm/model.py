@@ -183,8 +183,8 @@ class LanguageModel(FlatModel):
     ) -> torch.Tensor | SoftLabels:
         """Return the targets at the indices `kept` of the flattened labels, on the device."""
         targets: torch.Tensor | SoftLabels = labels.flatten()[kept]
-        if packed is not None and (soft := packed.soft_targets) is not None:
-            targets = soft.soften(labels.flatten()[kept], packed.indices.flatten()[kept])
+        if packed is not None and packed.replay is not None:
+            targets = packed.replay.soften(labels.flatten()[kept], packed.indices.flatten()[kept])
         return cast(torch.Tensor | SoftLabels, to_device(targets, self.device))
 
     def _arranged(self, batch: Packed) -> list[Packed]:

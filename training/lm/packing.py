@@ -7,7 +7,7 @@ activation cache the cached window that contains it.
 """
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -65,22 +65,6 @@ class SoftLabels(NamedTuple):
         """Select positions."""
         return SoftLabels(self.tokens[which], self.probabilities[which])
 
-    def in_place_of(self, labels: torch.Tensor, rows: torch.Tensor) -> "SoftLabels":
-        """Return the given row for each label, or the label as one-hot if its row is negative."""
-        soft = self.rows(rows.clamp(0, len(self.tokens) - 1))
-        is_soft, has_label = (rows >= 0)[:, None], (labels != IGNORE_INDEX)[:, None]
-        return SoftLabels(
-            soft.tokens.where(is_soft, labels.clamp(min=0)[:, None]),
-            soft.probabilities.where(is_soft, torch.eye(1, soft.tokens.shape[1])) * has_label,
-        )
-
-
-class SoftTargets(Protocol):
-    """Gives some tokens of a corpus a distribution as their target."""
-
-    def soften(self, labels: torch.Tensor, indices: torch.Tensor) -> SoftLabels:
-        """Return the targets of the input tokens at `indices`, whose hard labels are `labels`."""
-
 
 class ReplaySpan(NamedTuple):
     """The replay data (replay.py), which ends the training split from the index `begin` on."""
@@ -92,7 +76,13 @@ class ReplaySpan(NamedTuple):
 
     def soften(self, labels: torch.Tensor, indices: torch.Tensor) -> SoftLabels:
         """Return the soft labels of replayed input tokens, and one-hot labels for the others."""
-        return self.labels.in_place_of(labels, indices + 1 - self.begin)
+        rows, has_label = (indices + 1 - self.begin), (labels != IGNORE_INDEX)[:, None]
+        soft = self.labels.rows(rows.clamp(0, len(self.labels.tokens) - 1))
+        is_replayed, one_hot = (rows >= 0)[:, None], torch.eye(1, soft.tokens.shape[1])
+        return SoftLabels(
+            soft.tokens.where(is_replayed, labels.clamp(min=0)[:, None]),
+            soft.probabilities.where(is_replayed, one_hot) * has_label,
+        )
 
 
 class Packed(NamedTuple):
@@ -107,12 +97,12 @@ class Packed(NamedTuple):
     indices: torch.Tensor
     # Set if the documents are cut only at these windows, which the activation cache needs.
     windows: Windows | None = None
-    soft_targets: SoftTargets | None = None
+    replay: ReplaySpan | None = None
 
     def map(self, change: Callable[[torch.Tensor], torch.Tensor]) -> "Packed":
         """Return the batch with a function applied to each tensor."""
         input_ids, labels, positions, indices = map(change, self[:4])
-        return Packed(input_ids, labels, positions, indices, self.windows, self.soft_targets)
+        return Packed(input_ids, labels, positions, indices, self.windows, self.replay)
 
     @property
     def targets(self) -> int:

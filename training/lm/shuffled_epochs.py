@@ -17,12 +17,10 @@ import numpy as np
 
 from shoal.training.data.stratified import stratified_order
 from shoal.training.errors import TrainingError
-from shoal.training.lm.answer_words import AnswerWords
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.label_answers import answer_in
 from shoal.training.lm.packing import (
     Indices,
-    Packed,
     Window,
     Windows,
     has_targets,
@@ -87,15 +85,15 @@ class ShuffledEpochs:
             fmean(sum(each.length for row in step for each in row) for step in sample)
         )
 
-    def sampler(self, micro_batch: int = 0, words: AnswerWords | None = None) -> Sampler:
+    def sampler(self, micro_batch: int = 0) -> Sampler:
         """Return the batches, with `micro_batch` sequences per forward pass, or 0 for all."""
         tokens, cached = self._corpus.train, self._corpus.windows and self._corpus.windows[0]
-
-        def batch_of(step: Step) -> Packed:
-            batch = packed_windows(tokens, self._marks, step, self._sequence, cached)
-            return batch if words is None else words.added_to(batch)
-
-        draw = in_sequence(lambda seed: map(batch_of, self._steps_from(seed)))
+        draw = in_sequence(
+            lambda seed: (
+                packed_windows(tokens, self._marks, step, self._sequence, cached)
+                for step in self._steps_from(seed)
+            )
+        )
         return Sampler(
             draw, self.step_tokens, -(-self.sequences // (micro_batch or self.sequences))
         )

@@ -17,7 +17,6 @@ from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.errors import TrainingError, fall_back
 from shoal.training.lm import generation, label_answers, plan, sizing
 from shoal.training.lm.activations import TokenActivations
-from shoal.training.lm.answer_words import AnswerWords, answer_words
 from shoal.training.lm.build import (
     adapted_model,
     build_model,
@@ -232,12 +231,11 @@ class LanguageWorkload(Workload):
         # Replay is mixed in by chance, at a fixed rate.
         in_epochs = is_by_epochs(settings.model) and own.marks is not None and replay is None
         if in_epochs and len(data.train) <= CORPUS_TOKENS_MAX:
-            words = None
             # New tokens in each epoch would make an activation cache useless.
             if settings.augment and data.summary.conversations and own.windows is None:
-                own, words = self._augmented(model, own)
+                own = self._augmented(model, own)
             epochs = ShuffledEpochs(own, tokens=step_tokens, sequence=sequence)
-            sampler = epochs.sampler(settings.micro_batch, words)
+            sampler = epochs.sampler(settings.micro_batch)
         else:
             sampler = own.sampler(self._batch, sequence, settings.micro_batch)
         if settings.paraphrase and not any(
@@ -256,7 +254,7 @@ class LanguageWorkload(Workload):
         settings = self.settings
         return bool(settings.lora) and settings.processes == 1 and settings.privacy is None
 
-    def _augmented(self, model: LanguageModel, data: Corpus) -> tuple[Corpus, AnswerWords | None]:
+    def _augmented(self, model: LanguageModel, data: Corpus) -> Corpus:
         seed, tokenizer = self.settings.seed, self.tokenizer
         is_wanted = self.settings.paraphrase and self._may_generate_data
 
@@ -268,8 +266,7 @@ class LanguageWorkload(Workload):
                 self._generated[model] = Generated(found, replay)
             return self._generated.get(model, Generated())
 
-        varied = with_varied_questions(data, tokenizer, seed, self.settings.run_tokens, generate)
-        return varied, None if varied is data else answer_words(varied, tokenizer)
+        return with_varied_questions(data, tokenizer, seed, self.settings.run_tokens, generate)
 
     def _speed_up_float32(self, model: LanguageModel) -> None:
         if prefers_float32_base(self.settings):

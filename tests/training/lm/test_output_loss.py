@@ -116,7 +116,7 @@ def test_several_tokens_are_learned_by_their_shares(at_once, monkeypatch):
     indices = torch.zeros_like(batch.indices)
     indices[2, 20], indices[1, 5] = 99, 100
     soft = SoftLabels(torch.tensor([[11, 0], [7, 9]]), torch.tensor([[1.0, 0.0], [0.75, 0.25]]))
-    replayed = batch._replace(labels=one, indices=indices, soft_targets=ReplaySpan(100, 0.5, soft))
+    replayed = batch._replace(labels=one, indices=indices, replay=ReplaySpan(100, 0.5, soft))
     loss, gradient = loss_and_gradient(model, replayed)
     assert loss == pytest.approx(0.75 * expected[0][0] + 0.25 * expected[1][0], abs=1e-5)
     mean = 0.75 * expected[0][1] + 0.25 * expected[1][1]

@@ -122,7 +122,7 @@ def test_what_was_said_before_is_learned_by_its_shares(model, tokenizer, corpus)
     rehearsed = Replay.of(model, tokenizer, corpus, seed=1)
     batch = rehearsed.appended_to(corpus, 0.25).batch(Cursor(0, 0, 1), batch=64, sequence=16)
     labels, indices = batch.labels.flatten(), batch.indices.flatten()
-    soft = batch.soft_targets.soften(labels, indices)
+    soft = batch.replay.soften(labels, indices)
     is_target, is_replayed = labels != IGNORE_INDEX, indices + 1 >= len(corpus.train)
     own, replayed = is_target & ~is_replayed, is_target & is_replayed
     assert own.any() and torch.equal(soft.tokens[own, 0], labels[own])
