@@ -237,7 +237,8 @@ def test_a_joiner_gets_in_though_its_contact_and_all_founders_are_gone(tmp_path:
             await late.start()
             nodes.append(late)
             await until(lambda: counts(late, nodes[0]), nodes)
-            await until(lambda: late.node.status().role == "member", nodes)
+            # The mesh wants a third validator, so the joiner may already have been promoted.
+            await until(lambda: late.node.status().role in ("member", "validator"), nodes)
         finally:
             await asyncio.gather(*(node.stop() for node in nodes))
 
