@@ -20,7 +20,6 @@ works without them: pip install --no-deps flwr==1.41.0 pycryptodome iterators to
 import argparse
 import os
 import shlex
-from datetime import UTC, datetime
 from itertools import groupby, product
 from pathlib import Path
 
@@ -28,10 +27,9 @@ import torch
 
 from benchmarks.federated.baselines import Baselines
 from benchmarks.federated.experiment import Experiment
-from benchmarks.federated.machine import cpu_name
 from benchmarks.federated.nodes import ONE_COMMAND, run_shoal
 from benchmarks.federated.processes import ROOT, exit_on_signals
-from benchmarks.federated.results import METHODS, Results, current_commit, key_of
+from benchmarks.federated.results import METHODS, Results, key_of, origin
 from benchmarks.federated.rows import ROWS, Row
 from benchmarks.federated.sources import fetch
 from benchmarks.federated.table import table, write_tables
@@ -49,16 +47,14 @@ def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespa
         key = key_of(row, method, options) | {"seed": seed}
         if results.find(**key) and not (arguments.again and method == "shoal"):
             continue
-        commit = current_commit()
         if method == "shoal":
-            result = run_shoal(experiment, row, seed, options, keep=arguments.keep)
+            began = origin()
+            result = run_shoal(experiment, row, seed, options, keep=arguments.keep) | began
         elif method == "pooled":
             result = baselines.pooled(row.split, seed, use_cache=arguments.cached_pooled)
         else:
             result = getattr(baselines, method)(row.split, seed)
-        date = datetime.now(UTC).date().isoformat()
-        origin = {"commit": commit, "date": date, "cpu": cpu_name()}
-        results.add(key | {"metric": experiment.learner.metric} | result | origin)
+        results.add(key | {"metric": experiment.learner.metric} | result)
 
 
 def parser() -> argparse.ArgumentParser:

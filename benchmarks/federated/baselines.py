@@ -1,6 +1,7 @@
 """The three baselines, pooled training, the best member alone and FedAvg, and their tuning.
 
-Trained weights are kept in the work directory, so no run is made twice.
+Trained weights are kept in the work directory, so no run is made twice. Their file records the
+costs of the run, and the commit, date and CPU on which those were measured.
 """
 
 import json
@@ -24,7 +25,7 @@ from benchmarks.federated.fedavg import factors_of, fedavg
 from benchmarks.federated.learner import Tensors
 from benchmarks.federated.pretrained import Encoder
 from benchmarks.federated.processes import ROOT
-from benchmarks.federated.results import Result, Results
+from benchmarks.federated.results import Result, Results, origin
 from benchmarks.federated.rows import with_members
 from benchmarks.federated.trainer import Trainer, set_weights, weights_of
 
@@ -150,7 +151,10 @@ class Baselines:
         return self._learner.badness(trial["validation"]), trial["validation_loss"]
 
     def _result(self, file: Path, split: str, seed: int) -> Result:
-        return self._experiment.figures(self._scored(file, "test"), split, seed) | _costs(file)
+        figures = self._experiment.figures(self._scored(file, "test"), split, seed)
+        if not (recorded := _metadata(file).get("origin")):
+            raise SystemExit(f"{file} does not record its commit and CPU; use a new --work folder")
+        return figures | _costs(file) | dict(json.loads(recorded))
 
     def _script(self, rate: float, seed: int) -> list[Path]:
         """Run the ordinary script; returns its weights after each part of the run."""
@@ -161,6 +165,7 @@ class Baselines:
             kind = type(self._learner)
             job = {"module": kind.__module__, "class": kind.__name__, "parts": parts}
             job |= {"learner": asdict(self._learner), "rate": rate, "seed": seed}
+            job |= {"origin": json.dumps(origin())}
             folder.mkdir(exist_ok=True)
             path = folder / "job.json"
             path.write_text(json.dumps(job | {"examples": self._experiment.data.train}))
@@ -209,12 +214,12 @@ class Baselines:
         """Return the file with the weights of a run in this process. `train` returns bytes sent."""
         file = self._experiment.work / f"{name}-{rate:g}-{seed}.safetensors"
         if not file.exists():
-            began = time.process_time()
+            metadata, began = {"origin": json.dumps(origin())}, time.process_time()
             torch.manual_seed(seed)
             model = self._build()
             sent = train(model)
             spent = time.process_time() - began + self._part("train")[1]
-            save_file(weights_of(model), file, {"cpu_s": str(spent), "bytes": str(sent)})
+            save_file(weights_of(model), file, metadata | {"cpu_s": str(spent), "bytes": str(sent)})
         return file
 
     def _members(self, split: str, seed: int) -> list[list[Tensors]]:
@@ -254,7 +259,11 @@ class Baselines:
         return model
 
 
-def _costs(file: Path) -> Result:
+def _metadata(file: Path) -> dict[str, str]:
     with safe_open(file, "pt") as weights:
-        costs = weights.metadata()
+        return dict(weights.metadata())
+
+
+def _costs(file: Path) -> Result:
+    costs = _metadata(file)
     return {"cpu_s": round(float(costs["cpu_s"]), 1), "bytes": int(costs.get("bytes", 0))}

@@ -30,8 +30,8 @@ def main(path: Path) -> None:
     for part in range(1, job["parts"] + 1):
         start, end = (trainer.steps * each // job["parts"] for each in (part - 1, part))
         trainer.train(end - start)
-        spent = {"cpu_s": str(time.process_time())}
-        save_file(weights_of(model), path.with_name(f"{part}.safetensors"), spent)
+        metadata = {"cpu_s": str(time.process_time()), "origin": job["origin"]}
+        save_file(weights_of(model), path.with_name(f"{part}.safetensors"), metadata)
 
 
 if __name__ == "__main__":

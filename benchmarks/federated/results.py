@@ -3,9 +3,11 @@
 import json
 import subprocess
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from benchmarks.federated.machine import cpu_name
 from benchmarks.federated.processes import ROOT
 
 if TYPE_CHECKING:
@@ -25,6 +27,12 @@ def current_commit() -> str:
     """The commit that is being measured."""
     command = ["git", "describe", "--always", "--dirty"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
+
+
+def origin() -> dict[str, str]:
+    """The commit, date and CPU of a run that starts now."""
+    date = datetime.now(UTC).date().isoformat()
+    return {"commit": current_commit(), "date": date, "cpu": cpu_name()}
 
 
 class Results:

@@ -206,6 +206,17 @@ def test_baselines_are_tuned_recorded_once_and_tabulated(experiment, tmp_path):
     assert "| not run | 85.0 (50.0) | none | 2 |" in table([row], results)
 
 
+@pytest.mark.usefixtures("script_in_this_process")
+@pytest.mark.parametrize("method", ["pooled", "alone"])
+def test_a_reused_run_keeps_its_cpu(experiment, tmp_path, monkeypatch, method):
+    row = Row("things", "IID", experiment.workload, "iid")
+    for cpu in ("first", "second"):
+        monkeypatch.setattr("benchmarks.federated.results.cpu_name", lambda cpu=cpu: cpu)
+        words = ["run", "--methods", method, "--results", str(tmp_path / cpu)]
+        public.measure(experiment, [row], public.parser().parse_args(words))
+        assert [each["cpu"] for each in Results(tmp_path / cpu).find(method=method)] == ["first"]
+
+
 def test_times_from_different_cpus_are_marked_and_not_averaged(experiment, tmp_path):
     row, results = Row("things", "IID", experiment.workload, "iid"), Results(tmp_path / "results")
     common = {"value": 1, "worst_member": 1, "bytes": 0, "commit": "abc"}
