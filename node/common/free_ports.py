@@ -1,7 +1,9 @@
 """Find free loopback ports."""
 
+import os
 import random
 import socket
+from collections import deque
 from collections.abc import Iterator
 from functools import cache
 from itertools import cycle, islice
@@ -16,6 +18,8 @@ CHANCE_PORTS = range(16_000, 32_000)
 _LISTENERS = (0, JOIN_PORT_ABOVE, INSPECT_PORT_ABOVE, METRICS_PORT_ABOVE)
 # Only the first quarter of each block is handed out; the rest is for those nodes' other listeners.
 _BLOCK = len(_LISTENERS) * JOIN_PORT_ABOVE
+# The file descriptors of this process's latest claims, enough for the longest run of ports.
+_claims: deque[int] = deque(maxlen=JOIN_PORT_ABOVE)
 
 
 def free_address() -> str:
@@ -29,7 +33,7 @@ def free_address() -> str:
 
 
 def _reserve(port: int) -> bool:
-    """Claim a port until this process ends, because a joining node listens only much later.
+    """Claim a port against other processes, because its node listens only much later.
 
     The claim is a UDP socket with the same number, which does not get in the way of TCP.
     """
@@ -38,12 +42,14 @@ def _reserve(port: int) -> bool:
             claim.bind(("127.0.0.1", port))
         except OSError:
             return False
-        claim.detach()
+        if len(_claims) == _claims.maxlen:
+            os.close(_claims.popleft())
+        _claims.append(claim.detach())
     return True
 
 
 def free_ports(count: int) -> list[int]:
-    """Return `count` consecutive loopback ports that nodes can listen on now.
+    """Return `count` consecutive loopback ports that are free and that no other process chose.
 
     A port is reused only after all others have been, since its node may not have started yet.
     """
@@ -51,7 +57,9 @@ def free_ports(count: int) -> list[int]:
     for port in islice(_in_turn(), len(CHANCE_PORTS) + count):
         ports = [*ports, port] if port % _BLOCK < JOIN_PORT_ABOVE and _is_free(port) else []
         if len(ports) == count:
-            return ports
+            if all(map(_reserve, ports)):
+                return ports
+            ports = []
     raise UserError(
         f"cannot find {count} consecutive free ports from {CHANCE_PORTS[0]} upwards; stop other "
         "nodes or start fewer"
@@ -60,7 +68,7 @@ def free_ports(count: int) -> list[int]:
 
 @cache
 def _in_turn() -> Iterator[int]:
-    """Cycle through all ports from a random start, so that two processes rarely collide."""
+    """Cycle through all ports from a random start, so that two processes rarely compete."""
     return islice(cycle(CHANCE_PORTS), random.SystemRandom().randrange(len(CHANCE_PORTS)), None)
 
 

@@ -1,7 +1,10 @@
 """Free ports: one that was given out is still free until somebody listens on it."""
 
 import socket
+import subprocess
+import sys
 
+import psutil
 import pytest
 
 from shoal.node.common.errors import UserError
@@ -23,6 +26,24 @@ def test_nodes_that_join_together_choose_different_addresses():
 def test_no_two_nodes_get_a_port_in_common_before_they_listen():
     given = [port for count in (1, 4, 2, 7) * 25 for port in free_ports(count)]
     assert len({port + above for port in given for above in (0, 100, 200, 300)}) == 4 * len(given)
+
+
+def test_another_process_skips_ports_that_nobody_listens_on_yet():
+    ports = free_ports(3)
+    script = (
+        "from shoal.node.common import free_ports as module\n"
+        f"module._in_turn = lambda: iter(range({ports[0]}, {ports[0] + 1000}))\n"
+        "print(*module.free_ports(2))"
+    )
+    output = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True).stdout
+    assert min(map(int, output.split())) > ports[-1]
+
+
+def test_old_claims_are_released():
+    before = psutil.Process().num_fds()
+    for _ in range(300):
+        free_ports(1)
+    assert psutil.Process().num_fds() - before < 200
 
 
 def test_a_port_is_left_out_if_another_listener_of_its_node_is_taken():
