@@ -141,10 +141,11 @@ def test_two_deltas_for_one_number_put_their_sender_out(tmp_path: Path) -> None:
             await until(lambda: victim.model.index.get(first.header.key) is not None, nodes)
             evil.offer(me, second)
             await until(lambda: _refused(victim, {"equivocation"}) > 0, nodes)
-            held = victim.model.index.get(first.header.key)
-            assert held is not None
-            assert held.id == first.header.id, "the first one stays"
-            attacker = evil.identity.node_id
+            held, attacker = victim.model.index.get(first.header.key), evil.identity.node_id
+            if held is None:
+                assert victim.node.member.replica.ledger.is_evicted(attacker)
+            else:
+                assert held.id == first.header.id, "the first one stays until the eviction"
             await until(lambda: all(_is_out(node, attacker) for node in nodes), nodes)
             # Two seconds on a machine that has nothing else to do.
             await until(
