@@ -106,6 +106,8 @@ class SharedModel:
         self._queued: asyncio.Future[Any] | None = None
         self._cut_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="cuts")
         self._lock, self._candidate_lock = asyncio.Lock(), asyncio.Lock()
+        # The candidate that is being computed, with an event for the end of that computation.
+        self._checking: dict[tuple[DeltaReference, ...], asyncio.Event] = {}
         self._changed = asyncio.Condition()
         self._waiting: dict[bytes, Delta] = {}
         self.deltas = DeltaStore(database, self._parse_own)
@@ -311,12 +313,19 @@ class SharedModel:
         # A commit may happen during any await below.
         base = DeltaIndex(self.mesh_id, self.index.settled)
         if isinstance(basis, DeltaTerms):
+            # The slowest validator is often still checking the cut that the others have committed.
+            if is_checked := self._checking.get(tuple(cut)):
+                await is_checked.wait()
             return await self._outcome(base, cut, basis)
         # A slow validator gets a new candidate before it has checked the last. If they shared the
         # thread, none would finish; this way the first does, and the others become obsolete.
         async with self._candidate_lock:
             self._require_current(base)
-            return await self._outcome(base, cut, basis)
+            self._checking[tuple(cut)] = asyncio.Event()
+            try:
+                return await self._outcome(base, cut, basis)
+            finally:
+                self._checking.pop(tuple(cut)).set()
 
     def _require_current(self, base: DeltaIndex) -> None:
         if self.index.settled.digest != base.settled.digest:

@@ -96,21 +96,25 @@ def test_a_cut_gives_the_same_whatever_the_anchor_contains_already() -> None:
     assert (again.root, again.settled) == (whole.root, whole.settled)
 
 
+def model_of(database, inline_bytes=0):
+    return SharedModel(
+        me=FOUR[0].id,
+        mesh_id=MESH,
+        rule=RULE,
+        mesh=MeshParameters,
+        committed=hashed_anchor("start"),
+        settled=SETTLED,
+        database=database,
+        read_anchor=lambda height: hashed_anchor("start"),
+        inline_bytes=inline_bytes,
+    )
+
+
 @pytest.mark.parametrize("inline_bytes", [0, 1 << 20])
 def test_small_deltas_skip_the_models_thread_only_while_it_is_idle(tmp_path, inline_bytes):
     async def story():
         database, release, on_loop = Database(tmp_path / "node.db"), threading.Event(), []
-        model = SharedModel(
-            me=FOUR[0].id,
-            mesh_id=MESH,
-            rule=RULE,
-            mesh=MeshParameters,
-            committed=hashed_anchor("start"),
-            settled=SETTLED,
-            database=database,
-            read_anchor=None,
-            inline_bytes=inline_bytes,
-        )
+        model = model_of(database, inline_bytes)
         loop_thread = threading.get_ident()
         model.on_anchor_change.append(
             lambda _: on_loop.append(threading.get_ident() == loop_thread)
@@ -150,16 +154,7 @@ def test_what_was_attested_is_not_worked_out_again_when_it_comes_back_certified(
 
     async def story() -> None:
         database = Database(tmp_path / "node.db")
-        model = SharedModel(
-            me=FOUR[0].id,
-            mesh_id=MESH,
-            rule=RULE,
-            mesh=MeshParameters,
-            committed=hashed_anchor("start"),
-            settled=SETTLED,
-            database=database,
-            read_anchor=lambda height: hashed_anchor("start"),
-        )
+        model = model_of(database)
         for delta in deltas():
             await model.add(delta)
         cut = [DeltaReference(d.header.sender, d.header.sequence, d.header.id) for d in deltas()]
@@ -183,5 +178,39 @@ def test_what_was_attested_is_not_worked_out_again_when_it_comes_back_certified(
         base = DeltaIndex(MESH, SETTLED)
         terms = RULE.terms_after(base, deltas()[:4], COMING)
         return RULE.apply_cut(base, hashed_anchor("start"), deltas()[:4], terms, {})
+
+    asyncio.run(story())
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_commit_uses_the_result_of_a_check_in_progress(tmp_path, monkeypatch, is_cancelled):
+    began, release, terms_after = threading.Event(), threading.Event(), RULE.terms_after
+    base = DeltaIndex(MESH, SETTLED)
+    terms = terms_after(base, deltas(), COMING)
+    expected = RULE.apply_cut(base, hashed_anchor("start"), deltas(), terms, {})
+
+    def slow(*given):
+        began.set()
+        release.wait(60)
+        return terms_after(*given)
+
+    monkeypatch.setattr(RULE, "terms_after", slow)
+
+    async def story():
+        database = Database(tmp_path / "node.db")
+        model = model_of(database)
+        for delta in deltas():
+            await model.add(delta)
+        cut = [delta.header.reference for delta in deltas()]
+        checking = asyncio.create_task(model.outcome(cut, COMING))
+        await asyncio.to_thread(began.wait, 60)
+        committing = asyncio.create_task(model.outcome(cut, terms))
+        await asyncio.sleep(0)
+        if is_cancelled:
+            checking.cancel()
+        release.set()
+        assert (await committing).root == expected.root
+        assert is_cancelled or await committing is await checking
+        await database.close()
 
     asyncio.run(story())
