@@ -3,6 +3,7 @@
 Each member scores checkpoints on the same sample of its own data (evaluation.py), and shares the
 losses unless the mesh uses privacy. A model soon overfits a small dataset, so the newest checkpoint
 is not always the best. But a small sample is noisy, so an earlier one must be significantly better.
+A classifier's loss also rises when it merely grows overconfident, so its accuracy must fall too.
 """
 
 import asyncio
@@ -33,10 +34,10 @@ WEIGHT_MAX = 3
 # two conversations, whose loss says little about the others.
 SAMPLE_MIN = 100
 HEIGHTS_MAX = 64
-# The database keys of the losses, and of the sizes of the members' samples.
-FOUND, SIZES = "held-out losses", "held-out sizes"
+# The database keys of the losses, the accuracies, and the sizes of the members' samples.
+FOUND, ACCURACIES, SIZES = "held-out losses", "held-out accuracies", "held-out sizes"
 
-# Losses by height, and then by member.
+# Losses or accuracies by height, and then by member.
 Losses = dict[int, dict[str, float]]
 
 
@@ -75,21 +76,31 @@ def _completed(losses: Losses) -> Losses:
 
 
 def best_of(
-    losses: Losses, candidates: Collection[int], near: float = NEAR, shards: Mapping[str, int] = {}
+    losses: Losses,
+    candidates: Collection[int],
+    near: float = NEAR,
+    shards: Mapping[str, int] = {},
+    accuracies: Losses | None = None,
 ) -> int | None:
     """Return the newest candidate within `near` of the lowest loss, or else the nearest one.
 
+    A later checkpoint that is at least as accurate as that of the lowest loss also counts as near.
     The order of two candidates does not depend on the others, so members that have different
     checkpoints on disk still agree.
     """
-    losses = _completed(losses)
-    lowest: dict[str, float] = {}
-    for each in losses.values():
-        if difference(each, lowest, shards) <= 0:
-            lowest = each
-    scored = losses.keys() & candidates
-    gaps = {height: max(near, difference(losses[height], lowest, shards)) for height in scored}
-    return min(gaps, key=lambda height: (gaps[height], -height), default=None)
+    losses, accuracies = _completed(losses), _completed(accuracies or {})
+    lowest = min(losses, default=0)
+    for height, each in losses.items():
+        if difference(each, losses[lowest], shards) <= 0:
+            lowest = height
+
+    def gap(height: int) -> float:
+        is_known = height > lowest and {height, lowest} <= accuracies.keys()
+        if is_known and difference(accuracies[height], accuracies[lowest], shards) >= 0:
+            return near
+        return max(near, difference(losses[height], losses[lowest], shards))
+
+    return min(losses.keys() & candidates, key=lambda height: (gap(height), -height), default=None)
 
 
 class BestCheckpoint:
@@ -106,6 +117,7 @@ class BestCheckpoint:
         takes_newest: Callable[[], bool] = bool,
         is_relearning: Callable[[], bool] = bool,
         shards: Callable[[], Mapping[bytes, int]] = dict,
+        uses_accuracy: bool = False,
     ) -> None:
         """Create it.
 
@@ -115,6 +127,7 @@ class BestCheckpoint:
             takes_newest: Returns whether to use the newest checkpoint, whatever its loss.
             is_relearning: Returns whether the weights have shrunk and may not have recovered yet.
             shards: Returns the members' dataset sizes, or none if all members count equally.
+            uses_accuracy: Whether a classifier's accuracy counts besides its loss.
         """
         self._me = me.hex()
         self._directory = directory
@@ -123,6 +136,8 @@ class BestCheckpoint:
         self._takes_newest, self._is_relearning = takes_newest, is_relearning
         self._lock = asyncio.Lock()
         self.losses: Losses = {}
+        self._uses_accuracy = uses_accuracy
+        self._accuracies: Losses = {}
         self._sizes: dict[str, int] = {}
         self.height = best_height(directory)
         self._before_shrinking = self.height
@@ -132,8 +147,8 @@ class BestCheckpoint:
 
     async def restore(self, database: Database) -> None:
         """Load what was stored before this start."""
-        losses = json.loads(await database.get_meta(FOUND) or b"{}")
-        self.losses = {int(height): each for height, each in losses.items()}
+        self.losses = _parsed(await database.get_meta(FOUND))
+        self._accuracies = _parsed(await database.get_meta(ACCURACIES))
         self._sizes = json.loads(await database.get_meta(SIZES) or b"{}")
         self.stored = await asyncio.to_thread(self._on_disk)
 
@@ -153,30 +168,40 @@ class BestCheckpoint:
             return None
         return best, [peer for peer, heights in held.items() if best in heights]
 
-    async def found(self, height: int, loss: float, size: int = 0) -> None:
-        """Record this node's loss for a checkpoint, on `size` tokens or examples if known."""
-        await self._note({height: {self._me: loss}}, {self._me: size})
+    async def found(
+        self, height: int, loss: float, size: int = 0, accuracy: float | None = None
+    ) -> None:
+        """Record this node's score for a checkpoint, on `size` tokens or examples if known."""
+        accuracies = {} if accuracy is None else {height: {self._me: accuracy}}
+        await self._note({height: {self._me: loss}}, accuracies, {self._me: size})
 
     async def add_reported(self, replies: Mapping[bytes, StatusReply], newest: int) -> None:
-        """Record the losses in the status of peers, up to this node's newest checkpoint."""
+        """Record the scores in the status of peers, up to this node's newest checkpoint."""
         news = _merged(
             {each.height: {peer.hex(): each.held_out_loss}}
             for peer, reply in replies.items()
             for each in reply.checkpoints
             if 0 < each.held_out_loss < inf and 0 < each.height <= newest
         )
+        accuracies = _merged(
+            {each.height: {peer.hex(): metric.value}}
+            for peer, reply in replies.items()
+            for each in reply.scores
+            for metric in each.metrics
+            if metric.name == "accuracy" and 0 <= metric.value <= 1 and not each.full
+        )
         sizes: dict[str, int] = {}
         for peer, reply in replies.items():
             self._elsewhere[peer] = {each.height for each in reply.checkpoints if each.stored}
             sizes |= {peer.hex(): each.count for each in reply.scores if not each.full}
-        await self._note(news, sizes)
+        await self._note(news, accuracies, sizes)
 
     async def choose(self) -> None:
         """Point the link at the best checkpoint on disk."""
         async with self._lock:
             await asyncio.to_thread(self._choose)
 
-    async def _note(self, news: Losses, sizes: dict[str, int]) -> None:
+    async def _note(self, news: Losses, accuracies: Losses, sizes: dict[str, int]) -> None:
         async with self._lock:
             if (sizes := self._sizes | sizes) != self._sizes:
                 self._sizes = sizes
@@ -187,6 +212,11 @@ class BestCheckpoint:
             if losses != self.losses:
                 self.losses = losses
                 await self._remember(FOUND, json.dumps(losses).encode())
+            accuracies = _merged((self._accuracies, accuracies))
+            accuracies = {height: each for height, each in accuracies.items() if height in losses}
+            if self._uses_accuracy and accuracies != self._accuracies:
+                self._accuracies = accuracies
+                await self._remember(ACCURACIES, json.dumps(accuracies).encode())
             if losses:
                 await asyncio.to_thread(self._choose)
 
@@ -208,7 +238,8 @@ class BestCheckpoint:
         ):
             return self._before_shrinking
         shards = {member.hex(): size for member, size in self._shards().items()}
-        return best_of(losses, candidates, near, shards)
+        accuracies = {height: each for height, each in self._accuracies.items() if height in losses}
+        return best_of(losses, candidates, near, shards, accuracies)
 
     def _choose(self) -> None:
         self.stored = self._on_disk()
@@ -224,6 +255,10 @@ class BestCheckpoint:
         self.height = best
         if best is not None:
             log.info("checkpoint.best", height=best, held_out_loss=self.own.get(best))
+
+
+def _parsed(stored: bytes | None) -> Losses:
+    return {int(height): each for height, each in json.loads(stored or b"{}").items()}
 
 
 def _merged(parts: Iterable[Losses]) -> Losses:

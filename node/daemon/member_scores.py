@@ -1,7 +1,7 @@
 """The validation scores that members report to each other, and the checks on them.
 
-A peer's score is only its own claim. It is bounded and must be consistent, and it is only ever
-displayed: it affects neither training nor consensus.
+A peer's score is only its own claim. It is bounded and must be consistent, and it affects neither
+training nor consensus.
 """
 
 import json

@@ -78,6 +78,7 @@ from shoal.node.storage.database import Database
 from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.telemetry.run_events import Rows
+from shoal.training.models.config import is_by_epochs
 from shoal.training.privacy.settings import SHARED_DATA_CONFLICT, coarse
 
 log = structlog.get_logger()
@@ -213,6 +214,7 @@ class Node:
             takes_newest=lambda: is_private and (has_labels or stage().start > 0),
             is_relearning=lambda: is_relearning(self._model.terms, self.state.run_tokens()),
             shards=lambda: self.state.shards() if is_proportional else {},
+            uses_accuracy=has_labels and is_by_epochs(stored.genesis.model_config),
         )
         return NodeState(
             settings=settings,
