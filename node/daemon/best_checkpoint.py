@@ -26,6 +26,8 @@ NEAR = 0.01
 # So do losses within two standard errors. Members report only means, so this assumes that the loss
 # of one token or example differs between two checkpoints with this standard deviation.
 STANDARD_ERRORS, DEVIATION = 2, 1.0
+# The same for an example's correctness, if two checkpoints disagree on about a tenth of them.
+ACCURACY_DEVIATION = 0.3
 # The difference between two losses of one member is clipped to this, to limit its influence.
 DIFFERENCE_MAX = 1.0
 # Dataset sizes are self-reported, so a member counts at most this many times as much as the median.
@@ -84,7 +86,7 @@ def best_of(
 ) -> int | None:
     """Return the newest candidate within `near` of the lowest loss, or else the nearest one.
 
-    A later checkpoint that is at least as accurate as that of the lowest loss also counts as near.
+    A later checkpoint that is about as accurate as that of the lowest loss also counts as near.
     The order of two candidates does not depend on the others, so members that have different
     checkpoints on disk still agree.
     """
@@ -93,10 +95,11 @@ def best_of(
     for height, each in losses.items():
         if difference(each, losses[lowest], shards) <= 0:
             lowest = height
+    margin = near * ACCURACY_DEVIATION / DEVIATION
 
     def gap(height: int) -> float:
         is_known = height > lowest and {height, lowest} <= accuracies.keys()
-        if is_known and difference(accuracies[height], accuracies[lowest], shards) >= 0:
+        if is_known and difference(accuracies[lowest], accuracies[height], shards) <= margin:
             return near
         return max(near, difference(losses[height], losses[lowest], shards))
 

@@ -177,6 +177,12 @@ def test_a_later_checkpoint_that_is_as_accurate_wins_despite_its_loss(accuracies
     assert best_of(losses, losses, accuracies=accuracies) == best
 
 
+@pytest.mark.parametrize(("size", "best"), [(256, 2), (10_000, 1)])
+def test_a_small_sample_must_show_a_large_drop_in_accuracy(size, best):
+    losses, accuracies = {1: {A: 0.45}, 2: {A: 0.65}}, {1: {A: 0.79}, 2: {A: 0.78}}
+    assert best_of(losses, losses, tolerance([size]), accuracies=accuracies) == best
+
+
 @pytest.mark.parametrize(
     ("uses_accuracy", "reported", "expected"),
     [(True, 0.9, 2), (True, 0.7, 1), (True, 1e9, 1), (False, 0.9, 1)],
