@@ -48,8 +48,7 @@ def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespa
         if results.find(**key) and not (arguments.again and method == "shoal"):
             continue
         if method == "shoal":
-            began = origin()
-            result = run_shoal(experiment, row, seed, options, keep=arguments.keep) | began
+            result = origin() | run_shoal(experiment, row, seed, options, keep=arguments.keep)
         elif method == "pooled":
             result = baselines.pooled(row.split, seed, use_cache=arguments.cached_pooled)
         else:

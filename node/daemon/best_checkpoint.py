@@ -26,7 +26,8 @@ NEAR = 0.01
 # So do losses within two standard errors. Members report only means, so this assumes that the loss
 # of one token or example differs between two checkpoints with this standard deviation.
 STANDARD_ERRORS, DEVIATION = 2, 1.0
-# The same for an example's correctness, if two checkpoints disagree on about a tenth of them.
+# The assumed standard deviation for accuracies. It holds if two checkpoints disagree on about a
+# tenth of the examples.
 ACCURACY_DEVIATION = 0.3
 # The difference between two losses of one member is clipped to this, to limit its influence.
 DIFFERENCE_MAX = 1.0

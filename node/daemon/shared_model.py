@@ -313,9 +313,9 @@ class SharedModel:
         # A commit may happen during any await below.
         base = DeltaIndex(self.mesh_id, self.index.settled)
         if isinstance(basis, DeltaTerms):
-            # The slowest validator is often still checking the cut that the others have committed.
-            if is_checked := self._checking.get(tuple(cut)):
-                await is_checked.wait()
+            # The slowest validator may still be checking the cut that the others have committed.
+            if finished := self._checking.get(tuple(cut)):
+                await finished.wait()
             return await self._outcome(base, cut, basis)
         # A slow validator gets a new candidate before it has checked the last. If they shared the
         # thread, none would finish; this way the first does, and the others become obsolete.
