@@ -165,6 +165,10 @@ class Workload(ABC):
         """Choose settings. `data` is empty if it is unknown; `ends` is set for a finite run."""
         return Defaults({})
 
+    def size(self, data: Any) -> int:
+        """Return the size of the training data, in the unit in which steps are counted."""
+        return len(data.train)
+
     def describe(self, data: Sequence[Any]) -> tuple[str, ...]:
         """Summarise in a few lines what the data contains and what was skipped."""
         return ()

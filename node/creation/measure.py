@@ -70,7 +70,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         is_pretrained=is_pretrained,
         sources=chosen.sources,
         sizes=[
-            len(it.train) // (sum(it is other for other in data) if it.is_shared else 1)
+            workload.size(it) // (sum(it is other for other in data) if it.is_shared else 1)
             for it in data
         ],
         data=workload.describe([*by_source.values()]),

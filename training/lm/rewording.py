@@ -16,13 +16,14 @@ import numpy as np
 
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import TARGET, Marks
-from shoal.training.lm.generation import MESSAGE, prompt
+from shoal.training.lm.generation import prompt
+from shoal.training.lm.opening_questions import Opening, Openings
 from shoal.training.lm.packing import document_begins
 from shoal.training.lm.replay import Example, Replay, encoded
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
 
-# Large datasets and long questions have enough variety of their own.
-QUESTIONS_MAX, QUESTION_TOKENS = 128, 32
+# Large datasets have enough variety of their own.
+QUESTIONS_MAX = 128
 ANSWER_TOKENS = 32
 # The most words that are inserted before a question, and within it.
 BEFORE, WITHIN = 7, 3
@@ -52,16 +53,17 @@ def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: 
     """Return the corpus with augmented copies of some of its questions appended."""
     assert corpus.marks is not None, "replay is for conversations"
     draws = random.Random(seed)
-    replayed = [words for words, _ in _questions(replay.tokens, replay.marks, tokenizer, draws)]
+    replayed = [each.words for each, _ in _questions(replay.tokens, replay.marks, tokenizer, draws)]
     own = _questions(corpus.train, corpus.marks[0], tokenizer, draws)
     examples = []
-    for words, answer in islice(own, QUESTIONS_MAX if replayed else 0):
+    for opening, answer in islice(own, QUESTIONS_MAX if replayed else 0):
         begins, within = ([w.strip("?.") for w in each] for each in draws.choices(replayed, k=2))
         # Keep all original words, since any of them may determine the answer.
-        words[0] = words[0].lower()
+        words = [opening.words[0].lower(), *opening.words[1:]]
         place, start = draws.randrange(len(words)), draws.randrange(len(within))
         words[place:place] = within[start : start + draws.randint(0, WITHIN)]
-        if question := prompt(tokenizer, [_message(begins[: draws.randint(2, BEFORE)] + words)]):
+        words[:0] = begins[: draws.randint(2, BEFORE)]
+        if question := prompt(tokenizer, opening.messages(words)):
             examples.append((question, answer))
     return _extended(corpus, map(encoded, examples))
 
@@ -72,35 +74,39 @@ def with_varied_questions(
     seed: int,
     run_tokens: int,
     generate: Generate = lambda questions, wanted: Generated(),
+    size: int = 0,
 ) -> Corpus:
     """Return a corpus that a run reads once, in place of a small one that it would read often.
 
     In all epochs but one, each short opening question gets new random words. In up to half of
     them, it is replaced by a generated paraphrase instead. Generated replay data is added.
+    `size` is the number of the corpus's tokens that count, or 0 for all.
     """
     assert corpus.marks is not None, "questions are in documents"
-    epochs = min(COPIES_MAX, round(run_tokens / len(corpus.train)))
-    if epochs < EPOCHS_MIN or len(corpus.train) > SMALL_TOKENS:
+    size = size or len(corpus.train)
+    epochs = min(COPIES_MAX, round(run_tokens / size))
+    if epochs < EPOCHS_MIN or size > SMALL_TOKENS:
         return corpus
-    draws, openings, marks = random.Random(seed), _Openings(tokenizer), corpus.marks[0]
+    draws, openings, marks = random.Random(seed), Openings(tokenizer), corpus.marks[0]
     starts = np.union1d(0, document_begins(marks)).tolist()
     documents = [
-        (start, end, *openings.at(corpus.train[:end], marks[:end], start))
+        (start, end, openings.at(corpus.train[:end], marks[:end], start))
         for start, end in pairwise([*starts, len(marks)])
     ]
-    if not any(words for *_, words, _ in documents) or not (common := _common_words(tokenizer)):
+    questions = [" ".join(each.words) for *_, each in documents if each.words]
+    if not questions or not (common := _common_words(tokenizer)):
         return corpus
-    questions = [" ".join(words) for *_, words, _ in documents if words]
     paraphrases, replay = generate(questions, epochs // 2)
     parts = [*map(encoded, replay)] * REPLAYS
-    for epoch, (start, end, words, begin) in product(range(epochs - 1), documents):
+    for epoch, (start, end, opening) in product(range(epochs - 1), documents):
+        words, begin = opening.words, opening.answer
         noisy = [*words]
         if epoch < len(texts := paraphrases.get(" ".join(words), ())):
             noisy = texts[epoch].split()
         else:
             for _ in range(draws.randint(0, RANDOM_WORDS_MAX) if words else 0):
                 noisy.insert(draws.randrange(len(noisy)), draws.choice(common))
-        if words and (question := prompt(tokenizer, [_message(noisy)])):
+        if words and (question := prompt(tokenizer, opening.messages(noisy))):
             parts += [encoded((question, [])), (corpus.train[begin:end], marks[begin:end])]
         else:
             parts.append((corpus.train[start:end], marks[start:end]))
@@ -121,35 +127,14 @@ def _common_words(tokenizer: Tokenizer) -> list[str]:
     return [word for word in words if word.isalpha()]
 
 
-def _message(words: list[str]) -> dict[str, str]:
-    return {"role": "user", "content": " ".join(words)}
-
-
-class _Openings:
-    """Finds the short question that opens a conversation without a system message of its own."""
-
-    def __init__(self, tokenizer: Tokenizer) -> None:
-        self._tokenizer = tokenizer
-        usual = prompt(tokenizer, [_message([MESSAGE])])
-        self._tokens_max = len(usual) + QUESTION_TOKENS
-        self._before, _, self._after = tokenizer.spelled(usual).partition(MESSAGE)
-
-    def at(self, tokens: Tokens, marks: Marks, start: int) -> tuple[list[str], int]:
-        """Return its words, or none if there is no such question, and where the answer begins."""
-        begin = start + int(np.argmax(marks[start : start + self._tokens_max] == TARGET))
-        text = self._tokenizer.spelled(tokens[start:begin].tolist())
-        fits = text.startswith(self._before) and text.endswith(self._after)
-        words = text.removeprefix(self._before).removesuffix(self._after).split()
-        return words if fits else [], begin
-
-
 def _questions(
     tokens: Tokens, marks: Marks, tokenizer: Tokenizer, draws: random.Random
-) -> Iterator[tuple[list[str], list[int]]]:
-    """Yield the words of short opening questions and the start of their answers, shuffled."""
-    openings, starts = _Openings(tokenizer), document_begins(marks).tolist()
+) -> Iterator[tuple[Opening, list[int]]]:
+    """Yield short questions without a system message and the start of their answers, shuffled."""
+    openings, starts = Openings(tokenizer), document_begins(marks).tolist()
     for start in draws.sample(starts, min(len(starts), 8 * QUESTIONS_MAX)):
-        words, begin = openings.at(tokens, marks, start)
-        if words:
+        opening = openings.at(tokens, marks, start)
+        if opening.words and not opening.system:
+            begin = opening.answer
             length = int(np.cumprod(marks[begin : begin + ANSWER_TOKENS] == TARGET).sum())
-            yield words, tokens[begin : begin + length].tolist()
+            yield opening, tokens[begin : begin + length].tolist()

@@ -21,12 +21,10 @@ def without_repeated_prefixes(batch: Packed, multiple: int = 1) -> Packed:
 
     Its length is padded to a multiple of `multiple`.
     """
-    input_ids = batch.input_ids.flatten()
+    input_ids = batch.input_ids.flatten().numpy()
     documents = documents_in(batch)
-    fewest = 1 + sum(each.length for each in documents) // (2 * LENGTH)
-    layouts = (
-        _rows(input_ids.numpy(), documents, count) for count in range(fewest, 2 * fewest + 2)
-    )
+    fewest = 1 + sum(map(len, _rows(input_ids, documents, 1))) // (2 * LENGTH)
+    layouts = (_rows(input_ids, documents, count) for count in range(fewest, 2 * fewest + 2))
     cheapest = min(layouts, key=_cost)
     return rearranged(batch, cheapest, multiple)
 

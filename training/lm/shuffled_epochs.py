@@ -27,6 +27,7 @@ from shoal.training.lm.packing import (
     packed_windows,
     with_full_context,
 )
+from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition
 from shoal.training.optim.local_steps import Sampler, in_sequence
 
 # The index of a larger corpus takes too much memory, so it is sampled with replacement.
@@ -51,18 +52,27 @@ Step = list[list[Window]]
 
 
 def default_step_tokens(
-    corpus_tokens: int, *, batch: int, sequence: int, run_tokens: int = 0, parameters: int = 0
+    corpus_tokens: int,
+    *,
+    batch: int,
+    sequence: int,
+    run_tokens: int = 0,
+    parameters: int = 0,
+    repetition: Repetition = NO_REPETITION,
 ) -> int:
     """Return the tokens per step for a corpus and a model, at most `batch` full sequences.
 
-    `run_tokens` is a member's share of the whole run, or 0 if that is unknown.
+    `run_tokens` is a member's share of the whole run, or 0 if that is unknown. It has only the
+    tokens that count, whereas `corpus_tokens` and the result include repeated prompts.
     """
-    suitable = max(STEP_TOKENS_MIN, STEP_FACTOR * math.isqrt(corpus_tokens))
+    suitable = STEP_FACTOR * math.isqrt(repetition.counted(corpus_tokens))
+    # On a CPU, a repeated prompt is computed once per step, and so adds to its fixed cost.
+    suitable = max(suitable, STEP_TOKENS_MIN, repetition.tokens)
     if run_tokens:
         suitable = min(suitable, math.ceil(run_tokens / MEMBER_STEPS))
     if parameters >= LARGE_MODEL_PARAMETERS:
         suitable = max(suitable, LARGE_MODEL_TOKENS_MIN)
-    return min(suitable, batch * sequence)
+    return min(round(suitable / repetition.counted_share), batch * sequence)
 
 
 class ShuffledEpochs:
@@ -80,7 +90,7 @@ class ShuffledEpochs:
         self._strata = self._answer_numbers()
         self.sequences = math.ceil(tokens / sequence)
         sample = islice(self._steps_from((0, 0)), SAMPLED_STEPS)
-        # The mean, without padding. The length of a run is counted in these tokens.
+        # The mean, without padding.
         self.step_tokens = round(
             fmean(sum(each.length for row in step for each in row) for step in sample)
         )

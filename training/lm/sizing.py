@@ -7,6 +7,7 @@ from typing import cast
 from shoal.training.device import free_memory, pick_device
 from shoal.training.errors import TrainingError
 from shoal.training.lm.build import count_parameters
+from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition
 from shoal.training.lm.shuffled_epochs import default_step_tokens
 from shoal.training.lm.step_memory import is_float32_cpu, prefers_float32_base, step_bytes
 from shoal.training.lm.summary import Summary
@@ -66,7 +67,12 @@ def require_context(sequence: int, context: int | None) -> None:
 
 
 def fit_memory(
-    settings: WorkloadSettings, machine: Machine, *, sequence: int, corpus_tokens: int = 0
+    settings: WorkloadSettings,
+    machine: Machine,
+    *,
+    sequence: int,
+    corpus_tokens: int = 0,
+    repetition: Repetition = NO_REPETITION,
 ) -> Defaults:
     """Choose savings with which a step fits; raises TrainingError if there are none.
 
@@ -84,6 +90,7 @@ def fit_memory(
             batch=settings.batch,
             sequence=sequence,
             parameters=count_parameters(settings.model),
+            repetition=repetition,
         )
         step["batch"] = math.ceil(tokens / sequence)
     gpu_bytes = _gpu_bytes(settings.device)
@@ -102,7 +109,9 @@ def fit_memory(
             return Defaults({"sequence": sequence}, savings, needed)
     if not is_shortest:
         shorter = max(USUAL, sequence // 2)
-        return fit_memory(settings, machine, sequence=shorter, corpus_tokens=corpus_tokens)
+        return fit_memory(
+            settings, machine, sequence=shorter, corpus_tokens=corpus_tokens, repetition=repetition
+        )
     raise TrainingError(
         f"a training step needs {needed / 2**30:.1f} GiB of memory, but only "
         f"{available / 2**30:.1f} GiB is available; use a machine with more memory, a smaller "

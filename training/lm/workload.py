@@ -33,6 +33,7 @@ from shoal.training.lm.model import Batch, LanguageModel
 from shoal.training.lm.paraphrases import REQUIREMENTS, paraphrases
 from shoal.training.lm.preview import preview
 from shoal.training.lm.records import TextGradients
+from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition, repetition_in
 from shoal.training.lm.replay import Replay, short_replay
 from shoal.training.lm.rewording import Generated, with_rewordings, with_varied_questions
 from shoal.training.lm.shared_corpus import part_of
@@ -47,6 +48,7 @@ from shoal.training.models.adapters import adapted_scale
 from shoal.training.models.build import count
 from shoal.training.models.config import (
     BY_EPOCHS,
+    COUNTS_PROMPT_START,
     DATA_RULES,
     KEPT_TENSORS,
     SAMPLED_GAIN,
@@ -73,7 +75,7 @@ LARGE_PARAMETERS = 50_000_000
 # The context for evaluating a model that belongs to no node on this machine.
 EVALUATION_SEQUENCE = 512
 # The configuration of a new mesh that fine-tunes in epochs.
-FINE_TUNING_MARKS = {BY_EPOCHS: True, SAMPLED_GAIN: True}
+FINE_TUNING_MARKS = {BY_EPOCHS: True, SAMPLED_GAIN: True, COUNTS_PROMPT_START: True}
 
 
 class LanguageWorkload(Workload):
@@ -134,7 +136,7 @@ class LanguageWorkload(Workload):
         )
         rate, least = (
             min(plan.rate_share(size, tokens) * mesh["learning_rate"], limit)
-            for tokens in (sum(len(each.train) for each in data), sys.maxsize)
+            for tokens in (sum(map(self.size, data)), sys.maxsize)
         )
         fitted = {**mesh, "learning_rate": float(f"{rate:.3g}")}
         if not is_by_epochs(settings.model):
@@ -156,14 +158,28 @@ class LanguageWorkload(Workload):
         fit = Defaults({"sequence": sequence})
         if settings.privacy is None:
             tokens = summary.tokens if ends else 0
-            fit = sizing.fit_memory(settings, machine, sequence=sequence, corpus_tokens=tokens)
+            longest = max(map(self._repetition, data), default=NO_REPETITION)
+            fit = sizing.fit_memory(
+                settings, machine, sequence=sequence, corpus_tokens=tokens, repetition=longest
+            )
             fit = sizing.grow_batch(settings, machine, fit, corpus_tokens=tokens)
             fit = sizing.with_int8(settings, machine, fit)
         threads = machine.threads if count(module) >= LARGE_PARAMETERS else 1
         return fit._replace(settings={**fit.settings, "threads": threads})
 
+    def size(self, data: Corpus) -> int:
+        return self._repetition(data).counted(len(data.train))
+
+    def _repetition(self, data: Corpus) -> Repetition:
+        is_marked = self.settings.model.get(COUNTS_PROMPT_START)
+        is_measured = is_marked and len(data.train) <= CORPUS_TOKENS_MAX
+        return repetition_in(data) if is_measured else NO_REPETITION
+
     def describe(self, data: Sequence[Corpus]) -> tuple[str, ...]:
-        return Summary.total(each.summary for each in data).lines(self.settings.sequence)
+        read, skipped = Summary.total(each.summary for each in data).lines(self.settings.sequence)
+        if (size := sum(map(self.size, data))) < sum(len(each.train) for each in data):
+            read += f"; the conversations repeat a long prompt, so {size:,} training tokens count"
+        return read, skipped
 
     def read(self, source: str, progress: ReadProgress | None = None) -> Corpus:
         return load(
@@ -209,7 +225,7 @@ class LanguageWorkload(Workload):
         # These probes call the model: run them before it is compiled, and in all ranks at once.
         separates = data.marks is None or model.separates or model.may_unpack
         _ = settings.compile and model.ends_with_output
-        step_tokens = settings.batch * sequence
+        step_tokens, repetition = settings.batch * sequence, self._repetition(data)
         if settings.fit_batch and settings.processes == 1:
             size = len(data.train)
             step_tokens = default_step_tokens(
@@ -218,6 +234,7 @@ class LanguageWorkload(Workload):
                 sequence=sequence,
                 run_tokens=settings.run_tokens,
                 parameters=count_parameters(settings.model),
+                repetition=repetition,
             )
             self._batch = max(1, min(settings.batch, size // (EPOCH_STEPS * sequence)))
         least = sequence + 1 if self._masked else 1
@@ -238,6 +255,7 @@ class LanguageWorkload(Workload):
             sampler = epochs.sampler(settings.micro_batch)
         else:
             sampler = own.sampler(self._batch, sequence, settings.micro_batch)
+        sampler = sampler._replace(step_tokens=repetition.counted(sampler.step_tokens))
         if settings.paraphrase and not any(
             self._generated.get(model, Generated()).paraphrases.values()
         ):
@@ -266,7 +284,8 @@ class LanguageWorkload(Workload):
                 self._generated[model] = Generated(found, replay)
             return self._generated.get(model, Generated())
 
-        return with_varied_questions(data, tokenizer, seed, self.settings.run_tokens, generate)
+        run_tokens, size = self.settings.run_tokens, self.size(data)
+        return with_varied_questions(data, tokenizer, seed, run_tokens, generate, size=size)
 
     def _speed_up_float32(self, model: LanguageModel) -> None:
         if prefers_float32_base(self.settings):

@@ -32,6 +32,8 @@ BATCH = "shoal_batch"
 OWN_GAIN = "shoal_gain"
 # Marks a mesh that measures its outer learning rate on a few rounds (gossip/weighting/gain.py).
 SAMPLED_GAIN = "shoal_sampled_gain"
+# Marks a mesh that counts only the start of a repeated prompt (lm/repeated_prompts.py).
+COUNTS_PROMPT_START = "shoal_counts_prompt_start"
 # Marks a mesh whose learning rate is scaled by the size of each tensor (optim/optimiser.py).
 RELATIVE_RATES = "shoal_relative_rates"
 # Marks a mesh that balances the steps of batches with one label (optim/one_label.py).

@@ -13,6 +13,7 @@ from shoal.training.models.config import (
     BUILTIN_TASK,
     BY_EPOCHS,
     BY_PROGRAMS,
+    COUNTS_PROMPT_START,
     DATA_RULES,
     EXACT_SPEEDS,
     GENERATION_CONFIG,
@@ -35,7 +36,7 @@ LABELS_MAX = 4096
 # Configuration keys that describe the model's previous task.
 _PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
 _PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN, RELATIVE_RATES, OUTPUT_FACTOR}
-_PREVIOUS |= {EXACT_SPEEDS, SAMPLED_GAIN, BALANCED_LABELS}
+_PREVIOUS |= {EXACT_SPEEDS, SAMPLED_GAIN, BALANCED_LABELS, COUNTS_PROMPT_START}
 
 
 def requested_task(request: ModelRequest) -> BuiltinTask:

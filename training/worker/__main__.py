@@ -86,7 +86,7 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
     workload, data = read_data(config, progress)
     # The node needs this number to join, while building the model takes seconds more.
     about = workload.describe([data])
-    outbox.send("text", shard_tokens=len(data.train), about=about, is_shared=data.is_shared)
+    outbox.send("text", shard_tokens=workload.size(data), about=about, is_shared=data.is_shared)
     if importing is not None:
         importing.join()
     if leader is not None:
