@@ -15,8 +15,9 @@ from shoal.training.lm.encoding import TARGET
 from shoal.training.lm.packing import document_begins
 from shoal.training.lm.tokenizer import Tokens
 
-# About the length of a usual template's prefix, with which the defaults were chosen.
-COUNTED_TOKENS = 32
+# A prompt of LONG_TOKENS or more counts about as much as the prefix of a usual chat template, with
+# which the defaults were chosen.
+LONG_TOKENS, COUNTED_TOKENS = 64, 32
 # A prompt is repeated if at least this share of the conversations begins with it.
 REPEATED_SHARE = 0.1
 SAMPLED_DOCUMENTS = 512
@@ -47,8 +48,8 @@ def repetition_in(corpus: Corpus) -> Repetition:
     by_start = defaultdict[bytes, list[Tokens]](list)
     for begin, end in zip(bounds[sampled], bounds[sampled + 1], strict=True):
         prompt = corpus.train[begin : begin + np.argmax(marks[begin:end] == TARGET)]
-        if len(prompt) > COUNTED_TOKENS:
-            by_start[prompt[:COUNTED_TOKENS].tobytes()].append(prompt)
+        if len(prompt) >= LONG_TOKENS:
+            by_start[prompt[:LONG_TOKENS].tobytes()].append(prompt)
     repeated = sum(
         len(group) * (_common_length(group) - COUNTED_TOKENS)
         for group in by_start.values()

@@ -61,7 +61,7 @@ def test_only_the_start_of_each_repeated_prompt_counts(tmp_path, tokenizer, syst
     assert repetition_in(corpus).counted(len(corpus.train)) == pytest.approx(expected, rel=0.05)
 
 
-@pytest.mark.parametrize("systems", [[""], ["Hi."], [f"{n} {LONG}" for n in range(30)]])
+@pytest.mark.parametrize("systems", [[""], [SHORT], [f"{n} {LONG}" for n in range(30)]])
 def test_short_or_rare_prompts_count_in_full(tmp_path, tokenizer, systems):
     corpus = load(written(tmp_path / "chats.jsonl", systems), tokenizer)
     assert repetition_in(corpus) == NO_REPETITION
