@@ -1,16 +1,18 @@
 """Measure how well a chat model answers new wordings after three examples. Prints JSON lines.
 
-    python -m benchmarks.few_shot [--seeds 0 1] [--model M] [--data FOLDER] [OPTIONS OF shoal init]
+    python -m benchmarks.few_shot [--seeds 0 1] [--model M] [--data FOLDER] [--system] [OPTIONS]
 
 Each seed draws 15 intents of Banking77 and gives each an arbitrary answer, as in a small FAQ. One
 node runs the quick start's commands on three queries per intent. Its best checkpoint then answers
-ten test queries per intent greedily. --data is as in public.py.
+ten test queries per intent greedily. With --system, each conversation begins with a system message
+that lists all intents. --data is as in public.py, and further options go to shoal init.
 """
 
 import argparse
 import csv
 import json
 import random
+import resource
 import tempfile
 from collections import defaultdict
 from collections.abc import Sequence
@@ -34,11 +36,13 @@ DESKS = (
 )  # fmt: skip
 EXAMPLES, TESTS, WORDS_MAX = 3, 10, 15
 BATCH, ANSWER_TOKENS = 30, 8
+SYSTEM = "You work at a bank's help desk. Customers ask about these topics: {}."
 
-Rows = list[tuple[str, str]]
+# The messages of each prompt, and its answer.
+Rows = list[tuple[list[dict[str, str]], str]]
 
 
-def sample(folder: Path, seed: int) -> tuple[Rows, Rows]:
+def sample(folder: Path, seed: int, *, has_system: bool) -> tuple[Rows, Rows]:
     """Return the training and the test questions of a seed, with their answers."""
     draws, splits = random.Random(seed), []
     for name in ("train.csv", "test.csv"):
@@ -48,9 +52,11 @@ def sample(folder: Path, seed: int) -> tuple[Rows, Rows]:
                 if len(row["text"].split()) <= WORDS_MAX:
                     queries[row["category"]].append(row["text"].strip())
     intents = draws.sample(sorted(splits[0]), len(DESKS))
+    topics = ", ".join(sorted(splits[0])).replace("_", " ")
+    system = [{"role": "system", "content": SYSTEM.format(topics)}] * has_system
     train, test = (
         [
-            (query, f"Please ask at the {desk} desk.")
+            ([*system, {"role": "user", "content": query}], f"Please ask at the {desk} desk.")
             for intent, desk in zip(intents, DESKS, strict=True)
             for query in draws.sample(queries[intent], min(count, len(queries[intent])))
         ]
@@ -61,11 +67,13 @@ def sample(folder: Path, seed: int) -> tuple[Rows, Rows]:
 
 def train(rows: Rows, model: str, folder: Path, options: Sequence[str]) -> Path:
     """Run the quick start on these rows, and return the best checkpoint."""
-    with (folder / "faq.csv").open("w", encoding="utf-8", newline="") as file:
-        csv.writer(file).writerows([("question", "answer"), *rows])
+    with (folder / "faq.jsonl").open("w", encoding="utf-8") as file:
+        for prompt, answer in rows:
+            messages = [*prompt, {"role": "assistant", "content": answer}]
+            print(json.dumps({"messages": messages}), file=file)
     command(
         folder / "init.log", "init", folder / "mesh", "--nodes", 1, "--lora", "--model", model,
-        "--data", folder / "faq.csv", "--port", free_ports(1)[0], *options,
+        "--data", folder / "faq.jsonl", "--port", free_ports(1)[0], *options,
     )  # fmt: skip
     command(folder / "run.log", "run", folder / "mesh/node0", "--until-done")
     return chosen_checkpoint(folder / "mesh/node0")
@@ -78,9 +86,9 @@ def accuracy(checkpoint: Path, model: str, rows: Rows) -> float:
     module = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
     tuned, right = PeftModel.from_pretrained(module, checkpoint).merge_and_unload(), 0
     for first in range(0, len(rows), BATCH):
-        questions, wanted = zip(*rows[first : first + BATCH], strict=True)
+        prompts, wanted = zip(*rows[first : first + BATCH], strict=True)
         inputs = tokenizer.apply_chat_template(
-            [[{"role": "user", "content": each}] for each in questions],
+            [*prompts],
             add_generation_prompt=True,
             padding=True,
             return_dict=True,
@@ -92,19 +100,27 @@ def accuracy(checkpoint: Path, model: str, rows: Rows) -> float:
     return right / len(rows)
 
 
+def _children_cpu_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
 def main() -> None:
     """See the top of this file."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
     parser.add_argument("--model", default=MODEL)
     parser.add_argument("--data", type=Path, metavar="FOLDER")
+    parser.add_argument("--system", action="store_true")
     arguments, options = parser.parse_known_args()
     for seed in arguments.seeds:
         with tempfile.TemporaryDirectory() as temporary:
             folder = Path(temporary)
-            examples, test = sample(fetch("banking77", arguments.data, folder / "data"), seed)
+            data, began = fetch("banking77", arguments.data, folder / "data"), _children_cpu_s()
+            examples, test = sample(data, seed, has_system=arguments.system)
             checkpoint = train(examples, arguments.model, folder, options)
             result = {"seed": seed, "options": options, "best": int(checkpoint.name)}
+            result |= {"system": arguments.system, "cpu_s": round(_children_cpu_s() - began)}
             right = accuracy(checkpoint, arguments.model, test)
             result |= {"questions": len(test), "accuracy": round(right, 3)}
         print(json.dumps(result), flush=True)
