@@ -162,9 +162,9 @@ def run_shoal(
     for index, share in enumerate(experiment.members(row.split, seed)):
         learner.write([owned[each] for each in share], Path(data.format(index=index)))
 
-    # Scoring is slow, so only one seed with default settings is timed to the milestone.
+    # Scoring is slow, so only runs with default settings are timed to the milestone.
     is_usual = not (row.settings or row.joins_late or row.slow) and row.members == MEMBERS
-    is_timed = milestone is not None and seed == 0 and is_usual
+    is_timed = milestone is not None and is_usual
     mesh, began = Mesh(folder, row.members, keeps_checkpoints=is_timed), time.monotonic()
     with mesh.stack:
         _train(mesh, experiment, row, data, [f"--seed={seed}", *options])
