@@ -1,15 +1,26 @@
-"""The preview of a language model's data for `shoal data`."""
+"""Describe a language model's data: in full for `shoal data`, and briefly when a node reads it."""
 
+from collections.abc import Sequence
 from itertools import chain, islice
 
 import numpy as np
 
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.report import Report
+from shoal.training.data.split import DOCUMENTS_SHARE
 from shoal.training.lm.build import outline
-from shoal.training.lm.corpus import batches, documents_of, no_text_error, summarise
+from shoal.training.lm.corpus import (
+    LEAST_HELD_OUT,
+    Corpus,
+    batches,
+    documents_of,
+    no_text_error,
+    summarise,
+)
 from shoal.training.lm.encoding import TARGET, DocumentEncoder, Encoded
+from shoal.training.lm.packing import document_begins
 from shoal.training.lm.sizing import fitting_sequence
+from shoal.training.lm.summary import Summary
 from shoal.training.lm.tokenizer import Tokenizer
 from shoal.training.models.config import is_masked_lm
 from shoal.training.models.inspection import context_length
@@ -57,3 +68,16 @@ def _segments(encoded: Encoded, tokenizer: Tokenizer) -> list[tuple[str, bool]]:
         for run in runs
         if len(run)
     ]
+
+
+def describe(data: Sequence[Corpus], size: int, sequence: int) -> tuple[str, ...]:
+    """Summarise the members' data in a few lines. `size` is the training tokens that count."""
+    summary = Summary.total(each.summary for each in data)
+    lines = [*summary.lines(sequence)]
+    if size < sum(len(each.train) for each in data):
+        lines.append(f"the conversations repeat a long prompt, so only {size:,} tokens count")
+    # In a small table, each row may be a fact that the user expects the model to learn.
+    if 0 < summary.conversations < LEAST_HELD_OUT / DOCUMENTS_SHARE:
+        count = sum(len(document_begins(each.marks[1])) for each in data if each.marks)
+        lines.append(f"validation holds out {count} of the conversations from training")
+    return tuple(lines)

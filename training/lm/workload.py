@@ -31,7 +31,7 @@ from shoal.training.lm.evaluation import document_batches, validation_batches
 from shoal.training.lm.int8_steps import PROBE_TOKENS, use_int8
 from shoal.training.lm.model import Batch, LanguageModel
 from shoal.training.lm.paraphrases import REQUIREMENTS, paraphrases
-from shoal.training.lm.preview import preview
+from shoal.training.lm.preview import describe, preview
 from shoal.training.lm.records import TextGradients
 from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition, repetition_in
 from shoal.training.lm.replay import Replay, short_replay
@@ -176,10 +176,7 @@ class LanguageWorkload(Workload):
         return repetition_in(data) if is_measured else NO_REPETITION
 
     def describe(self, data: Sequence[Corpus]) -> tuple[str, ...]:
-        read, skipped = Summary.total(each.summary for each in data).lines(self.settings.sequence)
-        if (size := sum(map(self.size, data))) < sum(len(each.train) for each in data):
-            read += f"; the conversations repeat a long prompt, so {size:,} training tokens count"
-        return read, skipped
+        return describe(data, sum(map(self.size, data)), self.settings.sequence)
 
     def read(self, source: str, progress: ReadProgress | None = None) -> Corpus:
         return load(

@@ -19,6 +19,8 @@ from shoal.training.data.documents import FileDocuments
 from shoal.training.errors import TrainingError
 from shoal.training.lm.corpus import Corpus, load, split_held_out
 from shoal.training.lm.encoding import DocumentEncoder
+from shoal.training.lm.packing import document_begins
+from shoal.training.lm.preview import describe
 from shoal.training.lm.tokenizer import SEPARATOR, ByteTokenizer, Tokens
 from shoal.training.task import Cursor
 
@@ -312,3 +314,20 @@ def test_a_dataset_without_datasets_says_what_to_install(
     (tmp_path / "dataset_dict.json").write_text("{}")
     with pytest.raises(TrainingError, match=r"package datasets; run `pip install '.\[datasets\]'"):
         list(FileDocuments(tmp_path))
+
+
+def test_a_small_table_reports_its_held_out_rows_and_can_train_on_all(tmp_path):
+    def rows(count):
+        return "question,answer\n" + "".join(f"Is it {n}?,Fact {n}.\n" for n in range(count))
+
+    def read(source):
+        corpus = load(str(source), BYTES)
+        return len(document_begins(corpus.marks[0])), describe([corpus], len(corpus.train), 128)
+
+    (tmp_path / "train.csv").write_text(rows(36))
+    trained, lines = read(tmp_path / "train.csv")
+    assert trained < 36 and f"holds out {36 - trained} of the conversations" in lines[-1]
+    (tmp_path / "validation.csv").write_text("question,answer\nMight it be 3?,Fact 3.\n")
+    assert read(tmp_path)[0] == 36
+    (tmp_path / "train.csv").write_text(rows(200))
+    assert "holds out" not in " ".join(read(tmp_path / "train.csv")[1])

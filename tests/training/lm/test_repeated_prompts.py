@@ -97,7 +97,7 @@ def test_a_long_system_message_keeps_the_learning_rate_and_the_epochs(tmp_path):
         epochs = sum(each.targets for each in batches) / (data.marks[0] == TARGET).sum()
         found.append((genesis.parameters.learning_rate, epochs))
         assert len(session.data.train) > 10 * len(data.train), "the questions are augmented"
-    assert "repeat a long prompt" in workload.describe([data])[0]
+    assert "repeat a long prompt" in workload.describe([data])[2]
     # The random words use up some of the run's tokens.
     assert all(rate == 3e-3 and 14 < epochs < 17 for rate, epochs in found), found
 
