@@ -71,11 +71,12 @@ def test_it_says_what_is_wrong_in_one_line(
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_init_sums_it_up_in_two_lines(
+def test_init_summarises_what_is_read_skipped_and_held_out(
     chats: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["init", str(tmp_path / "mesh"), "--nodes", "2", "--data", str(chats)]) == 0
     lines = [each for each in capsys.readouterr().out.splitlines() if each.startswith("data:")]
-    assert len(lines) == 2
+    assert len(lines) == 3
     assert "2 conversations" in lines[0] and "in answers" in lines[0]
     assert "left out:" in lines[1] and "and 1 more, see `shoal data`" in lines[1]
+    assert "holds out 1 of the conversations" in lines[2]
