@@ -131,6 +131,8 @@ def why_late(reply: StatusReply) -> str:
         )
     if training.state.startswith("failed"):
         return f"no deltas have arrived, and training on this node {training.state}"
+    if training.state == "starting":
+        return "this node is still preparing its model and data"
     if training.waiting_for:
         return f"this node is waiting for a delta from {training.waiting_for}"
     if not training.round and training.state == "training":

@@ -54,6 +54,11 @@ def seen(
             "no checkpoint for 3 min 20 s: no member is sending deltas",
         ),
         (
+            {"silent_s": 200.0, "round": 0, "training": "starting"},
+            False,
+            "no checkpoint for 3 min 20 s: this node is still preparing its model and data",
+        ),
+        (
             {"silent_s": 200.0, "round": 0},
             False,
             "no checkpoint for 3 min 20 s: this node is still in its first round, at step 3 of 5",
