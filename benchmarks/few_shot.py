@@ -3,7 +3,7 @@
     python -m benchmarks.few_shot [--seeds 0 1] [--model M] [--data FOLDER] [--system] [OPTIONS]
 
 Each seed draws 15 intents of Banking77 and gives each an arbitrary answer, as in a small FAQ. One
-node runs the quick start's commands on three queries per intent. Its best checkpoint then answers
+node trains LoRA adapters on three queries per intent. Its best checkpoint then answers
 ten test queries per intent greedily. With --system, each conversation begins with a system message
 that lists all intents. --data is as in public.py, and further options go to shoal init.
 """
@@ -66,7 +66,7 @@ def sample(folder: Path, seed: int, *, has_system: bool) -> tuple[Rows, Rows]:
 
 
 def train(rows: Rows, model: str, folder: Path, options: Sequence[str]) -> Path:
-    """Run the quick start on these rows, and return the best checkpoint."""
+    """Train one node on these rows, and return the best checkpoint."""
     with (folder / "faq.jsonl").open("w", encoding="utf-8") as file:
         for prompt, answer in rows:
             messages = [*prompt, {"role": "assistant", "content": answer}]

@@ -65,8 +65,8 @@ class TrainingOptions(BaseModel):
     """fraction of sequences that replay the base chat model's answers, to reduce forgetting"""
     augment: bool = True
     """insert random words into the short questions of a small chat dataset, against overfitting"""
-    paraphrase: bool = False
-    """also train on the base model's paraphrases of these questions, which delays the start"""
+    sentence_encoder: str = ""
+    """hub:NAME or directory (relative to this file) of an encoder that adds synthetic questions"""
     activation_checkpointing: bool = False
     """recompute activations in the backward pass, which saves memory but takes longer"""
     attention: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = "auto"

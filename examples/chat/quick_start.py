@@ -20,14 +20,16 @@ from shoal.node.common.free_ports import free_ports
 
 HERE = Path(__file__).parent
 MODEL = "hub:HuggingFaceTB/SmolLM2-360M-Instruct"
-TABLES = ("shop", "campsite", "museum", "gym", "library", "ferry", "theatre", "hotel")
+ENCODER = "train.sentence_encoder=hub:sentence-transformers/all-mpnet-base-v2"
+TABLES = sorted(path.stem.removesuffix("_questions") for path in HERE.glob("*_questions.csv"))
 
 
 def run(name: str, model: str, directory: Path, options: Sequence[str]) -> dict[str, object]:
     """Train on one table and return the results."""
     node, port = directory / "chat" / "node0", free_ports(1)[0]
     init = shoal("init", node.parent, "--nodes", 1, "--lora", "--model", model, "--data",
-                 HERE / f"{name}.csv", "--host", "127.0.0.1", "--port", port, *options)  # fmt: skip
+                 HERE / f"{name}.csv", "--host", "127.0.0.1", "--port", port, "--set", ENCODER,
+                 *options)  # fmt: skip
     with (directory / "node0.log").open("w") as log:
         for command in (init, shoal("run", node, "--until-done")):
             subprocess.run(command, stdout=log, stderr=log, check=True)

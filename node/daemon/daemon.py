@@ -51,7 +51,7 @@ from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.server import Server
 from shoal.node.replication.damage import find_newest
-from shoal.node.settings.hub import local_data
+from shoal.node.settings.hub import base_setting, local_data
 from shoal.node.settings.node_settings import Settings, TrainSettings, keep_settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
 from shoal.node.storage.certified_checkpoint import read_anchor
@@ -270,7 +270,7 @@ def worker_configuration(
 ) -> Mapping[str, Any]:
     """Return the configuration of the training process; raises UserError.
 
-    Blocks while hub:NAME data is downloaded.
+    Blocks while hub:NAME data or a sentence encoder is downloaded.
 
     Args:
         spent: The steps that count against the privacy budget (training/privacy/budget.py).
@@ -283,6 +283,7 @@ def worker_configuration(
         **train.model_dump(include=set(TrainingOptions.model_fields)),
         **workload_values(genesis, train, settings.node.directory),
         "data": local_data(train.data) if genesis.workload.reads_data else train.data,
+        "sentence_encoder": train.sentence_encoder and base_setting(Path(train.sentence_encoder)),
         "fit_batch": mesh.ends and "batch" not in train.model_fields_set,
         "run_tokens": genesis.run_plan.span(mesh, sizes).end // len(sizes),
         "rehearsal": _replay_share(train, genesis),

@@ -147,8 +147,8 @@ class TrainerProcess:
         """Send the child its configuration; it is not ready yet when this returns."""
         if configuration.get("rehearsal") and configuration.get("lora"):
             self._loading += " and generating replay data"
-        elif configuration.get("paraphrase") and configuration.get("lora"):
-            self._loading += " and generating paraphrases"
+        elif configuration.get("sentence_encoder") and configuration.get("lora"):
+            self._loading += " and generating synthetic questions"
         loop = asyncio.get_running_loop()
         self._event_source, _ = await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(self._events), self._child.events

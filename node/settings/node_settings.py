@@ -49,6 +49,7 @@ KEPT_NAME = "node.toml.last"
 PATHS = (
     ("train", "data"),
     ("train", "base"),
+    ("train", "sentence_encoder"),
     ("train", "token_cache"),
     ("tracking", "directory"),
 )

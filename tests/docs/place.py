@@ -34,6 +34,7 @@ SMALLER = {
     "--peers 64": "--peers 4 --rounds 2",
     "hub:HuggingFaceTB/SmolLM2-135M-Instruct": "base/",
     "hub:HuggingFaceTB/SmolLM2-360M-Instruct": "base/",
+    "hub:sentence-transformers/all-mpnet-base-v2": "base/",
 }
 SMALL_MESH = "[mesh]\nlocal_steps = 40\nrounds_per_checkpoint = 2\n"
 SHOAL = """#!/bin/sh

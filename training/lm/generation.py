@@ -1,4 +1,4 @@
-"""Text generation in training: sample answers, paraphrases, replay and the solo baseline."""
+"""Text generation in training: sample answers, replay and the solo baseline."""
 
 import sys
 import time
@@ -84,7 +84,6 @@ def continued(
     *,
     temperature: float = 0,
     top_k: int = 0,
-    samples: int = 1,
     purpose: str = "sample answers",
     is_exact: bool = True,
     is_enough: Callable[[int], bool] = lambda tokens: False,
@@ -93,11 +92,11 @@ def continued(
 
     The result is [] for an empty prompt, and for all prompts if the model cannot generate text.
     Tokens are sampled with torch's global random state, or chosen greedily if `temperature` is 0.
-    Each prompt has `samples` consecutive results. `is_enough` gets the number of tokens so far, and
-    may end all prompts early. Unless `is_exact`, the model uses the 8-bit products of its steps.
+    `is_enough` gets the number of tokens so far, and may end all prompts early. Unless `is_exact`,
+    the model uses the 8-bit products of its steps.
     """
     length = max(map(len, prompts), default=0)
-    nothing: list[list[int]] = [[] for _ in range(len(prompts) * samples)]
+    nothing: list[list[int]] = [[] for _ in prompts]
     if not length:
         return nothing
     prefix = _common_prefix([each for each in prompts if each])
@@ -126,16 +125,12 @@ def continued(
     try:
         with (evaluating if is_exact else evaluating_in_int8)(module), model.autocast():
             input_ids, mask = input_ids.to(model.device), mask.to(model.device)
-            if samples > 1 and length > 1:
-                positions = (mask[:, :-1].cumsum(1) - 1).clamp(min=0)
-                padded = {"attention_mask": mask[:, :-1], "position_ids": positions}
-                options |= _state_after(module, input_ids[:, :-1], samples, **padded)
-            elif prefix:
+            if prefix:
                 shared = torch.tensor([prefix], device=model.device)
                 options |= _state_after(module, shared, len(prompts))
             output = module.generate(
-                input_ids=input_ids.repeat_interleave(samples, 0),
-                attention_mask=mask.repeat_interleave(samples, 0),
+                input_ids=input_ids,
+                attention_mask=mask,
                 max_new_tokens=limit,
                 do_sample=temperature > 0,
                 num_beams=1,
@@ -151,7 +146,7 @@ def continued(
     results = []
     for row, tokens in enumerate(output[:, length:].tolist()):
         last = next((index for index, token in enumerate(tokens) if token in ends), limit)
-        results.append(tokens[: last + 1] if prompts[row // samples] else [])
+        results.append(tokens[: last + 1] if prompts[row] else [])
     return results
 
 
@@ -162,14 +157,12 @@ def _common_prefix(prompts: Sequence[list[int]]) -> list[int]:
     return first[: next((index for index in range(limit) if first[index] != last[index]), limit)]
 
 
-def _state_after(
-    module: Any, prefix: torch.Tensor, count: int, **inputs: torch.Tensor
-) -> dict[str, Any]:
-    """Return the arguments with which `generate` reuses the KV cache of each row of `prefix` in
-    `count` rows, or {} if the model has no such cache."""
+def _state_after(module: Any, prefix: torch.Tensor, count: int) -> dict[str, Any]:
+    """Return the arguments with which `generate` reuses the KV cache of `prefix` in `count` rows,
+    or {} if the model has no such cache."""
     from transformers import DynamicCache
 
-    state = getattr(module(input_ids=prefix, **inputs), "past_key_values", None)
+    state = getattr(module(input_ids=prefix), "past_key_values", None)
     if not isinstance(state, DynamicCache):
         return {}
     state.batch_repeat_interleave(count)

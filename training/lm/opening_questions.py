@@ -1,7 +1,8 @@
 """Recover the short question that opens a tokenised conversation, so that it can be reworded."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -9,6 +10,7 @@ import numpy as np
 from shoal.training.data.conversations import Message
 from shoal.training.lm.encoding import TARGET, Marks
 from shoal.training.lm.generation import MESSAGE, prompt
+from shoal.training.lm.packing import document_begins
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
 
 # Long questions have enough variety of their own.
@@ -40,6 +42,12 @@ class Openings:
     def __init__(self, tokenizer: Tokenizer) -> None:
         self._tokenizer = tokenizer
         self._plain, self._with_system = map(self._pattern, ("", SYSTEM))
+
+    def of(self, tokens: Tokens, marks: Marks) -> Iterator[tuple[int, int, Opening]]:
+        """Yield the start, the end and the opening of each conversation."""
+        starts = np.union1d(0, document_begins(marks)).tolist()
+        for start, end in pairwise([*starts, len(marks)]):
+            yield start, end, self.at(tokens[:end], marks[:end], start)
 
     def at(self, tokens: Tokens, marks: Marks, start: int) -> Opening:
         """Return the opening of the conversation that begins at `start`."""

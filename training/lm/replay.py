@@ -7,8 +7,6 @@ of these begin like questions in the training data, because those are the ones t
 confuse. The targets are the original model's probabilities, which preserve more than its sampled
 tokens do.
 
-`train.paraphrase` uses a smaller variant, `short_replay`, whose targets are the generated tokens.
-
 If most answers in the training data begin alike, such as with "Ahoy!", that style is taken to be
 intended for all questions, and replay is skipped.
 
@@ -54,12 +52,13 @@ USUAL_SHARE = 0.125
 DUPLICATE_TOKENS = 3
 # With fewer replay examples than this, the model would only memorise them.
 LEAST = 8
-# The limits of `short_replay`. About a fifth of its questions are usable. A model that forgets
-# departs from its original answer within the first few tokens.
-SHORT_QUESTIONS, SHORT_QUESTION_TOKENS, SHORT_ANSWER_TOKENS, SHORT_TOP_K = 128, 16, 10, 50
+# The limits of `general_questions`.
+SHORT_QUESTIONS, SHORT_QUESTION_TOKENS, SHORT_TOP_K = 192, 12, 50
 
 # The tokens of a prompt and of its answer.
 Example = tuple[list[int], list[int]]
+
+_continued = partial(continued, purpose="replay data", is_exact=False)
 
 
 class Replay(NamedTuple):
@@ -96,13 +95,13 @@ class Replay(NamedTuple):
         generated = _generated(model, tokenizer, before, prefixes[:FIRST_QUESTIONS])
         question_s = (time.perf_counter() - began) / FIRST_QUESTIONS
         is_slow = question_s * QUESTIONS > ALLOWANCE_S
-        if run_tokens and is_slow and len(_relevant([*generated.values()])) >= LEAST:
+        if run_tokens and is_slow and len(relevant([*generated.values()])) >= LEAST:
             budget_s = max(ALLOWANCE_S, TIME_SHARE * run_tokens * _token_seconds(model, corpus))
             count = max(FIRST_QUESTIONS, int(budget_s / question_s))
         if count < QUESTIONS:
             fall_back(f"replay uses {count} of {QUESTIONS} questions, because generation is slow")
         generated |= _generated(model, tokenizer, before, prefixes[FIRST_QUESTIONS:count])
-        pairs = _relevant([*generated.values()])
+        pairs = relevant([*generated.values()])
         if len(pairs) < LEAST:
             fall_back("replay is off, because the base model generated too few usable examples")
             return None
@@ -129,55 +128,50 @@ def encoded(example: Example) -> tuple[Tokens, Marks]:
     return np.array(question + answer, np.uint32), np.array(marks, np.uint8)
 
 
-def short_replay(
+def general_questions(
     model: LanguageModel, tokenizer: Tokenizer, corpus: Corpus, seed: int
-) -> list[Example]:
-    """Return a few questions with the start of the model's answer, as ordinary training data.
-
-    The result is empty if the corpus teaches a style.
-    """
+) -> list[str]:
+    """Return a few short questions that the model wrote, many beginning like the corpus's."""
     before = before_question(tokenizer)
-    if not before or corpus.marks is None or _skips_for_style(corpus.train, corpus.marks[0]):
+    if not before or corpus.marks is None:
         return []
     torch.manual_seed(seed)
     prefixes = _prefixes(corpus.train, corpus.marks[0], before, seed)[:SHORT_QUESTIONS]
-    generated = _generated(
-        model, tokenizer, before, prefixes,
-        question_tokens=SHORT_QUESTION_TOKENS, answer_tokens=SHORT_ANSWER_TOKENS, top_k=SHORT_TOP_K,
-    )  # fmt: skip
-    return _relevant([*generated.values()])
+    return _questions(model, tokenizer, before, prefixes, SHORT_QUESTION_TOKENS, SHORT_TOP_K)
 
 
-def _generated(
+def _questions(
     model: LanguageModel,
     tokenizer: Tokenizer,
     before: list[int],
     prefixes: list[list[int]],
-    *,
-    question_tokens: int = QUESTION_TOKENS,
-    answer_tokens: int = ANSWER_TOKENS,
+    limit: int = QUESTION_TOKENS,
     top_k: int = 0,
-) -> dict[str, Example]:
-    """Complete each prefix to a question, and return the prompt and the answer of each question."""
-    ends = {*tokenizer.special, *tokenizer.document_end}
-    generate = partial(continued, model, tokenizer, purpose="replay data", is_exact=False)
+) -> list[str]:
+    """Complete each prefix to a question, with up to `limit` further tokens."""
+    ends, texts = {*tokenizer.special, *tokenizer.document_end}, set[str]()
     starts = [before + each for each in prefixes]
-    texts = set[str]()
-    for prefix, rest in zip(
-        prefixes, generate(starts, question_tokens, temperature=1.0, top_k=top_k), strict=True
-    ):
+    rests = _continued(model, tokenizer, starts, limit, temperature=1.0, top_k=top_k)
+    for prefix, rest in zip(prefixes, rests, strict=True):
         text = tokenizer.decode(prefix + rest).strip()
         # Of a text that was truncated, only a complete first question is usable.
         if ends.intersection(rest):
             texts.add(text)
         elif "?" in text:
             texts.add(text[: text.index("?") + 1])
+    return sorted(texts)
+
+
+def _generated(
+    model: LanguageModel, tokenizer: Tokenizer, before: list[int], prefixes: list[list[int]]
+) -> dict[str, Example]:
+    """Complete each prefix to a question, and return the prompt and the answer of each question."""
     prompts = {
         text: tokens
-        for text in sorted(texts)
+        for text in _questions(model, tokenizer, before, prefixes)
         if (tokens := prompt(tokenizer, [{"role": "user", "content": text}]))
     }
-    answers = generate([*prompts.values()], answer_tokens)
+    answers = _continued(model, tokenizer, [*prompts.values()], ANSWER_TOKENS)
     return dict(zip(prompts, zip(prompts.values(), answers, strict=True), strict=True))
 
 
@@ -198,7 +192,7 @@ def _soft_labels(model: LanguageModel, tokens: list[int]) -> SoftLabels:
     return SoftLabels(indices.roll(1, 0), (top / top.sum(1, keepdim=True)).roll(1, 0))
 
 
-def _relevant(pairs: list[Example]) -> list[Example]:
+def relevant(pairs: list[Example]) -> list[Example]:
     """Keep the answers that share a content word with their question and have a unique start.
 
     The others are mostly refusals, and replaying them would teach the model to refuse the questions

@@ -3,14 +3,13 @@
 The easiest way to tell a few questions apart is by their first words, and a model that relies on
 those fails on paraphrases. Copies with other words inserted force it to use their content instead.
 With `train.rehearsal`, the words come from replayed questions, which the model must tell apart too.
-Otherwise they are random, and half of the copies may be paraphrases (paraphrases.py).
+Otherwise they are random.
 """
 
 import random
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from itertools import islice, pairwise, product
-from typing import NamedTuple
+from itertools import islice, product
 
 import numpy as np
 
@@ -19,7 +18,7 @@ from shoal.training.lm.encoding import TARGET, Marks
 from shoal.training.lm.generation import prompt
 from shoal.training.lm.opening_questions import Opening, Openings
 from shoal.training.lm.packing import document_begins
-from shoal.training.lm.replay import Example, Replay, encoded
+from shoal.training.lm.replay import Replay, encoded
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
 
 # Large datasets have enough variety of their own.
@@ -31,22 +30,6 @@ BEFORE, WITHIN = 7, 3
 SMALL_TOKENS, EPOCHS_MIN, COPIES_MAX = 40_000, 4, 32
 # The most random words in a question, and the number of tokens that they are drawn from.
 RANDOM_WORDS_MAX, COMMON_TOKENS = 6, 6000
-
-# How often a run reads each example that is replayed beside paraphrases.
-REPLAYS = 3
-
-
-class Generated(NamedTuple):
-    """What the base model contributes to the training data."""
-
-    # The paraphrases of some of the questions.
-    paraphrases: Mapping[str, Sequence[str]] = {}
-    # Unrelated questions, without which the model gives its trained answers to everything.
-    replay: Sequence[Example] = ()
-
-
-# Takes the questions and the number of paraphrases wanted for each.
-Generate = Callable[[Sequence[str], int], Generated]
 
 
 def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: int) -> Corpus:
@@ -65,55 +48,42 @@ def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: 
         words[:0] = begins[: draws.randint(2, BEFORE)]
         if question := prompt(tokenizer, opening.messages(words)):
             examples.append((question, answer))
-    return _extended(corpus, map(encoded, examples))
+    return extended(corpus, map(encoded, examples))
 
 
-def with_varied_questions(
-    corpus: Corpus,
-    tokenizer: Tokenizer,
-    seed: int,
-    run_tokens: int,
-    generate: Generate = lambda questions, wanted: Generated(),
-    size: int = 0,
-) -> Corpus:
+def varied_epochs(size: int, run_tokens: int) -> int:
+    """Return the number of epochs to vary in a corpus of this size, or 0 if it needs no variety."""
+    epochs = min(COPIES_MAX, round(run_tokens / size))
+    return epochs if epochs >= EPOCHS_MIN and size <= SMALL_TOKENS else 0
+
+
+def with_varied_questions(corpus: Corpus, tokenizer: Tokenizer, seed: int, epochs: int) -> Corpus:
     """Return a corpus that a run reads once, in place of a small one that it would read often.
 
-    In all epochs but one, each short opening question gets new random words. In up to half of
-    them, it is replaced by a generated paraphrase instead. Generated replay data is added.
-    `size` is the number of the corpus's tokens that count, or 0 for all.
+    In all epochs but one, each short opening question gets new random words.
     """
     assert corpus.marks is not None, "questions are in documents"
-    size = size or len(corpus.train)
-    epochs = min(COPIES_MAX, round(run_tokens / size))
-    if epochs < EPOCHS_MIN or size > SMALL_TOKENS:
+    if not epochs:
         return corpus
-    draws, openings, marks = random.Random(seed), Openings(tokenizer), corpus.marks[0]
-    starts = np.union1d(0, document_begins(marks)).tolist()
-    documents = [
-        (start, end, openings.at(corpus.train[:end], marks[:end], start))
-        for start, end in pairwise([*starts, len(marks)])
-    ]
-    questions = [" ".join(each.words) for *_, each in documents if each.words]
-    if not questions or not (common := _common_words(tokenizer)):
+    draws, marks = random.Random(seed), corpus.marks[0]
+    documents = [*Openings(tokenizer).of(corpus.train, marks)]
+    if not any(each.words for *_, each in documents) or not (common := _common_words(tokenizer)):
         return corpus
-    paraphrases, replay = generate(questions, epochs // 2)
-    parts = [*map(encoded, replay)] * REPLAYS
-    for epoch, (start, end, opening) in product(range(epochs - 1), documents):
+    parts = []
+    for _, (start, end, opening) in product(range(epochs - 1), documents):
         words, begin = opening.words, opening.answer
         noisy = [*words]
-        if epoch < len(texts := paraphrases.get(" ".join(words), ())):
-            noisy = texts[epoch].split()
-        else:
-            for _ in range(draws.randint(0, RANDOM_WORDS_MAX) if words else 0):
-                noisy.insert(draws.randrange(len(noisy)), draws.choice(common))
+        for _ in range(draws.randint(0, RANDOM_WORDS_MAX) if words else 0):
+            noisy.insert(draws.randrange(len(noisy)), draws.choice(common))
         if words and (question := prompt(tokenizer, opening.messages(noisy))):
             parts += [encoded((question, [])), (corpus.train[begin:end], marks[begin:end])]
         else:
             parts.append((corpus.train[start:end], marks[start:end]))
-    return _extended(corpus, parts)
+    return extended(corpus, parts)
 
 
-def _extended(corpus: Corpus, parts: Iterable[tuple[Tokens, Marks]]) -> Corpus:
+def extended(corpus: Corpus, parts: Iterable[tuple[Tokens, Marks]]) -> Corpus:
+    """Return the corpus with further training documents."""
     assert corpus.marks is not None, "the parts are documents"
     own = (corpus.train, corpus.marks[0])
     tokens, marks = map(np.concatenate, zip(own, *parts, strict=True))

@@ -84,7 +84,8 @@ def fit_memory(
     if is_shortest and settings.lora is None:
         return Defaults({"sequence": sequence})
     step: dict[str, object] = {"sequence": sequence}
-    if _has_default_batch(settings, corpus_tokens):
+    # Synthetic questions can enlarge a step up to the full batch.
+    if _has_default_batch(settings, corpus_tokens) and not settings.sentence_encoder:
         tokens = default_step_tokens(
             corpus_tokens,
             batch=settings.batch,

@@ -26,16 +26,21 @@ from shoal.training.lm.build import (
 )
 from shoal.training.lm.checkpoint import load_checkpoint
 from shoal.training.lm.corpus import Corpus, documents_of, load
+from shoal.training.lm.distillation import REQUIREMENTS, distilled_examples
 from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.evaluation import document_batches, validation_batches
 from shoal.training.lm.int8_steps import PROBE_TOKENS, use_int8
 from shoal.training.lm.model import Batch, LanguageModel
-from shoal.training.lm.paraphrases import REQUIREMENTS, paraphrases
 from shoal.training.lm.preview import describe, preview
 from shoal.training.lm.records import TextGradients
 from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition, repetition_in
-from shoal.training.lm.replay import Replay, short_replay
-from shoal.training.lm.rewording import Generated, with_rewordings, with_varied_questions
+from shoal.training.lm.replay import Example, Replay, encoded
+from shoal.training.lm.rewording import (
+    extended,
+    varied_epochs,
+    with_rewordings,
+    with_varied_questions,
+)
 from shoal.training.lm.shared_corpus import part_of
 from shoal.training.lm.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
 from shoal.training.lm.step_memory import prefers_float32_base
@@ -61,6 +66,7 @@ from shoal.training.models.frozen import convert_to_float32
 from shoal.training.models.fused_adapters import fuse_adapters
 from shoal.training.models.fused_norms import fuse_norms
 from shoal.training.models.inspection import context_length, layers_of, output_layer
+from shoal.training.models.sentence_encoder import SentenceEncoder
 from shoal.training.models.sharded_base import shard_base
 from shoal.training.models.weights_file import load_weights
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
@@ -91,7 +97,7 @@ class LanguageWorkload(Workload):
         self._batch = settings.batch
         # The untrained model's own answers, which the first `prepare` generates.
         self._replays: dict[LanguageModel, Replay | None] = {}
-        self._generated: dict[LanguageModel, Generated] = {}
+        self._distilled: dict[LanguageModel, list[Example]] = {}
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -244,19 +250,21 @@ class LanguageWorkload(Workload):
             fall_back(lower_layers)
         # Replay is mixed in by chance, at a fixed rate.
         in_epochs = is_by_epochs(settings.model) and own.marks is not None and replay is None
+        own_share = 1.0
         if in_epochs and len(data.train) <= CORPUS_TOKENS_MAX:
             # New tokens in each epoch would make an activation cache useless.
             if settings.augment and data.summary.conversations and own.windows is None:
-                own = self._augmented(model, own)
+                own, own_share = self._augmented(model, own)
+                # Synthetic examples enlarge the steps, so the run keeps its length and schedule.
+                step_tokens = min(round(step_tokens / own_share), settings.batch * sequence)
             epochs = ShuffledEpochs(own, tokens=step_tokens, sequence=sequence)
             sampler = epochs.sampler(settings.micro_batch)
         else:
             sampler = own.sampler(self._batch, sequence, settings.micro_batch)
-        sampler = sampler._replace(step_tokens=repetition.counted(sampler.step_tokens))
-        if settings.paraphrase and not any(
-            self._generated.get(model, Generated()).paraphrases.values()
-        ):
-            fall_back(f"train.paraphrase has no effect: {REQUIREMENTS}")
+        counted = repetition.counted(round(own_share * sampler.step_tokens))
+        sampler = sampler._replace(step_tokens=counted)
+        if settings.sentence_encoder and own_share == 1:
+            fall_back(f"train.sentence_encoder has no effect: {REQUIREMENTS}")
         questions = [[turns[-1]["content"], answer] for turns, answer in self._questions(own)]
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
         return Feed(own, sampler, status | {"rehearses": replay is not None})
@@ -269,20 +277,22 @@ class LanguageWorkload(Workload):
         settings = self.settings
         return bool(settings.lora) and settings.processes == 1 and settings.privacy is None
 
-    def _augmented(self, model: LanguageModel, data: Corpus) -> Corpus:
-        seed, tokenizer = self.settings.seed, self.tokenizer
-        is_wanted = self.settings.paraphrase and self._may_generate_data
-
-        def generate(questions: Sequence[str], wanted: int) -> Generated:
-            # When the shards change later, the model is no longer the original one.
-            if is_wanted and model not in self._generated:
-                found = paraphrases(model, tokenizer, seed, questions, wanted)
-                replay = short_replay(model, tokenizer, data, seed) if any(found.values()) else []
-                self._generated[model] = Generated(found, replay)
-            return self._generated.get(model, Generated())
-
-        run_tokens, size = self.settings.run_tokens, self.size(data)
-        return with_varied_questions(data, tokenizer, seed, run_tokens, generate, size=size)
+    def _augmented(self, model: LanguageModel, data: Corpus) -> tuple[Corpus, float]:
+        """Return the data of all epochs, and the share of it that is not synthetic."""
+        settings, tokenizer = self.settings, self.tokenizer
+        epochs = varied_epochs(self.size(data), settings.run_tokens)
+        varied = with_varied_questions(data, tokenizer, settings.seed, epochs)
+        if varied is data or not (settings.sentence_encoder and self._may_generate_data):
+            return varied, 1.0
+        # When the shards change later, the model is no longer the original one.
+        if model not in self._distilled:
+            encoder = SentenceEncoder(Path(settings.sentence_encoder), model.device)
+            self._distilled[model] = distilled_examples(
+                model, tokenizer, data, encoder,
+                epochs=epochs, seed=settings.seed, cache=settings.cache,
+            )  # fmt: skip
+        whole = extended(varied, map(encoded, self._distilled[model]))
+        return whole, len(varied.train) / len(whole.train)
 
     def _speed_up_float32(self, model: LanguageModel) -> None:
         if prefers_float32_base(self.settings):

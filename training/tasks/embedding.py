@@ -1,7 +1,7 @@
 """Text embeddings for retrieval: related texts get similar vectors.
 
 The loss uses in-batch negatives (Henderson et al., 2017), chosen in negatives.py. A text's
-embedding is pooled as the model declares (sentence_modules.py).
+embedding is pooled as the model declares (models/sentence_modules.py).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,6 +17,7 @@ from shoal.training.data.column_names import COMPLETION, NAMES, PASSAGES, PROMPT
 from shoal.training.data.examples import Columns, Example
 from shoal.training.device import to_device
 from shoal.training.models.config import is_by_epochs
+from shoal.training.models.sentence_modules import SentenceModules
 from shoal.training.scores import Score
 from shoal.training.tasks.base import BuiltinTask, Tensors
 from shoal.training.tasks.negatives import (
@@ -26,7 +27,6 @@ from shoal.training.tasks.negatives import (
     without_false_negatives,
 )
 from shoal.training.tasks.ranking_metrics import Embedded, Pair, ranking_metrics
-from shoal.training.tasks.sentence_modules import SentenceModules
 
 TEMPERATURE = 0.05
 # These models embed a text with their encoder alone, as Sentence-T5 and GTR do.

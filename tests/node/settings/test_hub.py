@@ -198,6 +198,20 @@ def test_a_node_is_told_the_name_and_trains_on_what_lies_here(tmp_path: Path, ca
     assert "KiB" in found.what
 
 
+def test_a_sentence_encoder_is_a_hub_name_or_relative_to_the_settings(tmp_path, cache):
+    node = make(tmp_path / "mesh").plan.nodes[0].directory
+    genesis, _, _ = load_genesis(node / "genesis")
+    original = (node / "node.toml").read_text()
+
+    def resolved(name):
+        line = f'[train]\nsentence_encoder = "{name}"'
+        (node / "node.toml").write_text(original.replace("[train]", line))
+        return worker_configuration(load_settings(node), genesis)["sentence_encoder"]
+
+    assert resolved("hub:org/tiny") == str(cache / "models--org--tiny" / "snapshots" / REVISION)
+    assert resolved("encoder") == str(node / "encoder") and not resolved("")
+
+
 def test_the_doctor_says_what_has_not_been_fetched() -> None:
     found = judge_text(text_facts("hub:org/none"), sequence=128, enabled=True)
     assert "has not been downloaded" in found.what

@@ -62,15 +62,12 @@ def test_a_beginning_that_all_share_changes_no_answer(config, prompts):
     model.flat.mul_(4)
     alone = [continued(model, TOKENIZER, [each], 6)[0] for each in prompts]
     assert continued(model, TOKENIZER, prompts, 6) == alone
-    twice = [each for each in alone for _ in range(2)]
-    assert continued(model, TOKENIZER, prompts, 6, samples=2) == twice
     assert [bool(each) for each in alone] == [bool(each) for each in prompts]
 
 
 def test_a_model_without_such_a_state_answers_too():
     model = LanguageModel(build_model(MAMBA, seed=0))
     assert all(continued(model, TOKENIZER, [[1, 2, 3], [1, 2, 4]], 4))
-    assert all(continued(model, TOKENIZER, [[1, 2, 3], [1, 2]], 4, samples=2))
 
 
 @pytest.fixture(scope="module")

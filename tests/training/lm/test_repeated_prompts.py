@@ -119,7 +119,7 @@ def test_a_batch_computes_a_long_prompt_once():
 
 def test_random_words_leave_the_system_message_alone(tmp_path, tokenizer):
     corpus = load(written(tmp_path / "chats.jsonl", [LONG, "Use a\nlist: (a)*", ""]), tokenizer)
-    found = with_varied_questions(corpus, tokenizer, 0, run_tokens=5 * len(corpus.train))
+    found = with_varied_questions(corpus, tokenizer, 0, epochs=5)
     before, after = [*documents(corpus, tokenizer)], [*documents(found, tokenizer)]
     for (prompt, answer), (noisy, same) in zip(before * 5, after, strict=True):
         assert noisy.partition("[user]")[0] == prompt.partition("[user]")[0] and same == answer

@@ -15,8 +15,8 @@ from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
 from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.model import LanguageModel
-from shoal.training.lm.replay import Replay, short_replay
-from shoal.training.lm.rewording import with_rewordings, with_varied_questions
+from shoal.training.lm.replay import Replay, general_questions
+from shoal.training.lm.rewording import varied_epochs, with_rewordings, with_varied_questions
 from shoal.training.lm.tokenizer import load_tokenizer
 from shoal.training.models.config import IGNORE_INDEX
 from shoal.training.session import TrainingSession
@@ -159,7 +159,7 @@ def test_repeated_questions_get_random_words_and_keep_their_own_and_their_answer
 ):
     long = [{"prompt": f"{n} " + "word " * 20, "completion": "long " * 20} for n in range(9)]
     corpus = read(tmp_path, tokenizer, ROWS + long)
-    found = with_varied_questions(corpus, tokenizer, 0, run_tokens=5 * len(corpus.train))
+    found = with_varied_questions(corpus, tokenizer, 0, epochs=5)
     assert found.held_out is corpus.held_out and found.train.dtype == corpus.train.dtype
     before, after = [*documents(corpus, tokenizer)], [*documents(found, tokenizer)]
     assert after[: len(before)] == before
@@ -168,7 +168,8 @@ def test_repeated_questions_get_random_words_and_keep_their_own_and_their_answer
         assert all(word in words for word in question.replace("]", "] ").split())
         assert same == answer and (noisy == question or "long" not in answer)
     assert len({question for question, _ in after}) > 3 * len(before)
-    assert with_varied_questions(corpus, tokenizer, 0, run_tokens=3 * len(corpus.train)) is corpus
+    assert varied_epochs(1000, run_tokens=5000) == 5 and not varied_epochs(1000, run_tokens=3000)
+    assert with_varied_questions(corpus, tokenizer, 0, epochs=0) is corpus
 
 
 def test_a_model_that_ends_no_question_rehearses_nothing(model, tokenizer, corpus):
@@ -184,25 +185,15 @@ def test_a_manner_is_learned_for_all_questions(tmp_path, model, tokenizer):
     corpus = read(tmp_path, tokenizer, rows)
     with pytest.warns(FallbackWarning, match="most answers begin alike"):
         assert Replay.of(model, tokenizer, corpus, seed=1) is None
-    with pytest.warns(FallbackWarning, match="most answers begin alike"):
-        assert not short_replay(model, tokenizer, corpus, 1)
 
 
-def test_a_short_replay_has_the_models_answers_without_excuses(model, tokenizer, corpus):
-    examples = short_replay(model, tokenizer, corpus, 1)
-    assert rehearsal.LEAST < len(examples) <= rehearsal.SHORT_QUESTIONS
-    for question, answer in examples:
-        assert tokenizer.spelled(answer[:-1]) in tokenizer.spelled(question)
-
-
-def test_a_truncated_text_gives_its_first_question(model, tokenizer, corpus, monkeypatch):
+def test_a_truncated_text_gives_its_first_question(model, tokenizer, corpus):
     rest = torch.tensor(tokenizer.encode(" on? And how").tolist())
     model.module.generate = lambda input_ids, **_: torch.cat(
         (input_ids, rest.expand(len(input_ids), -1)), dim=1
     )
-    monkeypatch.setattr(rehearsal, "_relevant", list)
-    asked = [tokenizer.spelled(each) for each, _ in short_replay(model, tokenizer, corpus, 1)]
-    assert asked and all(each.endswith("on?<|turn|>[assistant]") for each in asked)
+    asked = general_questions(model, tokenizer, corpus, 1)
+    assert asked and all(each.endswith("on?") for each in asked)
 
 
 def test_a_text_that_lies_in_a_file_has_rehearsals_too(tmp_path, monkeypatch):
