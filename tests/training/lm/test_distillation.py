@@ -92,6 +92,8 @@ def test_only_the_original_model_generates_examples(session_with, monkeypatch):
     "options", [{"lora": None, "base": ""}, {"augment": False}, {"run_tokens": 1}]
 )
 def test_a_request_that_cannot_be_met_is_reported(session_with, options):
+    # Without the request there is no warning. This also keeps those of lazy imports out of `warns`.
+    session_with(**options, sentence_encoder="")
     with pytest.warns(FallbackWarning, match="train.sentence_encoder has no effect"):
         session_with(**options)
 
