@@ -10,10 +10,7 @@ from itertools import cycle, islice, pairwise, takewhile
 from operator import eq
 from pathlib import Path
 
-import numpy as np
-
 from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.encoding import TARGET
 from shoal.training.lm.generation import continued, prompt
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.opening_questions import Opening, Openings
@@ -23,7 +20,7 @@ from shoal.training.lm.synthetic_questions import Vocabulary, synthetic_question
 from shoal.training.lm.tokenizer import Tokenizer
 from shoal.training.models.sentence_encoder import SentenceEncoder
 
-# Synthetic questions for each short question that a run reads, and at most.
+# The number of synthetic questions for each real one that a run reads, and their limit in total.
 PER_QUESTION, QUESTIONS_MAX = 3, 8192
 VOCABULARY_MAX, LETTERS_MIN = 20_000, 3
 # The least number of an answer's tokens that are kept.
@@ -101,5 +98,4 @@ def _rows(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[tuple[Opening, list[
     marks = corpus.marks[0]
     for _, end, opening in Openings(tokenizer).of(corpus.train, marks):
         if opening.words:
-            length = int(np.cumprod(marks[opening.answer : end] == TARGET).sum())
-            yield opening, corpus.train[opening.answer : opening.answer + length].tolist()
+            yield opening, opening.answer_tokens(corpus.train, marks, end)

@@ -35,6 +35,12 @@ class Opening(NamedTuple):
         system = [{"role": "system", "content": self.system}] if self.system else []
         return [*system, {"role": "user", "content": " ".join(words)}]
 
+    def answer_tokens(self, tokens: Tokens, marks: Marks, end: int) -> list[int]:
+        """Return the tokens of the first answer that come before the index `end`."""
+        length = int(np.cumprod(marks[self.answer : end] == TARGET).sum())
+        found: list[int] = tokens[self.answer : self.answer + length].tolist()
+        return found
+
 
 class Openings:
     """Parses prompts by the text that the chat template puts around their messages."""

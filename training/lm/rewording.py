@@ -14,7 +14,7 @@ from itertools import islice, product
 import numpy as np
 
 from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.encoding import TARGET, Marks
+from shoal.training.lm.encoding import Marks
 from shoal.training.lm.generation import prompt
 from shoal.training.lm.opening_questions import Opening, Openings
 from shoal.training.lm.packing import document_begins
@@ -105,6 +105,4 @@ def _questions(
     for start in draws.sample(starts, min(len(starts), 8 * QUESTIONS_MAX)):
         opening = openings.at(tokens, marks, start)
         if opening.words and not opening.system:
-            begin = opening.answer
-            length = int(np.cumprod(marks[begin : begin + ANSWER_TOKENS] == TARGET).sum())
-            yield opening, tokens[begin : begin + length].tolist()
+            yield opening, opening.answer_tokens(tokens, marks, opening.answer + ANSWER_TOKENS)
