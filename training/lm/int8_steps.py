@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import torch
 from torch.nn import functional
@@ -10,6 +11,7 @@ from shoal.training.lm.model import LanguageModel
 from shoal.training.models.frozen import FrozenLinear
 from shoal.training.models.inspection import evaluating, output_layer
 from shoal.training.models.int8_products import Int8Matrix, Products, Quantiser, is_worthwhile
+from shoal.training.models.sampled_products import sampled_product
 
 # The predictions for this many tokens may change by at most this KL divergence, in nats per token.
 PROBE_TOKENS, DIVERGENCE_LIMIT = 64, 0.1
@@ -57,8 +59,7 @@ def divergences(model: LanguageModel, tokens: torch.Tensor) -> torch.Tensor:
 
 
 def _products(weight: torch.Tensor, quantise: Quantiser, *, is_output: bool) -> Products | None:
-    if not is_worthwhile(weight) or (is_output and weight.dtype != torch.float32):
+    if not is_worthwhile(weight):
         return None
     forward, backward = (Int8Matrix(weight, quantise, transposed=each) for each in (False, True))
-    # The gradient of the logits has a few large values, and the others would round to 0.
-    return Products(forward, Products.exact(weight).backward if is_output else backward)
+    return Products(forward, partial(sampled_product, weight=weight) if is_output else backward)

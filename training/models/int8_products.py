@@ -23,6 +23,8 @@ WEIGHTS_MIN = 1 << 16
 WEIGHT_LEVELS, INPUT_LEVELS, INPUT_ZERO = 63, 127, 128
 # The two packed copies of a weight, for the forward and the backward pass.
 BYTES_PER_WEIGHT = 2
+# This many weights are quantised at a time. A whole output layer could need a gigabyte for that.
+CONVERTED_WEIGHTS = 1 << 20
 # Adding this to a small float32 rounds it, and leaves the integer in its lowest bits.
 _ROUNDER = 1.5 * 2**23
 
@@ -87,8 +89,9 @@ class Int8Matrix:
     @cached_property
     def _packed(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         weight = self._weight.T if self._transposed else self._weight
-        values, scales = _scaled(weight.float(), WEIGHT_LEVELS)
-        packed = torch.ops.onednn.qlinear_prepack(values.round_().to(torch.int8), None)
+        blocks = torch.split(weight, max(1, CONVERTED_WEIGHTS // weight.shape[1]))
+        values, scales = map(torch.cat, zip(*map(_rounded_weights, blocks), strict=True))
+        packed = torch.ops.onednn.qlinear_prepack(values, None)
         return packed, scales.flatten(), torch.zeros(len(scales), dtype=torch.long)
 
     def __call__(self, rows: torch.Tensor) -> torch.Tensor:
@@ -117,6 +120,11 @@ def is_supported() -> bool:
     except (AttributeError, RuntimeError):
         return False
     return bool((found - exact).norm() < 0.05 * exact.norm())
+
+
+def _rounded_weights(rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    values, scales = _scaled(rows.float(), WEIGHT_LEVELS)
+    return values.round_().to(torch.int8), scales
 
 
 def _scaled(rows: torch.Tensor, levels: int) -> tuple[torch.Tensor, torch.Tensor]:

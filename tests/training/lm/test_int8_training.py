@@ -5,8 +5,9 @@ import torch
 
 from shoal.training.errors import FallbackWarning
 from shoal.training.lm import int8_steps, sizing, step_memory
-from shoal.training.models import int8_products
+from shoal.training.models import frozen, int8_products
 from shoal.training.models.config import BY_EPOCHS
+from shoal.training.models.inspection import output_layer
 from tests.training.base_models import write_base
 from tests.training.lm.test_shuffled_epochs import session_in, train
 from tests.training.lm.test_training_memory import fit
@@ -39,6 +40,14 @@ def test_steps_resemble_float32_and_validation_is_exact(tmp_path, lora, settings
     assert torch.cosine_similarity(exact_delta, rounded_delta, dim=0) > 0.95
     weights = fast.model.flat.clone()
     assert fast.evaluate(weights) == plain.evaluate(weights)
+
+
+def test_an_output_layer_in_bfloat16_is_sped_up_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(frozen, "READY_VALUES", 0)
+    plain, fast = (session_in(tmp_path, MODEL, int8=on) for on in (False, True))
+    head = output_layer(fast.model.module)
+    assert head.weight.dtype == torch.bfloat16 and head.in_int8 is not None
+    assert torch.cosine_similarity(train(plain)[1], train(fast)[1], dim=0) > 0.95
 
 
 @pytest.mark.parametrize(

@@ -40,6 +40,14 @@ def test_each_row_is_precise_whatever_its_size(weight, transposed, dtype):
     assert errors(found, rows @ matrix.T).max() < 0.02 and torch.equal(rows, before)
 
 
+@pytest.mark.parametrize("transposed", [False, True])
+def test_quantising_the_weight_in_blocks_changes_nothing(weight, transposed, monkeypatch):
+    rows = torch.randn(9, weight.shape[1 - transposed])
+    whole = Int8Matrix(weight, Quantiser(), transposed=transposed)(rows)
+    monkeypatch.setattr(int8_products, "CONVERTED_WEIGHTS", 1000)
+    torch.testing.assert_close(Int8Matrix(weight, Quantiser(), transposed=transposed)(rows), whole)
+
+
 def test_an_outlier_does_not_erase_the_rest_of_its_row(weight):
     rows = torch.randn(20, 128)
     rows[:, 5], weight[:, 5] = 100.0, 0.0
