@@ -113,10 +113,10 @@ class MeshParameters:
     short_rounds: bool = _declare(
         False,
         Declared(
-            False, True, since=STAGES_VERSION, fixed="any local_steps above 0 already turns it off"
+            False, True, since=STAGES_VERSION, fixed="local_steps of 5 or more already turn it off"
         ),
     )
-    """with local_steps = 0, shorten the rounds if labels are skewed or answers are labels"""
+    """with local_steps below 5, shorten the rounds if labels are skewed or answers are labels"""
     round_wait_s: float = _declare(
         0.0,
         Declared(0.0, 3600.0, since=STAGES_VERSION, fixed="choose it when you create the mesh"),

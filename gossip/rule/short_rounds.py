@@ -24,6 +24,9 @@ DOMINANT_SHARE = 0.8
 MEMBER_ROUNDS = 200
 # Enough for a few steps on a CPU and a delta's transfer. It bounds what a slow member can cost.
 ROUND_WAIT_S = 10.0
+# A wide encoder's rounds have at least WIDE_STEPS steps, and a member has about WIDE_ROUNDS.
+# With batches below WIDE_BATCH_MIN, exchanging its large deltas would take longer than the steps.
+WIDE_STEPS, WIDE_ROUNDS, WIDE_BATCH_MIN = 2, 100, 16
 
 
 def dominant_label(targets: Sequence[object]) -> str:
@@ -60,10 +63,19 @@ def initial_parameters(steps: int) -> dict[str, Any]:
     """Return a new mesh's parameters for rounds of this length; with 0, they may shorten later."""
     if not steps:
         return {"short_rounds": True}
+    # Listed although it is the default, so that secure aggregation knows that it may apply.
+    return {"short_rounds": False, **_round_length(steps)}
+
+
+def wide_parameters(member_steps: int, batch: int) -> dict[str, Any]:
+    """Return what changes for a wide encoder, whose members drift apart under any label skew."""
+    steps = max(WIDE_STEPS, member_steps // WIDE_ROUNDS)
+    return _round_length(steps) if steps < USUAL_STEPS and batch >= WIDE_BATCH_MIN else {}
+
+
+def _round_length(steps: int) -> dict[str, Any]:
     short = shortened(MeshParameters(), steps)
     return {
-        # Listed although it is the default, so that secure aggregation knows that it may apply.
-        "short_rounds": False,
         "local_steps": steps,
         "rounds_per_checkpoint": short.rounds_per_checkpoint,
         "round_wait_s": short.round_wait_s,

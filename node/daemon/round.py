@@ -25,7 +25,7 @@ import structlog
 from shoal.compression.select import NonFiniteError
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.gossip.rule.rule import Change, Expired, Summed
 from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
@@ -415,9 +415,10 @@ class RoundLoop:
     def _adapt_round_length(self, tokens: int) -> None:
         """Shorten the rounds, or restore them, for a stage of this many tokens."""
         mesh, steps = self._model.mesh(), 0
-        if tokens and mesh.short_rounds and not mesh.local_steps:
+        if tokens and mesh.short_rounds and mesh.local_steps < USUAL_STEPS:
             per_step = self.facts.full_step_tokens * self._members
             steps = short_steps(self._dominant_labels(), tokens // per_step)
+            steps = min(steps, mesh.local_steps or steps)
         if steps and not self._model.short_steps:
             why = "in longer rounds, the model would swing between labels"
             log.info("rounds.shortened", steps=steps, why=why)

@@ -5,7 +5,12 @@ from itertools import chain
 from typing import Any, Literal, NamedTuple
 
 from shoal.gossip.rule.run_plan import task_batch, task_epochs
-from shoal.gossip.rule.short_rounds import dominant_label, initial_parameters, short_steps
+from shoal.gossip.rule.short_rounds import (
+    dominant_label,
+    initial_parameters,
+    short_steps,
+    wide_parameters,
+)
 from shoal.gossip.rule.warmup_rounds import warmup_steps
 from shoal.training.data.examples import Example
 from shoal.training.tasks.base import BuiltinTask
@@ -77,6 +82,7 @@ def task_recipe(
     examples = sum(map(len, members))
     epochs = task_epochs(examples)
     batch = task_batch(examples, len(members), batch_bounds(task, [*chain(*members)]))
+    member_steps = epochs * examples // (len(members) * batch)
     rate, is_whole_t5 = RATES[trains] * task.rate_share, trains == "all" and _is_t5(task)
     if trains == "top and output":
         # A convolutional network has no width.
@@ -103,10 +109,11 @@ def task_recipe(
     }
     has_single_labels = all(isinstance(each.target, str) for each in chain(*members))
     if trains in ("top", "top and output") and task.labels and has_single_labels:
-        mesh |= _round_length(members, epochs * examples // (len(members) * batch))
+        mesh |= _round_length(members, member_steps)
     classifies_text = trains == "top" and task.aligns_output
     if classifies_text and "local_steps" not in mesh:
         mesh["warmup_local_steps"] = warmup_steps(batch, task.batch_range[0])
+        mesh |= wide_parameters(member_steps, batch) if wide_layers else {}
     gain = CLASSIFIER_GAIN if classifies_text or trains == "top and output" else None
     return Recipe(mesh, batch, gain, is_whole_t5, classifies_text)
 
