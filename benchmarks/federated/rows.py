@@ -1,6 +1,7 @@
 """The benchmark's workloads (a dataset with a model) and its rows (a workload with a split)."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -103,7 +104,7 @@ DISTILBERT_FULL = Workload(
     "Banking77, DistilBERT",
     "banking77",
     datasets.banking77,
-    DISTILBERT.learner,
+    replace(DISTILBERT.learner, local_steps=2),
     first_rate=3e-4,
 )
 BERT = Workload(

@@ -8,7 +8,8 @@ decides when it learns of the others' labels, which needs no agreement, because 
 number of steps.
 
 With secure aggregation, the labels of a member are private, so members assume the worst case.
-An instruction task with labels needs short rounds on any split (training/lm/label_answers.py).
+An instruction task with labels needs short rounds on any split (training/lm/label_answers.py), and
+a wide text encoder gets them too (`wide_parameters`).
 """
 
 from collections import Counter

@@ -241,6 +241,9 @@ def test_the_batch_size_follows_the_data_of_later_members(tmp_path, bounds, shar
         ({"short_rounds": True}, "ab", Span(), 0),
         ({"short_rounds": True}, ["a", "a", ""], Span(0, 200), 0),
         ({"short_rounds": True, "local_steps": 5}, "ab", Span(0, 200), 0),
+        ({"short_rounds": True, "local_steps": 2}, "ab", Span(0, 200), 1),
+        ({"short_rounds": True, "local_steps": 2}, "ab", Span(0, 800), 2),
+        ({"short_rounds": True, "local_steps": 2}, "aa", Span(0, 200), 0),
         ({}, "ab", Span(0, 200), 0),
     ],
 )

@@ -319,6 +319,24 @@ def test_members_with_opposite_labels_get_short_rounds(members, times, trains, e
     assert mesh.get("short_rounds", False) == (expected[0] is None and trains != "adapters")
 
 
+@pytest.mark.parametrize(
+    ("members", "size", "steps"),
+    [(4, 2500, 2), (1, 2500, 2), (4, 4500, 4), (4, 6000, None), (4, 250, None)],
+)
+def test_a_wide_encoder_gets_short_rounds_on_any_split(members, size, steps):
+    task = TextClassifier({"id2label": {"0": "a", "1": "b"}}, None)
+    data = [[Example("x", label, None) for label in "ab" * (size // 2)]] * members
+    mesh = task_recipe(task, data, width=768, trains="top", wide_layers=2).mesh
+    assert mesh.get("local_steps") == steps and ("round_wait_s" in mesh) == bool(steps)
+    assert mesh["short_rounds"] and mesh["warmup_local_steps"]
+
+
+def test_opposite_labels_shorten_the_rounds_of_a_wide_encoder_further():
+    task = TextClassifier({"id2label": {"0": "a", "1": "b"}}, None)
+    data = [[Example("x", label, None)] * 2500 for label in "ab"]
+    assert task_recipe(task, data, width=768, trains="top", wide_layers=2).mesh["local_steps"] == 1
+
+
 def test_ner_keeps_small_batches_with_much_data():
     members = [[Example("x", [], None)] * 9000] * 4
     assert task_recipe(TokenClassifier({}, None), members, width=384, trains="top").batch == 8
