@@ -13,7 +13,7 @@ import numpy as np
 
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import TARGET, Marks
-from shoal.training.lm.packing import document_begins
+from shoal.training.lm.packing import document_bounds
 from shoal.training.lm.tokenizer import Tokens
 
 # Answers are labels if this share of the conversations has one that occurs at least this often.
@@ -32,7 +32,7 @@ def answers_of(corpus: Corpus) -> Counter[bytes]:
     if corpus.marks is None or not corpus.summary.conversations:
         return Counter()
     tokens, marks = corpus.train, corpus.marks[0][:TOKENS_MAX]
-    bounds = pairwise([*np.union1d(0, document_begins(marks)).tolist(), len(marks)])
+    bounds = pairwise(document_bounds(marks).tolist())
     return Counter(answer_in(tokens, marks, *each) for each in bounds)
 
 

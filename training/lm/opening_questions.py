@@ -10,7 +10,7 @@ import numpy as np
 from shoal.training.data.conversations import Message
 from shoal.training.lm.encoding import TARGET, Marks
 from shoal.training.lm.generation import MESSAGE, prompt
-from shoal.training.lm.packing import document_begins
+from shoal.training.lm.packing import document_bounds
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
 
 # Long questions have enough variety of their own.
@@ -51,8 +51,7 @@ class Openings:
 
     def of(self, tokens: Tokens, marks: Marks) -> Iterator[tuple[int, int, Opening]]:
         """Yield the start, the end and the opening of each conversation."""
-        starts = np.union1d(0, document_begins(marks)).tolist()
-        for start, end in pairwise([*starts, len(marks)]):
+        for start, end in pairwise(document_bounds(marks).tolist()):
             yield start, end, self.at(tokens[:end], marks[:end], start)
 
     def at(self, tokens: Tokens, marks: Marks, start: int) -> Opening:

@@ -183,6 +183,11 @@ def document_begins(marks: Marks) -> Indices:
     return np.concatenate(indices)
 
 
+def document_bounds(marks: Marks) -> Indices:
+    """Return the indices that cut all tokens into documents, including 0 and their number."""
+    return np.union1d([0, len(marks)], document_begins(marks))
+
+
 def packed_windows(
     tokens: Tokens,
     marks: Marks,

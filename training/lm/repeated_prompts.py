@@ -12,7 +12,7 @@ import numpy as np
 
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import TARGET
-from shoal.training.lm.packing import document_begins
+from shoal.training.lm.packing import document_bounds
 from shoal.training.lm.tokenizer import Tokens
 
 # A prompt of LONG_TOKENS or more counts about as much as the prefix of a usual chat template, with
@@ -43,7 +43,7 @@ def repetition_in(corpus: Corpus) -> Repetition:
     if corpus.marks is None or not corpus.summary.conversations:
         return NO_REPETITION
     marks = corpus.marks[0]
-    bounds = np.union1d([0, len(marks)], document_begins(marks))
+    bounds = document_bounds(marks)
     sampled = np.unique(np.linspace(0, len(bounds) - 2, SAMPLED_DOCUMENTS).astype(np.int64))
     by_start = defaultdict[bytes, list[Tokens]](list)
     for begin, end in zip(bounds[sampled], bounds[sampled + 1], strict=True):
