@@ -9,7 +9,7 @@ number of steps.
 
 With secure aggregation, the labels of a member are private, so members assume the worst case.
 An instruction task with labels needs short rounds on any split (training/lm/label_answers.py), and
-a wide text encoder gets them too (`wide_parameters`).
+a wide text encoder gets them too (`wide_encoder_parameters`).
 """
 
 from collections import Counter
@@ -25,8 +25,8 @@ DOMINANT_SHARE = 0.8
 MEMBER_ROUNDS = 200
 # Enough for a few steps on a CPU and a delta's transfer. It bounds what a slow member can cost.
 ROUND_WAIT_S = 10.0
-# A wide encoder's rounds have at least WIDE_STEPS steps, and a member has about WIDE_ROUNDS.
-# With batches below WIDE_BATCH_MIN, exchanging its large deltas would take longer than the steps.
+# With a wide encoder, a member has about WIDE_ROUNDS rounds of at least WIDE_STEPS steps. Batches
+# below WIDE_BATCH_MIN keep the usual rounds, since their steps are cheap beside a large delta.
 WIDE_STEPS, WIDE_ROUNDS, WIDE_BATCH_MIN = 2, 100, 16
 
 
@@ -65,16 +65,16 @@ def initial_parameters(steps: int) -> dict[str, Any]:
     if not steps:
         return {"short_rounds": True}
     # Listed although it is the default, so that secure aggregation knows that it may apply.
-    return {"short_rounds": False, **_round_length(steps)}
+    return {"short_rounds": False, **_synchronous_rounds(steps)}
 
 
-def wide_parameters(member_steps: int, batch: int) -> dict[str, Any]:
-    """Return what changes for a wide encoder, whose members drift apart under any label skew."""
+def wide_encoder_parameters(member_steps: int, batch: int) -> dict[str, Any]:
+    """Return the parameters that limit a wide encoder's client drift, or {} if none apply."""
     steps = max(WIDE_STEPS, member_steps // WIDE_ROUNDS)
-    return _round_length(steps) if steps < USUAL_STEPS and batch >= WIDE_BATCH_MIN else {}
+    return _synchronous_rounds(steps) if steps < USUAL_STEPS and batch >= WIDE_BATCH_MIN else {}
 
 
-def _round_length(steps: int) -> dict[str, Any]:
+def _synchronous_rounds(steps: int) -> dict[str, Any]:
     short = shortened(MeshParameters(), steps)
     return {
         "local_steps": steps,

@@ -418,6 +418,7 @@ class RoundLoop:
         if tokens and mesh.short_rounds and mesh.local_steps < USUAL_STEPS:
             per_step = self.facts.full_step_tokens * self._members
             steps = short_steps(self._dominant_labels(), tokens // per_step)
+            # A wide encoder's rounds are already short, and must not get longer.
             steps = min(steps, mesh.local_steps or steps)
         if steps and not self._model.short_steps:
             why = "in longer rounds, the model would swing between labels"

@@ -1,9 +1,9 @@
 """Estimate the backward product of a frozen output layer from a sample of the vocabulary.
 
 The gradient of a token's logits has a few large values and tens of thousands of tiny ones. 8-bit
-integers would round the tiny ones to 0, and the exact product takes a tenth of a small model's
-step. Systematic sampling in proportion to the magnitudes keeps each large value almost exactly, and
-lets a few of the tiny ones stand for their sum.
+integers would round the tiny ones to 0, and the exact product takes up to a tenth of a small
+model's step. Systematic sampling in proportion to the magnitudes keeps each large value almost
+exactly, and lets a few of the tiny ones stand for their sum.
 """
 
 import torch

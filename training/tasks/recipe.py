@@ -9,7 +9,7 @@ from shoal.gossip.rule.short_rounds import (
     dominant_label,
     initial_parameters,
     short_steps,
-    wide_parameters,
+    wide_encoder_parameters,
 )
 from shoal.gossip.rule.warmup_rounds import warmup_steps
 from shoal.training.data.examples import Example
@@ -113,7 +113,7 @@ def task_recipe(
     classifies_text = trains == "top" and task.aligns_output
     if classifies_text and "local_steps" not in mesh:
         mesh["warmup_local_steps"] = warmup_steps(batch, task.batch_range[0])
-        mesh |= wide_parameters(member_steps, batch) if wide_layers else {}
+        mesh |= wide_encoder_parameters(member_steps, batch) if wide_layers else {}
     gain = CLASSIFIER_GAIN if classifies_text or trains == "top and output" else None
     return Recipe(mesh, batch, gain, is_whole_t5, classifies_text)
 
