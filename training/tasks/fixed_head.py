@@ -17,9 +17,11 @@ from shoal.training.tasks.base import Tensors
 # The length of each label's weight vector. The layer cannot grow during training, so it starts
 # long enough for confident predictions.
 ROW_NORM = 2.0
-# Directions that fit the features need to move them less, and suit a longer vector. Wide encoders
-# such as BERT do better with ROW_NORM.
+# Directions that fit the features need to move them less, and suit a longer vector.
 ALIGNED_ROW_NORM = 4.0
+# Wide encoders such as BERT overfit with long vectors. With fewer than SHORT_ROW_EXAMPLES, however,
+# a run ends before their features have grown enough for the short one (benchmarks/ABLATIONS.md).
+SHORT_ROW_NORM, SHORT_ROW_EXAMPLES = 1.0, 2000
 POOLER_DEVIATION = 0.02
 NAME_CHARACTERS = 100
 # The number of dominant directions of a decoder's features that its output layer avoids.
@@ -61,6 +63,11 @@ def reset_pooler(module: Any) -> None:
             layer.weight.normal_(std=POOLER_DEVIATION)
             if layer.bias is not None:
                 layer.bias.zero_()
+
+
+def wide_row_norm(examples: int) -> float:
+    """Return the length of a wide encoder's aligned rows, for this many training examples."""
+    return SHORT_ROW_NORM if examples >= SHORT_ROW_EXAMPLES else ROW_NORM
 
 
 def as_words(label: str) -> str:

@@ -74,7 +74,7 @@ class BuiltinWorkload(Workload):
         self._weights = Path(settings.base) if settings.lora else None
         # Set only while a mesh is being created: the output layer to initialise.
         self._new_output: str | None = None
-        self._is_wide = False
+        self._is_wide, self._aligned_norm = False, fixed_head.ALIGNED_ROW_NORM
         self._kept_rows: pretrained_head.KeptRows | None = None
         self._datasets: dict[str, Dataset] = {}
 
@@ -148,6 +148,8 @@ class BuiltinWorkload(Workload):
         base = str(task.files)
         self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))
         self._weights, self._datasets, self._is_wide = task.files, datasets, is_wide
+        if is_wide:
+            self._aligned_norm = fixed_head.wide_row_norm(sum(map(len, members)))
         if trains == "output":
             self._new_output = output
             layers = f"only the output layer, for {task.name}; --lora also adapts the top layers"
@@ -226,8 +228,7 @@ class BuiltinWorkload(Workload):
             if layer.bias is None:
                 fixed_head.avoid_common_features(module, layer, names)
             elif self.task.aligns_output:
-                norm = fixed_head.ROW_NORM if self._is_wide else fixed_head.ALIGNED_ROW_NORM
-                fixed_head.align(module, layer, names, norm)
+                fixed_head.align(module, layer, names, self._aligned_norm)
         self.task.adjust_new_output(layer)
         if self._kept_rows:
             self._kept_rows.copy_to(layer)
