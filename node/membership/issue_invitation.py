@@ -196,9 +196,9 @@ def explanation(invitation: Invitation) -> list[str]:
             *_warnings(*invitation.hint.rpartition("@")[::2]),
         ]
     count = "one node" if invitation.uses == 1 else f"{invitation.uses} nodes"
-    is_validator = invitation.role is InvitedRole.VALIDATOR
+    promotion = " and be promoted to validator" if invitation.role is InvitedRole.VALIDATOR else ""
     return [
-        f"anyone with this invitation can join as a {'validator' if is_validator else 'member'}; "
+        f"anyone with this invitation can join as a member{promotion}; "
         f"it is valid for {count} until {expiry_text(invitation)}",
         f"on the new node, run: shoal join{where} --token {as_line(invitation)[:12]}... --dir DIR",
         *_warnings(*invitation.hint.rpartition("@")[::2]),
