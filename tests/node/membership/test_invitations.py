@@ -169,7 +169,7 @@ def test_a_member_signs_for_the_epoch_that_it_is_in() -> None:
     assert parse_line(as_line(made)) == made
     assert (made.inviter, made.epoch, made.epoch_digest) == (identity.node_id, 3, b"\xab" * 32)
     first, second = explanation(made)
-    assert "a member and be promoted to validator; it is valid for 3 nodes until 1970-01-02" in first
+    assert "be promoted to validator; it is valid for 3 nodes until 1970-01-02" in first
     assert "shoal join --token" in second and "--dir DIR" in second
     plain = as_plain(made)
     assert plain["invitation"] == as_line(made) and plain["role"] == "validator"
