@@ -19,8 +19,8 @@ from shoal.training.tasks.base import Tensors
 ROW_NORM = 2.0
 # Directions that fit the features need to move them less, and suit a longer vector.
 ALIGNED_ROW_NORM = 4.0
-# Wide encoders such as BERT overfit with long vectors. With fewer than SHORT_ROW_EXAMPLES, however,
-# a run ends before their features have grown enough for the short one (benchmarks/ABLATIONS.md).
+# In simulations, wide encoders such as BERT validate slightly better with a short vector, except on
+# small datasets. The threshold lies between the measured sizes (benchmarks/ABLATIONS.md).
 SHORT_ROW_NORM, SHORT_ROW_EXAMPLES = 1.0, 2000
 POOLER_DEVIATION = 0.02
 NAME_CHARACTERS = 100
