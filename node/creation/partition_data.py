@@ -19,13 +19,14 @@ from shoal.training.data.chats import export_messages
 from shoal.training.data.column_names import COMPLETION, LABEL, NAMES, PROMPT, TEXT
 from shoal.training.data.columns import cell, pick_column
 from shoal.training.data.conversations import as_seen
-from shoal.training.data.examples import LAYOUT_ROWS, Columns, ExampleReader
+from shoal.training.data.examples import LAYOUT_ROWS, Columns, ExampleReader, resolve_media
 from shoal.training.data.layout import HEAD_ROWS
 from shoal.training.data.media import AUDIO_SUFFIXES, IMAGE_SUFFIXES
 from shoal.training.data.partition import COLUMN, IID, Scheme, group_indices, partition
 from shoal.training.data.published_splits import TRAIN, VALIDATION
-from shoal.training.data.report import NoColumns, Unreadable
-from shoal.training.data.rows import Row
+from shoal.training.data.records import Grouping, level_of
+from shoal.training.data.report import NoColumns, Report, Unreadable
+from shoal.training.data.rows import DataFile, Row
 from shoal.training.data.source import (
     ENCODING,
     FILES,
@@ -45,6 +46,8 @@ LABEL_NAMES = (*NAMES[LABEL], "ner tag", "tag")
 # The names by which the header of a table is recognised.
 COLUMNS = Columns((*NAMES[TEXT], *NAMES[PROMPT]), (*LABEL_NAMES, *NAMES[COMPLETION]), MEDIA)
 LABELS_SHOWN = SKIPPED_SHOWN = 3
+# The new tables are not in the folders of their records, so this column replaces those.
+RECORD_COLUMN = "shoal_record"
 
 
 class Item(NamedTuple):
@@ -53,6 +56,10 @@ class Item(NamedTuple):
     file: Path
     row: Row | None
     is_validation: bool = False
+    record: str = ""
+    # For an image or audio file: its label, and its folders without that of its published split.
+    label: str = ""
+    folders: Sequence[str] = ()
 
 
 class Share(NamedTuple):
@@ -97,8 +104,14 @@ def partitioned(
     (items, skipped), options = _read(source), options_of(source)
     labels = _labels(items, parsed, options, source)
     # Differential privacy requires all rows of a record to be at one member.
-    record = options.get(RECORD)
-    records = group_indices(_column(items, record, source) if record else range(len(items)))
+    records = group_indices([item.record or number for number, item in enumerate(items)])
+    if RECORD in options and len(records) < nodes:
+        raise UserError(f"cannot split {len(records)} records among {nodes} members; use fewer")
+    if level_of(options.get(RECORD, "")) and any(item.row is not None for item in items):
+        items = [
+            each._replace(row={**(each.row or {}), RECORD_COLUMN: each.record}) for each in items
+        ]
+        options[RECORD] = RECORD_COLUMN
     parts = partition([labels[rows[0]] if labels else "" for rows in records], nodes, scheme, seed)
     # The new files are UTF-8, and have other names.
     kept = "&".join(
@@ -133,21 +146,52 @@ def _read(source: str) -> tuple[list[Item], tuple[str, ...]]:
             f"--partition needs a table, a CoNLL file or a folder of images or audio, but {source} "
             "has none. To divide plain text among the members, append ?split=members to --data"
         )
-    items = []
+    items, grouping = [], parsed.grouping(Report())
     for table, split in tables:
         try:
-            found = [*parsed.convert(table, lambda _, rows: (row for _, row in rows))]
+            found = [*parsed.convert(table, lambda _, rows: rows)]
         except Unreadable as error:
             raise UserError(f"{table.path}: {error}") from None
-        head = [row for _, row in found[:HEAD_ROWS]]
+        head = [row for _, (_, row) in found[:HEAD_ROWS]]
         if head and export_messages(head, (), table.path) is not None:
             raise UserError(
                 f"--partition cannot split the chat export {table.path}, because its rows are "
                 "single messages. To divide it among the members, append ?split=members to --data"
             )
-        items += [Item(table.path, row, (split or inner) == VALIDATION) for inner, row in found]
+        if not table.texts:
+            grouping.require_column(table.path, head)
+        for inner, (number, row) in found:
+            record = _record(grouping, table, number, row, split, media) if parsed.record else ""
+            items.append(Item(table.path, row, (split or inner) == VALIDATION, record))
+    if not items:
+        items = [_media_item(reader, grouping, *each) for each in media.items()]
     skipped = [f"{file}: {why}" for file, why in reader.report.left_out.items()]
-    return items or [Item(file, None) for file in media], tuple(skipped[:SKIPPED_SHOWN])
+    return items, tuple(skipped[:SKIPPED_SHOWN])
+
+
+def _record(
+    grouping: Grouping,
+    table: DataFile,
+    number: int,
+    row: Row,
+    split: str,
+    media: Mapping[Path, str],
+) -> str:
+    """Return the record of a row. Folders count as they do for ExampleReader."""
+    if table.texts:
+        return grouping.of_labelled_file(table.texts[number - 1][0], split)
+    for value in filter(_names_media, row.values()) if grouping.level else ():
+        if isinstance(path := resolve_media(value, table.path), Path):
+            return grouping.of_file(path, split or media.get(path, ""))
+    return grouping.of_row(table.path, number, row, split)
+
+
+def _media_item(reader: ExampleReader, grouping: Grouping, file: Path, split: str) -> Item:
+    # Audio with a transcript needs no folder for a label.
+    has_transcript = file.with_suffix(".txt").is_file()
+    record = (grouping.of_file if has_transcript else grouping.of_labelled_file)(file, split)
+    label = reader.label_of(file, split) or file.parent.name
+    return Item(file, None, split == VALIDATION, record, label, grouping.folders(file, split))
 
 
 def _labels(
@@ -157,7 +201,7 @@ def _labels(
     if scheme.name == COLUMN:
         return _column(items, scheme.column, source)
     if items and items[0].row is None:
-        return [item.file.parent.name for item in items]
+        return [item.label for item in items]
     try:
         labels = _column(items, options.get(LABEL) or options.get(COMPLETION), source)
         _require_classes(items, labels, source)
@@ -207,7 +251,8 @@ def _label(value: Any, column: str) -> str:
 def _write(items: Sequence[Item], root: Path, target: Path) -> None:
     target.mkdir(parents=True)
     tables: dict[tuple[Path, bool], list[str]] = {}
-    for number, (file, row, is_validation) in enumerate(items):
+    has_splits = len({item.is_validation for item in items}) > 1
+    for number, (file, row, is_validation, record, _, folders) in enumerate(items):
         if row is not None:
             cells = {
                 name: _portable(value, file, target / f"{number}-{column}.bin")
@@ -219,15 +264,20 @@ def _write(items: Sequence[Item], root: Path, target: Path) -> None:
             continue
         # A transcript belongs to the audio file beside it.
         for each in filter(Path.is_file, (file, file.with_suffix(".txt"))):
-            link = target / each.relative_to(root)
+            # The folder of a single split would be taken for a level of records or labels.
+            is_moved = record and not has_splits
+            link = target / (Path(*folders, each.name) if is_moved else each.relative_to(root))
             link.parent.mkdir(parents=True, exist_ok=True)
             if not link.is_symlink():
                 link.symlink_to(each.resolve())
     # One file for each table, because tables may have different columns.
-    has_splits = len({is_validation for _, is_validation in tables}) > 1
     for number, ((file, is_validation), lines) in enumerate(tables.items()):
         name = (VALIDATION if is_validation else TRAIN) if has_splits else file.stem
         (target / f"{number}-{name}.jsonl").write_text("".join(lines))
+
+
+def _names_media(value: Any) -> bool:
+    return isinstance(value, str) and value.strip().lower().endswith(MEDIA)
 
 
 def _portable(value: Any, table: Path, media_file: Path) -> Any:
@@ -237,7 +287,7 @@ def _portable(value: Any, table: Path, media_file: Path) -> Any:
     if isinstance(value, bytes):
         media_file.write_bytes(value)
         return media_file.name
-    if isinstance(value, str) and value.strip().lower().endswith(MEDIA):
+    if _names_media(value):
         with suppress(OSError, ValueError):
             return str((table.parent / value.strip().replace("\\", "/")).resolve(strict=True))
     return value

@@ -34,12 +34,10 @@ from shoal.training.data.conversations import (
     ASSISTANT,
     ROLE_KEYS,
     Document,
-    InvalidRow,
     Message,
     NoDocument,
     conversation_of,
     format_names,
-    in_record,
     is_answer,
     messages_of,
     parse_list,
@@ -69,7 +67,8 @@ class DocumentColumns:
     """The columns of one table that contain documents.
 
     These are the ones the user selected, or else those with common names, or else those that the
-    table's first rows suggest. The first four fields are those of DataSource.
+    table's first rows suggest. The first four fields are those of DataSource. Only `select` sees
+    the column of record IDs, which the caller removes from the rows.
     """
 
     selected: Mapping[str, str] = field(default_factory=dict)
@@ -82,13 +81,13 @@ class DocumentColumns:
 
     def select(self, names: Sequence[str]) -> list[str]:
         """Return the needed columns of a file; raises NoColumns."""
-        found = [*_assign_roles(tuple(self.selected.items()), tuple(names), frozenset()).values()]
+        ids = [find_column(self.record, tuple(names))] if self.record else []
+        others = tuple(name for name in names if self.selected or name not in ids)
+        found = [*_assign_roles(tuple(self.selected.items()), others, frozenset()).values()]
         if not self.selected:
             # Which of them are used also depends on their content.
-            found += [name for name in names if is_known(name)]
-        if self.record:
-            found.append(find_column(self.record, tuple(names)))
-        return list(dict.fromkeys(_outermost(name, names) for name in found))
+            found += [name for name in others if is_known(name)]
+        return list(dict.fromkeys(_outermost(name, names) for name in (*found, *ids)))
 
     def detect(self, rows: Sequence[Row]) -> list[str]:
         """Detect the columns from the first rows, and return notes for the user.
@@ -96,7 +95,7 @@ class DocumentColumns:
         Raises NoColumns if that fails.
         """
         names = _names(rows)
-        for name in filter(None, (self.record, *self.selected.values())) if rows else ():
+        for name in self.selected.values() if rows else ():
             find_column(name, names)
         if not rows or self.selected:
             return []
@@ -150,17 +149,6 @@ class DocumentColumns:
 
     def read(self, row: Row) -> Document:
         """Return the document in a row; raises NoColumns, NoDocument and InvalidRow."""
-        document = self._document(row)
-        if not self.record:
-            return document
-        value = cell(row, find_column(self.record, tuple(row)))
-        if value is None or not str(value).strip():
-            raise InvalidRow(
-                f'the record column "{self.record}" is empty; every row needs a record ID'
-            )
-        return in_record(document, f"{self.record}={str(value).strip()}")
-
-    def _document(self, row: Row) -> Document:
         columns = self._roles(tuple(row))
         found = {role: cell(row, name) for role, name in columns.items()}
         if TEXT in found and not _is_messages(found[TEXT]):
@@ -218,11 +206,11 @@ class ExampleColumns(NamedTuple):
             return found
         raise NoColumns
 
-    def detect(self, rows: Sequence[Row], record: str) -> tuple[str, str, str]:
+    def detect(self, rows: Sequence[Row]) -> tuple[str, str, str]:
         """Return the input and target columns, and a note if they are guessed; raises NoColumns."""
         names = _names(rows)
         inputs, target = named = self.by_name(names)
-        used = ("", "id", *map(plain, (*named, record)))
+        used = ("", "id", *map(plain, named))
         others = [name for name in names if plain(name) not in used]
         if not self.legacy and LABEL in self.targets and not target:
             target = guess_label(rows, [name for name in others if not is_identifier(name)], inputs)

@@ -17,9 +17,10 @@ from typing import Self
 
 from shoal.training.data import chats, office
 from shoal.training.data.columns import AS_IT_IS, DocumentColumns, require_text
-from shoal.training.data.conversations import Document, InvalidRow, NoDocument, in_record
+from shoal.training.data.conversations import Document, InvalidRow, NoDocument, in_record, record_of
 from shoal.training.data.layout import HEAD_ROWS, SAMPLE_ROWS, numbered, split_anywhere
 from shoal.training.data.parallel import parallel_files
+from shoal.training.data.records import Grouping, is_named, level_of
 from shoal.training.data.report import NoColumns, Report, Unreadable
 from shoal.training.data.rows import (
     BLOCK_CHARACTERS,
@@ -28,6 +29,7 @@ from shoal.training.data.rows import (
     SNIFFED_FILES,
     XML,
     DataFile,
+    Row,
     Rows,
     suffix_of,
 )
@@ -36,6 +38,7 @@ from shoal.training.data.source import (
     ANSWERS,
     DATA_SUFFIXES,
     DOCUMENTATION,
+    RECORD,
     SPLIT,
     DataSource,
 )
@@ -56,6 +59,10 @@ CODE_SUFFIXES = re.compile(
     r"\.(log|ya?ml|toml|ini|pyi?|c|h|cc|cpp|hpp|rs|go|java|kt|[jt]sx?|rb|pl|sh|lua|sql|swift)"
 )
 ABOUT_THE_DATA = "it describes the dataset; to read it, append ?files=* to the data path"
+CHAT_RECORDS = (
+    "a day of a chat has messages of several people, so put each person's chats into a folder of "
+    "their own and use ?record=folder:1"
+)
 TABLE_AS_TEXT = (
     "it looks like a table, but is read as plain text; to read its rows, append ?format=csv to the "
     "data path"
@@ -80,7 +87,8 @@ class FileDocuments(DataSource):
     def identity(self) -> tuple[str, ...]:
         """Identifies these documents, apart from the files' content."""
         columns = (f"{role}={name}" for role, name in self.columns.items())
-        extra = [self.record, self.answers and f"{ANSWERS}={self.answers}", SPLIT * self.is_shared]
+        record = self.record and f"{RECORD}={self.record}, leniency {self.leniency}"
+        extra = [record, self.answers and f"{ANSWERS}={self.answers}", SPLIT * self.is_shared]
         extra += [self.format, "" if self.legacy else f"published splits={not self.ignores_splits}"]
         options = (self.encoding or "", str(self.learns_all), *filter(None, extra))
         return (str(self.path.resolve()), *columns, *options, *self.patterns)
@@ -123,10 +131,17 @@ class FileDocuments(DataSource):
         """Yield each document with its published split, or with "" if it has none."""
         sizes, splits = self.sizes_and_splits()
         total, done, reported = sum(sizes.values()), 0, time.monotonic()
+        grouping = self.grouping(self.report)
         for path, size in sizes.items():
-            file = self.open(path, self._columns().select, self.report)
-            for split, document in self._read_or_skip(file):
-                yield splits.get(path) or split, document
+            file, of_file = (
+                self.open(path, self._columns().select, self.report),
+                splits.get(path, ""),
+            )
+            for of_table, document in self._read_or_skip(file, grouping, of_file):
+                split = of_file or of_table
+                if is_named(record := record_of(document)):
+                    grouping.require_one_side(record, split, path)
+                yield split, document
                 if self.progress and time.monotonic() - reported >= PROGRESS_INTERVAL_S:
                     reported = time.monotonic()
                     self.progress(done + file.position, total)
@@ -137,12 +152,13 @@ class FileDocuments(DataSource):
 
         With `by_content`, any column with a few recurring values counts, whatever its name.
         """
+        grouping = self.grouping(Report())
         for path in islice(self.sizes_and_splits()[0], HEAD_ROWS):
             file = self.open(path, self._columns().select, Report())
             file.labelled = True
             with suppress(Unreadable):
                 for _, rows in file.tables() if _is_table(file) else ():
-                    first = [row for _, row in islice(rows, SAMPLE_ROWS)]
+                    first = [grouping.without_id(row) for _, row in islice(rows, SAMPLE_ROWS)]
                     is_chat = chats.export_messages(first, (), path) is not None
                     if not is_chat and (found := self._columns().text_and_label(first, by_content)):
                         return path, *found
@@ -162,30 +178,35 @@ class FileDocuments(DataSource):
         self.report.files = len(sizes)
         return sizes, splits
 
-    def _read_or_skip(self, file: DataFile) -> Iterator[tuple[str, Document]]:
+    def _read_or_skip(
+        self, file: DataFile, grouping: Grouping, split: str
+    ) -> Iterator[tuple[str, Document]]:
         """Report an unreadable file as skipped, or raise if the user selected it or its columns."""
         has_text, skipped = False, len(self.report.left_out)
         try:
-            for split, document in self._read(file):
+            for of_table, document in self._read(file, grouping, split):
                 has_text = has_text or not isinstance(document, str) or not document.isspace()
-                yield split, document
+                yield of_table, document
         except Unreadable as error:
-            if file.path == self.path or self.columns or self.record:
+            if file.path == self.path or self.columns or (grouping.column and _is_table(file)):
                 raise TrainingError(f"{file.path}: {error}") from None
             self.report.left_out[str(file.path)] = str(error)
         if not has_text and len(self.report.left_out) == skipped:
             advice = "; if it is a scan, run OCR on it first" if file.suffix == ".pdf" else ""
             self.report.left_out.setdefault(str(file.path), f"it contains no text{advice}")
 
-    def _read(self, file: DataFile) -> Iterator[tuple[str, Document]]:
+    def _read(
+        self, file: DataFile, grouping: Grouping, split: str
+    ) -> Iterator[tuple[str, Document]]:
         if _is_table(file):
-            return self.convert(file, partial(self._table, file.path))
-        return (("", each) for each in self._text(file))
+            return self.convert(file, partial(self._table, file.path, grouping, split))
+        record = partial(grouping.of_file, file.path, split)
+        return (("", each) for each in _in_one_record(self._text(file), file.path, record))
 
     def _text(self, file: DataFile) -> Iterator[Document]:
         path = file.path
         if file.suffix in OFFICE_TEXT:
-            yield from _pieces(path, OFFICE_TEXT[file.suffix](path))
+            yield from cut_into_pieces(OFFICE_TEXT[file.suffix](path))
         else:
             is_chat = chats.is_whatsapp(_first_line(file))
             is_sniffed = self.report.files <= SNIFFED_FILES and not (is_chat or self.format)
@@ -198,26 +219,34 @@ class FileDocuments(DataSource):
                 if is_chat:
                     yield from self._chat(path, chats.whatsapp_messages(text), is_whatsapp=True)
                 elif file.suffix in (".html", ".htm", ".xhtml"):
-                    yield from _pieces(path, office.page_text(blocks))
+                    yield from cut_into_pieces(office.page_text(blocks))
                 else:
-                    yield from _pieces(path, blocks)
+                    yield from cut_into_pieces(blocks)
 
-    def _table(self, path: Path, name: str, rows: Rows) -> Iterator[Document]:
-        rows = ((number, chats.flatten_chatgpt(row, legacy=self.legacy)) for number, row in rows)
+    def _table(
+        self, path: Path, grouping: Grouping, split: str, name: str, rows: Rows
+    ) -> Iterator[Document]:
+        def content(row: Row) -> Row:
+            return chats.flatten_chatgpt(grouping.without_id(row), legacy=self.legacy)
+
         head = [*islice(rows, HEAD_ROWS)]
         first = [row for _, row in head]
         if messages := chats.export_messages(first, (row for _, row in rows), path):
-            yield from self._chat(path, messages)
+            of_chat = partial(grouping.of_explicit_folder, path, split, CHAT_RECORDS)
+            yield from _in_one_record(self._chat(path, messages), path, of_chat)
             return
+        grouping.require_column(path, first)
         columns = self._columns()
-        for note in columns.detect(first):
+        for note in columns.detect([*map(content, first)]):
             self.report.note(name, note)
         if self.label:
             self.report.note(name, f"a language model does not train on ?label={self.label}")
         skipped, reason = 0, ""
         for number, row in chain(head, rows):
             try:
-                yield columns.read(row)
+                document = columns.read(content(row))
+                record = grouping.of_row(path, number, row, split)
+                yield in_record(document, record) if record else document
             except (NoDocument, NoColumns) as error:
                 skipped, reason = skipped + 1, reason or f"{error} (row {number})"
             except InvalidRow as error:
@@ -233,11 +262,11 @@ class FileDocuments(DataSource):
         if not self.legacy:
             note = partial(self.report.note, path, "the messenger's own notices are removed")
             messages = chats.without_notices(messages, note, is_whatsapp=is_whatsapp)
-        for each in chats.conversations(messages, self.answers, learns_all=self.learns_all):
-            yield in_record(each, f"file {path}")
+        return chats.conversations(messages, self.answers, learns_all=self.learns_all)
 
     def _columns(self) -> DocumentColumns:
-        return DocumentColumns(self.columns, self.learns_all, self.record, self.legacy)
+        column = "" if level_of(self.record) else self.record
+        return DocumentColumns(self.columns, self.learns_all, column, self.legacy)
 
     def _skip_reason(self, path: Path) -> str:
         """Return why a file in a directory is skipped, or "" if it is read."""
@@ -301,10 +330,15 @@ def _first_line(file: DataFile) -> str:
         return text.readline(BLOCK_CHARACTERS)
 
 
-def _pieces(path: Path, blocks: Iterable[str]) -> Iterator[Document]:
-    """Yield the pieces of a text, all of which belong to one record."""
-    for piece in cut_into_pieces(blocks):
-        yield in_record(piece, f"file {path}")
+def _in_one_record(
+    documents: Iterable[Document], path: Path, named: Callable[[], str]
+) -> Iterator[Document]:
+    """Put the documents of a file into the record that ?record= names, or else into its own."""
+    record = ""
+    for each in documents:
+        # A file without documents needs no record.
+        record = record or named() or f"file {path}"
+        yield in_record(each, record)
 
 
 def cut_into_pieces(blocks: Iterable[str]) -> Iterator[str]:

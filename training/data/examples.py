@@ -17,11 +17,12 @@ from typing import Any, NamedTuple
 
 from shoal.training.data import annotations, label_folders, passages
 from shoal.training.data.column_names import LABEL, ignored_note
-from shoal.training.data.columns import ExampleColumns, cell, find_column, is_prose
+from shoal.training.data.columns import ExampleColumns, cell, is_prose
 from shoal.training.data.layout import HEAD_ROWS, are_entity_tags
 from shoal.training.data.parallel import parallel_files
-from shoal.training.data.published_splits import named_split
-from shoal.training.data.report import NoColumns, Report, Unreadable
+from shoal.training.data.published_splits import TRAIN, named_split
+from shoal.training.data.records import ROW, Leniency
+from shoal.training.data.report import Report, Unreadable
 from shoal.training.data.rows import FORMATS, SNIFFED_FILES, XML, DataFile, Row, Rows, suffix_of
 from shoal.training.data.source import ADVICE, DATA_SUFFIXES, DOCUMENTATION, DataSource
 from shoal.training.errors import TrainingError
@@ -76,7 +77,13 @@ class ExampleReader:
     """The examples of a data source (source.py). All methods may raise TrainingError."""
 
     def __init__(
-        self, source: str, columns: Columns, has_task: bool = False, **rules: bool
+        self,
+        source: str,
+        columns: Columns,
+        has_task: bool = False,
+        *,
+        leniency: Leniency = Leniency.NONE,
+        **rules: bool,
     ) -> None:
         """`rules` are the options of `DataSource.parse`.
 
@@ -85,6 +92,9 @@ class ExampleReader:
         self.source, self._has_task = source, has_task
         self.report = Report()
         self._source = parsed = DataSource.parse(source, **rules)
+        # Until the task is chosen, a refusal would be mistaken for data of another task.
+        parsed.leniency = leniency if has_task else Leniency.STRAYS
+        self._grouping = parsed.grouping(self.report)
         # The media files of splits that are not read.
         self._other_splits: set[Path] = set()
         self._media, self._arrange = columns.media, columns.arrange
@@ -99,6 +109,11 @@ class ExampleReader:
         )
 
     def __iter__(self) -> Iterator[Example]:
+        for example in self._examples():
+            self._grouping.require_one_side(example.record, example.split, example.file)
+            yield example
+
+    def _examples(self) -> Iterator[Example]:
         tables, media = self.files()
         if not tables and not media:
             why = "".join(f"; {name}: {why}" for name, why in [*self.report.left_out.items()][:1])
@@ -116,13 +131,21 @@ class ExampleReader:
                     if not split and is_file and example.inputs in self._other_splits:
                         continue
                     of_media = media.get(example.inputs, "") if is_file else ""
-                    yield example._replace(split=split or inner or of_media)
+                    record = example.record or self._folder_record(file, example, split or of_media)
+                    yield example._replace(split=split or inner or of_media, record=record)
             except Unreadable as error:
                 self.report.left_out[str(file.path)] = str(error)
         if not self.report.files:
             yield from (self._media_example(*each) for each in media.items())
         elif unlisted := [path for path in media if path not in listed]:
             self._skip(unlisted, "not listed in a table that is read")
+
+    def _folder_record(self, table: DataFile, example: Example, split: str) -> str:
+        """Return the record of a row without an ID, from the location of its text or media file."""
+        if table.texts:
+            return self._grouping.of_labelled_file(table.texts[example.row - 1][0], split)
+        path = example.inputs if isinstance(example.inputs, Path) else table.path
+        return self._grouping.of_file(path, split, ROW)
 
     def are_named(self) -> bool:
         """Return whether a table has a column whose name identifies it as the target."""
@@ -137,7 +160,7 @@ class ExampleReader:
         for file in islice(files, HEAD_ROWS):
             with suppress(Unreadable):
                 for name, rows in file.tables():
-                    if head := [row for _, row in islice(self._plain(name, rows), HEAD_ROWS)]:
+                    if head := [row for _, row, _ in islice(self._plain(name, rows), HEAD_ROWS)]:
                         yield head
 
     def files(self) -> tuple[list[tuple[DataFile, str]], dict[Path, str]]:
@@ -221,9 +244,7 @@ class ExampleReader:
         """Return one table for each split if the examples are text files in folders of labels."""
         source, root = self._source, self._source.path
         folders = label_folders.text_folders(root, files) if LABEL in self._columns.targets else {}
-        if not folders or not (
-            self._has_task or label_folders.look_like_classes(folders, len(files))
-        ):
+        if not folders or not (self._has_task or self._look_like_classes(folders, len(files))):
             return []
         texts = {*chain(*folders.values())}
         others = [each for each in tables if each.path not in texts]
@@ -231,19 +252,35 @@ class ExampleReader:
             map(self._has_texts, self._heads(others))
         ):
             return []
-        by_split = defaultdict[str, list[Path]](list)
+        by_split = defaultdict[str, list[tuple[Path, str]]](list)
         # The folders decide the splits, whatever the names of their files are.
         for pattern, split in source.splits([each / "*" for each in folders], self.report).items():
             folder = pattern.parent
-            label = label_folders.folder_label(folder.relative_to(root), split)
-            if label and not label_folders.is_unlabelled(folder):
-                by_split[split] += folders[folder]
+            label = self.label_of(pattern, split)
+            if label and not label_folders.is_unlabelled(Path(label)):
+                by_split[split] += ((path, label) for path in folders[folder])
             else:
                 self.report.left_out[str(folder)] = "its texts have no label"
         if rest := [n for n in files if not (n in texts or DOCUMENTATION.fullmatch(n.name))]:
             self._skip(rest, "not a text file in the folder of a label")
         self.report.note(root, label_folders.NOTE)
         return [(replace(self._open(root), texts=by_split[split]), split) for split in by_split]
+
+    def _look_like_classes(self, folders: dict[Path, list[Path]], files: int) -> bool:
+        """Judge the folders without those that are records."""
+        source, by_label = self._source, defaultdict[Path, list[Path]](list)
+        if self._grouping.column and all(each.parent == source.path for each in folders):
+            return False
+        for folder, paths in folders.items():
+            # The splits are not known yet, so any folder that is named like one counts as one.
+            by_label[source.path / self._grouping.label_folder(folder / "*", TRAIN)] += paths
+        return label_folders.look_like_classes(by_label, files)
+
+    def label_of(self, path: Path, split: str) -> str | None:
+        """Return the label that the folders of a file give it."""
+        label = label_folders.folder_label(self._grouping.label_folder(path, split), split)
+        # A file whose only folder is its record must be refused for that, instead of being skipped.
+        return label or (path.parent.name if self._grouping.level else None)
 
     def _has_texts(self, rows: Sequence[Row]) -> bool:
         """Return whether a table holds examples, unlike a list of the classes or of the files."""
@@ -255,33 +292,33 @@ class ExampleReader:
         more = f" and {len(paths) - 1:,} more files" if len(paths) > 1 else ""
         self.report.left_out[f"{paths[0]}{more}"] = why
 
-    def _plain(self, name: str, rows: Rows) -> Rows:
-        for number, row in rows:
+    def _plain(self, name: str, rows: Rows) -> Iterator[tuple[int, Row, Row]]:
+        """Yield each row's number, the cells that a task may use, and the original row."""
+        for number, original in rows:
+            row = self._grouping.without_id(original)
             # Translation datasets nest both languages in one column.
             cells = inner if isinstance(inner := row.get("translation"), dict) else row
             if self._source.legacy:
-                yield number, cells
+                yield number, cells, original
             elif annotations.is_rejected(cells):
                 self.report.note(name, 'rows whose "answer" is not "accept" are skipped')
             else:
-                is_selected = self._source.columns or self._source.label or self._source.record
+                is_selected = self._source.columns or self._source.label
                 plain = annotations.without_tool_fields(cells)
-                yield number, cells | plain if is_selected else plain
+                yield number, cells | plain if is_selected else plain, original
 
     def _table(self, file: DataFile, name: str, rows: Rows) -> Iterator[Example]:
-        source, path, rows = self._source, file.path, self._plain(name, rows)
-        head = [*islice(rows, HEAD_ROWS if source.legacy and not self._arrange else LAYOUT_ROWS)]
+        source, path, plain = self._source, file.path, self._plain(name, rows)
+        head = [*islice(plain, HEAD_ROWS if source.legacy and not self._arrange else LAYOUT_ROWS)]
         if not head:
             raise Unreadable("the table has no rows")
-        first, record = [row for _, row in head], source.record
+        first, has_ids = [row for _, row, _ in head], self._grouping.column and not file.texts
+        if has_ids:
+            self._grouping.require_column(path, [original for _, _, original in head])
         lists = [] if source.legacy else annotations.single_class_columns(first)
         first = [annotations.unwrapped(row, lists) for row in first]
-        try:
-            record = record and find_column(record, tuple(dict.fromkeys(chain(*first))))
-        except NoColumns as error:
-            raise TrainingError(f"{path}: {error}") from None
         relevance = passages.relevance_column(first) if self._has_passages else ""
-        inputs, target, note, negative_columns = self._layout(first, record, relevance)
+        inputs, target, note, negative_columns = self._layout(first, relevance)
         if self._media and not any(_exists(resolve_media(inputs(row), path)) for row in first):
             raise Unreadable(
                 f'it names no existing files (the first is "{inputs(first[0])!s:.60}"); select the '
@@ -295,43 +332,49 @@ class ExampleReader:
         if note:
             self.report.note(name, note)
         self.report.files += 1
-        for number, listed in chain(head, rows):
+        for number, listed, original in chain(head, plain):
+            # Spreadsheets end with rows that have neither an example nor an ID.
+            if has_ids and not any(value not in (None, "") for value in original.values()):
+                continue
+            owner = self._grouping.of_row(path, number, original, "") if has_ids else ""
             row = annotations.unwrapped(listed, lists) if lists else listed
             if relevance and passages.is_irrelevant(row.get(relevance)):
                 self.report.left_out[f'{name}, column "{relevance}"'] = passages.SKIPPED
                 wrong = passages.texts_in([target(row)])
-                yield Example(inputs(row), passages.IRRELEVANT, path, number, negatives=wrong)
+                yield Example(
+                    inputs(row), passages.IRRELEVANT, path, number, owner, negatives=wrong
+                )
                 continue
             value = resolve_media(inputs(row), path) if self._media else inputs(row)
             label = target(row)
             if source.label_names:
                 label = annotations.with_names(label, source.label_names)
-            owner = record and f"={cell(row, record)}"
             wrong = passages.texts_in(map(row.get, negative_columns)) if negative_columns else ()
             for each in passages.passages_in(label) if self._has_passages else [label]:
                 yield Example(value, each, path, number, owner, negatives=wrong)
                 # A query's examples share their negatives later, so one copy is enough.
                 wrong = ()
 
-    def _layout(self, rows: Sequence[Row], record: str, relevance: str) -> Layout:
+    def _layout(self, rows: Sequence[Row], relevance: str) -> Layout:
         if self._arrange:
             return self._arrange(rows, self._source)
-        inputs, target, note = self._columns.detect(rows, record)
+        inputs, target, note = self._columns.detect(rows)
         filled = {name: None for row in rows for name in row if row[name] not in (None, "", [])}
-        used = (inputs, target, record, relevance)
+        used = (inputs, target, relevance)
         negatives = passages.negative_columns(rows, used) if self._has_passages else []
         note = "; ".join(filter(None, (note, ignored_note(filled, (*used, *negatives)))))
         return Layout(partial(cell, name=inputs), partial(cell, name=target), note, negatives)
 
     def _media_example(self, path: Path, split: str) -> Example:
         """Pair a media file with its folder's name if the task has labels, else its transcript."""
-        target = None
         if LABEL in self._columns.targets:
-            target = label_folders.folder_label(path.parent.relative_to(self._source.path), split)
-        elif (transcript := path.with_suffix(".txt")).is_file():
+            record = self._grouping.of_labelled_file(path, split)
+            return Example(path, self.label_of(path, split), path, record=record, split=split)
+        target = None
+        if (transcript := path.with_suffix(".txt")).is_file():
             with DataFile(transcript, list).text() as text:
                 target = text.read()
-        return Example(path, target, path, split=split)
+        return Example(path, target, path, record=self._grouping.of_file(path, split), split=split)
 
 
 def _exists(medium: Path | bytes | None) -> bool:

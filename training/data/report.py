@@ -11,6 +11,8 @@ class Report:
     # The reason by file. For skipped rows it includes their number.
     left_out: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
+    # What one record is, in the words of records.py.
+    units: set[str] = field(default_factory=set)
 
     def note(self, file: object, text: str) -> None:
         """Add to the notes on a file."""

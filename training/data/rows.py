@@ -88,8 +88,8 @@ class DataFile:
     format: str = ""
     # The files whose lines translate those of this one.
     translations: Sequence[Path] = ()
-    # For a directory: the files that are its rows, each labelled with the name of its folder.
-    texts: Sequence[Path] = ()
+    # For a directory: the files that are its rows, each with its label.
+    texts: Sequence[tuple[Path, str]] = ()
     # Receives notes on guesses.
     report: Report = field(default_factory=Report)
     _stream: BinaryIO | None = None
@@ -429,9 +429,9 @@ def _conllu_rows(file: DataFile) -> Rows:
 
 
 def _folder_rows(file: DataFile) -> Rows:
-    for number, path in enumerate(file.texts, start=1):
+    for number, (path, label) in enumerate(file.texts, start=1):
         with replace(file, path=path).text() as text:
-            yield number, {"text": text.read(ROW_CHARACTERS_MAX), "label": path.parent.name}
+            yield number, {"text": text.read(ROW_CHARACTERS_MAX), "label": label}
 
 
 def _fasttext_rows(file: DataFile) -> Rows:

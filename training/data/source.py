@@ -8,10 +8,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Self, TypeVar
 
-from shoal.training.data.column_names import COMPLETION, LABEL, PROMPT
+from shoal.training.data.column_names import COMPLETION, LABEL, PROMPT, plain
 from shoal.training.data.columns import PURPOSES
 from shoal.training.data.layout import Select
 from shoal.training.data.published_splits import TEST, TRAIN, TRAIN_ONLY, VALIDATION, find_splits
+from shoal.training.data.records import Grouping, Leniency
 from shoal.training.data.report import Report, Unreadable
 from shoal.training.data.rows import FORMATS, DataFile, Rows, suffix_of
 from shoal.training.data.text_encoding import known_encoding
@@ -71,7 +72,7 @@ class DataSource:
     encoding: str | None = None
     # Train on whole conversations instead of only the answers.
     learns_all: bool = False
-    # The column whose equal values group rows into one privacy record.
+    # The column or the level of folders that groups the data into records (records.py).
     record: str = ""
     # The person in a chat whose messages are the training targets.
     answers: str = ""
@@ -87,6 +88,7 @@ class DataSource:
     legacy: bool = False
     # Whether to read the publisher's test split instead of the training and validation splits.
     for_test: bool = False
+    leniency: Leniency = Leniency.NONE
 
     @classmethod
     def parse(cls, source: str, *, legacy: bool = False, for_test: bool = False) -> Self:
@@ -159,6 +161,18 @@ class DataSource:
         return DataFile(
             path, select, self.encoding, legacy=self.legacy, format=self.format, report=report
         )
+
+    def grouping(self, report: Report) -> Grouping:
+        """Return what assigns records during one pass over the data."""
+        grouping = Grouping(self.record, self.path, self.leniency, report)
+        selected = ",".join([*self.columns.values(), self.label]).split(",")
+        if plain(grouping.column) in filter(None, map(plain, selected)):
+            grouping.refuse(
+                f'{self.path}: the column "{self.record}" identifies the records, so the model '
+                "must not train on it; select another column"
+            )
+            grouping.keeps_id = True
+        return grouping
 
     def splits(self, files: Sequence[Path], report: Report) -> dict[Path, str]:
         """Return the files to read with their published splits, or "", and report the others."""

@@ -2,7 +2,7 @@
 
 A publisher's validation split is held out. Otherwise documents are assigned by their hash
 (data/split.py). With fewer than 160 conversations that would leave too few for validation, so those
-with the lowest hashes are held out, up to one in twelve.
+with the lowest hashes are held out, up to one in twelve. The documents of a record share its hash.
 
 `Corpus.batch` samples with replacement, as a function of the cursor, so runs are
 reproducible and a restarted node does not repeat its batches. shuffled_epochs.py samples without
@@ -25,6 +25,8 @@ from shoal.training.data.builtin_text import builtin_documents
 from shoal.training.data.conversations import Conversation, Document, record_of, size_of
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.data.published_splits import TRAIN, VALIDATION
+from shoal.training.data.records import ONE_RECORD, Leniency, RecordError
+from shoal.training.data.source import RECORD, options_of
 from shoal.training.data.split import DOCUMENTS_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
 from shoal.training.lm.encoding import TARGET, DocumentEncoder, Marks
@@ -123,22 +125,24 @@ def load(
     legacy: bool = False,
     one_stream: bool = False,
     by_record: bool = False,
+    leniency: Leniency = Leniency.NONE,
 ) -> Corpus:
     """Load and tokenise "builtin:I/N", a file or a directory.
 
     cache: the directory for tokens that exceed `bound` bytes, reused until the files change; None
-    keeps them in memory. progress, legacy: see FileDocuments. one_stream, by_record: see
+    keeps them in memory. progress, legacy, leniency: see FileDocuments. one_stream, by_record: see
     DocumentEncoder. Raises TrainingError if the data cannot be used.
     """
     documents = documents_of(source, progress, legacy=legacy)
     encoder = DocumentEncoder(tokenizer, one_stream=one_stream, by_record=by_record)
     try:
         if isinstance(documents, FileDocuments):
+            documents.leniency = leniency
             split = _split_files(documents, encoder, cache, bound)
         else:
             split = split_held_out(documents, encoder)
     except _TooFew as error:
-        raise TrainingError(f"{source}: {error}") from None
+        raise RecordError(f"{source}: {error}") from None
     if not len(split.train) or not len(split.held_out):
         raise no_text_error(source, split.summary)
     return Corpus(
@@ -165,6 +169,11 @@ def documents_of(
     """Return the documents of a source; raises TrainingError as `load`."""
     if not source.startswith("builtin"):
         return FileDocuments.of(source, progress, **rules)
+    if RECORD in options_of(source):
+        raise TrainingError(
+            f"{source}: the built-in text has no records of people; remove ?record=, or pass your "
+            "own data"
+        )
     shard = re.fullmatch(r"builtin:(\d{1,4})/(\d{1,4})", source)
     if shard is None:
         raise TrainingError(
@@ -180,6 +189,13 @@ def summarise(documents: Iterable[Document], encoder: DocumentEncoder) -> Summar
 
 def _is_shared(documents: Iterable[Document]) -> bool:
     return isinstance(documents, FileDocuments) and documents.is_shared
+
+
+def _is_grouped(documents: Iterable[Document]) -> bool:
+    """Whether ?record= decides the split even without differential privacy."""
+    return (
+        isinstance(documents, FileDocuments) and bool(documents.record) and not documents.leniency
+    )
 
 
 class _TooFew(TrainingError):
@@ -223,21 +239,24 @@ def split_held_out(
         except _MarksNeeded:
             spool.restart(marked=True)
             summary, lowest = _collect(documents, encoder, spool, holds_out)
+        is_grouped = _is_grouped(documents)
+        if is_grouped and TRAIN in published and published - {TRAIN, VALIDATION}:
+            # The hash would divide a record that has data both in the splits and beside them.
+            spool.restart(marked=spool.marked)
+            summary, _ = _collect(documents, encoder, spool, lambda _, split: split == VALIDATION)
         if VALIDATION in published and all(spool.counts):
             return spool.finish(summary)
-        if summary.documents == 1:
+        if summary.documents == 1 and not is_grouped:
             return _cut(documents, encoder, spool, summary)
-        least = 1 if encoder.by_record else max(1, summary.conversations // LEAST_OF)
+        by_record = encoder.by_record or is_grouped
+        least = 1 if by_record else max(1, summary.conversations // LEAST_OF)
         last = lowest[:least][-1:]
         if not all(spool.counts) or not all(map(by_hash, last)):
             spool.restart(marked=spool.marked)
             summary, _ = _collect(documents, encoder, spool, lambda it, _: [it] <= last)
         if not all(spool.counts):
-            if encoder.by_record and any(spool.counts):
-                raise _TooFew(
-                    "all of the data counts as one record (one file, conversation or ?record= "
-                    "value), but differential privacy needs many records"
-                )
+            if by_record and any(spool.counts):
+                raise _TooFew(ONE_RECORD)
             return Split(NOTHING, NOTHING, 0, None, summary)
         return spool.finish(summary)
 
@@ -268,6 +287,7 @@ def _collect(
     """Add the documents' tokens to the spool, if any. Return a summary and the lowest hashes."""
     summary, lowest = Summary(), list[bytes]()
     is_numbered = encoder.by_record or _is_shared(documents)
+    by_record, records = encoder.by_record or _is_grouped(documents), set[bytes]()
     encoder.refused.clear()
     for split, batch in _batches_by_split(documents):
         if (
@@ -279,8 +299,10 @@ def _collect(
         for document, (tokens, marks) in zip(batch, encoder.encode(batch), strict=True):
             if not len(tokens):
                 continue
+            digest = _digest(document, by_record=by_record)
+            if by_record:
+                records.add(digest)
             if spool is not None:
-                digest = _digest(document, by_record=encoder.by_record)
                 if len(lowest) < LEAST_HELD_OUT or digest < lowest[-1]:
                     lowest = sorted({*lowest, digest})[:LEAST_HELD_OUT]
                 owner = int.from_bytes(digest[-8:]) if is_numbered else None
@@ -294,6 +316,8 @@ def _collect(
     summary.left_out = {f"{n} conversations": why for why, n in encoder.refused.items()}
     if isinstance(documents, FileDocuments):
         summary.note(documents.report)
+    summary.records = len(records)
+    summary.units = summary.units if by_record else []
     return summary, lowest
 
 

@@ -52,9 +52,11 @@ def preview(settings: WorkloadSettings, tokenizer: Tokenizer, source: str, count
         f"({summary.learned / max(1, summary.tokens):.0%})",
         "lengths:   median {:,}, 90th percentile {:,}, longest {:,} ".format(*lengths.values())
         + f"tokens; {longer:,} documents are longer than train.sequence ({sequence:,})",
+        *(f"records:   {line}" for line in summary.unit_lines(is_private=False)),
     ]
     counts = {n: getattr(summary, n) for n in ("documents", "conversations", "tokens", "learned")}
     facts = {"files": files, **counts, "lengths": lengths, "sequence": sequence, "longer": longer}
+    facts |= {"records": summary.records} if summary.records else {}
     report = Report(summary.files, summary.left_out, summary.notes)
     return Preview(lines, facts, report, [_segments(each, tokenizer) for each in first])
 
@@ -70,7 +72,9 @@ def _segments(encoded: Encoded, tokenizer: Tokenizer) -> list[tuple[str, bool]]:
     ]
 
 
-def describe(data: Sequence[Corpus], size: int, sequence: int) -> tuple[str, ...]:
+def describe(
+    data: Sequence[Corpus], size: int, sequence: int, *, is_private: bool = False
+) -> tuple[str, ...]:
     """Summarise the members' data in a few lines. `size` is the training tokens that count."""
     summary = Summary.total(each.summary for each in data)
     lines = [*summary.lines(sequence)]
@@ -80,4 +84,4 @@ def describe(data: Sequence[Corpus], size: int, sequence: int) -> tuple[str, ...
     if 0 < summary.conversations < LEAST_HELD_OUT / DOCUMENTS_SHARE:
         count = sum(len(document_begins(each.marks[1])) for each in data if each.marks)
         lines.append(f"validation holds out {count} of the conversations from training")
-    return tuple(lines)
+    return (*lines, *summary.unit_lines(is_private=is_private))

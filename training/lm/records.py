@@ -1,6 +1,6 @@
 """DP-SGD for language models: a corpus grouped into records, the unit of privacy and sampling.
 
-A record is one document, or all documents that share a value in a column chosen by the operator.
+A record is one document, or all documents of one file or of one ID (data/records.py).
 Each step samples every record independently with the same probability and trains on one sequence
 from it, so a record counts at most once per step regardless of its length.
 """
@@ -33,6 +33,11 @@ class Rows(NamedTuple):
     labels: torch.Tensor
     # The positions of the input tokens in the corpus.
     indices: torch.Tensor
+
+
+def count_records(corpus: Corpus) -> int:
+    """Return the number of records that are trained on."""
+    return 0 if corpus.owners is None else len(np.unique(corpus.owners))
 
 
 class Records:

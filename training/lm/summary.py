@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Any, Self
 
 from shoal.training.data.conversations import Conversation, Question, question_of
+from shoal.training.data.records import unit_lines
 from shoal.training.data.report import Report
 
 # Longer documents are counted as this long.
@@ -33,6 +34,9 @@ class Summary:
     lengths: dict[int, int] = field(default_factory=dict)
     # Sample questions from the validation data.
     questions: list[Question] = field(default_factory=list)
+    # What one record is, and their number. They are counted only for privacy or for ?record=.
+    units: list[str] = field(default_factory=list)
+    records: int = 0
 
     def add(self, length: int, learned: int, *, is_conversation: bool) -> None:
         """Count one document."""
@@ -54,16 +58,17 @@ class Summary:
         """Add up the statistics of several sources."""
         total = cls()
         for each in summaries:
-            for name in ("files", "documents", "conversations", "tokens", "learned"):
+            for name in ("files", "documents", "conversations", "tokens", "learned", "records"):
                 setattr(total, name, getattr(total, name) + getattr(each, name))
             total.left_out |= each.left_out
             total.notes |= each.notes
+            total.units = sorted({*total.units, *each.units})
             total.lengths = dict(Counter(total.lengths) + Counter(each.lengths))
         return total
 
     def note(self, report: Report) -> None:
         """Record the skipped files, up to LISTED_MAX of them."""
-        self.files = report.files
+        self.files, self.units = report.files, sorted(report.units)
         self.left_out |= dict(islice(report.left_out.items(), LISTED_MAX))
         if (more := len(report.left_out) - LISTED_MAX) > 0:
             self.left_out[f"{more:,} more files"] = "for the same or similar reasons"
@@ -93,6 +98,12 @@ class Summary:
         )
         return first, self._left_out()
 
+    def unit_lines(self, *, is_private: bool) -> tuple[str, ...]:
+        """Return a line on the unit of privacy, if there is privacy or ?record= has an effect."""
+        return unit_lines(
+            self.units, self.records, self.documents, "documents", is_private=is_private
+        )
+
     def _left_out(self) -> str:
         remarks = [f"{file}: {why}" for file, why in {**self.left_out, **self.notes}.items()]
         if not remarks:
@@ -107,8 +118,8 @@ class Summary:
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:
         """Parse the result of `to_json`; raises KeyError, TypeError and ValueError."""
-        # Earlier versions wrote no questions.
-        known = {"questions": [], **values}
+        # Earlier versions wrote no questions and no records.
+        known = {"questions": [], "units": [], "records": 0, **values}
         summary = cls(**{each.name: known[each.name] for each in fields(cls)})
         summary.lengths = {int(length): int(count) for length, count in summary.lengths.items()}
         return summary

@@ -14,6 +14,8 @@ import torch
 from shoal.gossip.rule.run_plan import STAGE_SHRINK
 from shoal.training.data.conversations import Question
 from shoal.training.data.documents import FileDocuments, ReadProgress
+from shoal.training.data.records import Leniency
+from shoal.training.data.stored_records import read_at_start
 from shoal.training.errors import TrainingError, fall_back
 from shoal.training.lm import generation, label_answers, plan, sizing
 from shoal.training.lm.activations import TokenActivations
@@ -32,7 +34,7 @@ from shoal.training.lm.evaluation import document_batches, validation_batches
 from shoal.training.lm.int8_steps import PROBE_TOKENS, use_int8
 from shoal.training.lm.model import Batch, LanguageModel
 from shoal.training.lm.preview import describe, preview
-from shoal.training.lm.records import TextGradients
+from shoal.training.lm.records import TextGradients, count_records
 from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition, repetition_in
 from shoal.training.lm.replay import Example, Replay, encoded
 from shoal.training.lm.rewording import (
@@ -70,7 +72,7 @@ from shoal.training.models.sentence_encoder import SentenceEncoder
 from shoal.training.models.sharded_base import shard_base
 from shoal.training.models.weights_file import load_weights
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
-from shoal.training.settings import Defaults, Machine, WorkloadSettings
+from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSettings
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
 
 # With `fit_batch`, an epoch has at least this many steps. With larger batches, a small dataset
@@ -182,18 +184,25 @@ class LanguageWorkload(Workload):
         return repetition_in(data) if is_measured else NO_REPETITION
 
     def describe(self, data: Sequence[Corpus]) -> tuple[str, ...]:
-        return describe(data, sum(map(self.size, data)), self.settings.sequence)
+        size, is_private = sum(map(self.size, data)), self.settings.privacy is not None
+        return describe(data, size, self.settings.sequence, is_private=is_private)
 
     def read(self, source: str, progress: ReadProgress | None = None) -> Corpus:
-        return load(
-            source,
-            self.tokenizer,
-            cache=self.settings.cache,
-            progress=progress,
-            legacy=has_legacy_data_rules(self.settings.model),
-            one_stream=self._masked,
-            by_record=self.settings.privacy is not None,
-        )
+        def read(leniency: Leniency) -> Corpus:
+            return load(
+                source,
+                self.tokenizer,
+                cache=self.settings.cache,
+                progress=progress,
+                legacy=has_legacy_data_rules(self.settings.model),
+                one_stream=self._masked,
+                by_record=self.settings.privacy is not None,
+                leniency=leniency,
+            )
+
+        if isinstance(self.settings, SessionConfig):
+            return read_at_start(self.settings, read, count_records)
+        return read(Leniency.NONE)
 
     def build(self, seed: int, device: torch.device | None = None) -> LanguageModel:
         settings, config = self.settings, self.settings.model

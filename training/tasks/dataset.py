@@ -10,6 +10,7 @@ from shoal.training.data.conversations import format_names
 from shoal.training.data.examples import Example, ExampleReader
 from shoal.training.data.passages import IRRELEVANT
 from shoal.training.data.published_splits import VALIDATION
+from shoal.training.data.records import ONE_RECORD, Leniency, RecordError, unit_lines
 from shoal.training.data.report import Report
 from shoal.training.data.spellings import Spellings
 from shoal.training.data.split import EXAMPLES_SHARE, content_hash, is_held_out
@@ -39,12 +40,15 @@ class Dataset:
 
     @cached_property
     def held_out(self) -> list[Example]:
-        """The validation examples: the publisher's, or those with a low hash, or the last one."""
+        """The validation examples: the publisher's, those with a low hash, or the last record."""
         published = [each for each in self.examples if each.split == VALIDATION]
         if 0 < len(published) < len(self.examples):
             return published
         low = [*filter(_has_low_hash, self.examples)]
-        return low if 0 < len(low) < len(self.examples) else self.examples[-1:]
+        if 0 < len(low) < len(self.examples):
+            return low
+        last = [n for n in self.examples if n.record and n.record == self.examples[-1].record]
+        return last if 0 < len(last) < len(self.examples) else self.examples[-1:]
 
     @cached_property
     def train(self) -> list[Example]:
@@ -53,13 +57,22 @@ class Dataset:
         return [each for each in self.examples if id(each) not in held_out]
 
 
-def read_examples(task: BuiltinTask, source: str, *, for_test: bool = False) -> Dataset:
+def count_records(examples: Iterable[Example]) -> int:
+    """Return the number of records. An example without a record ID is a record by itself."""
+    return len({each.record or number for number, each in enumerate(examples)})
+
+
+def read_examples(
+    task: BuiltinTask, source: str, *, for_test: bool = False, leniency: Leniency = Leniency.NONE
+) -> Dataset:
     """Read a source. If the model already has labels, examples with other labels are skipped.
 
     Raises TrainingError if the source is unreadable or has fewer than two usable examples.
     """
     legacy = has_legacy_data_rules(task.config)
-    reader = ExampleReader(source, task.columns, has_task=True, legacy=legacy, for_test=for_test)
+    reader = ExampleReader(
+        source, task.columns, has_task=True, leniency=leniency, legacy=legacy, for_test=for_test
+    )
     # A token classifier's outputs have a prefix that the labels in its data lack.
     prefix = task.outputs_for([""])[-1] if len(task.labels) > 1 else ""
     spellings = Spellings(each.removeprefix(prefix) for each in ([] if legacy else task.labels))
@@ -101,6 +114,8 @@ def read_examples(task: BuiltinTask, source: str, *, for_test: bool = False) -> 
             f"{source} has too few usable examples for {task.name}: "
             + _cause(task, dataset, source, [*map(str, refused)])
         )
+    if not (for_test or leniency) and count_records(dataset.examples) == 1:
+        raise RecordError(f"{source}: {ONE_RECORD}")
     return dataset
 
 
@@ -131,7 +146,7 @@ def _cause(task: BuiltinTask, data: Dataset, source: str, refused: Sequence[str]
     return f"{where}{skipped[file]}{labels}"
 
 
-def describe(sources: Sequence[Dataset]) -> tuple[str, ...]:
+def describe(sources: Sequence[Dataset], *, is_private: bool = False) -> tuple[str, ...]:
     """Summarise in a few lines what the sources contain and what was skipped."""
     labels = sum((each.labels for each in sources), Counter[str]())
     counted = ", ".join(f"{label} {count:,}" for label, count in labels.most_common(LABELS_SHOWN))
@@ -149,7 +164,14 @@ def describe(sources: Sequence[Dataset]) -> tuple[str, ...]:
     lines += notes[:FILES_SHOWN]
     if more := len(left_out[FILES_SHOWN:]) + len(notes[FILES_SHOWN:]):
         lines.append(f"`shoal data` shows {more:,} more remarks")
-    return tuple(lines)
+    return (*lines, *_unit_lines(sources, is_private=is_private))
+
+
+def _unit_lines(sources: Sequence[Dataset], *, is_private: bool) -> tuple[str, ...]:
+    units = {unit for each in sources for unit in each.report.units}
+    records = sum(count_records(each.examples) for each in sources)
+    examples = sum(len(each.examples) for each in sources)
+    return unit_lines(units, records, examples, "examples", is_private=is_private)
 
 
 def _negatives_text(sources: Sequence[Dataset]) -> str:
@@ -173,13 +195,16 @@ def preview(task: BuiltinTask, source: str, count: int) -> Preview:
     """Return the statistics of a source and its first `count` examples, for `shoal data`."""
     data = read_examples(task, source)
     merge_spellings(task, [data])
+    unit = _unit_lines([data], is_private=False)
     lines = [
         f"task:      {task.name}",
         f"examples:  {len(data.examples):,}{_negatives_text([data])}, of which "
         f"{len(data.held_out):,} are held out",
+        *(f"records:   {line}" for line in unit),
         *(f"label:     {label}: {number:,}" for label, number in data.labels.most_common()),
     ]
     facts = {"task": task.name, "documents": len(data.examples), "labels": dict(data.labels)}
+    facts |= {"records": count_records(data.examples)} if unit else {}
     return Preview(lines, facts, data.report, [_segments(task, n) for n in data.examples[:count]])
 
 

@@ -62,7 +62,7 @@ class TextTable:
         self._rows, self._names = rows, tuple(dict.fromkeys(name for row in rows for name in row))
         self._texts = self._selected(source.columns.get(TEXT) or source.columns.get(PROMPT))
         self._targets = self._selected(source.label or source.columns.get(COMPLETION))
-        taken = {*map(plain, (*self._texts, *self._targets)), plain(source.record)}
+        taken = {*map(plain, (*self._texts, *self._targets))}
         # The columns that may be chosen automatically.
         self._free = [
             name

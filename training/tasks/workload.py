@@ -13,6 +13,7 @@ from shoal.gossip.rule.run_plan import STAGE_SHRINK
 from shoal.gossip.rule.short_rounds import dominant_label
 from shoal.training.data.documents import ReadProgress
 from shoal.training.data.examples import Example
+from shoal.training.data.stored_records import read_at_start
 from shoal.training.errors import TrainingError, fall_back, task_errors
 from shoal.training.models.build import seeded
 from shoal.training.models.config import (
@@ -37,12 +38,19 @@ from shoal.training.optim.optimiser import Optimiser
 from shoal.training.privacy.full_batch import Probe
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
-from shoal.training.settings import Defaults, Machine, WorkloadSettings
+from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.tasks import fixed_head, linear_probe, plan, pretrained_head
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.classification import Classifier, TextClassifier
-from shoal.training.tasks.dataset import Dataset, describe, merge_spellings, preview, read_examples
+from shoal.training.tasks.dataset import (
+    Dataset,
+    count_records,
+    describe,
+    merge_spellings,
+    preview,
+    read_examples,
+)
 from shoal.training.tasks.model import BuiltinModel
 from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of, width_of
 from shoal.training.tasks.output_steps import output_steps
@@ -198,10 +206,16 @@ class BuiltinWorkload(Workload):
         return math.ceil(batch / processes) * processes
 
     def describe(self, data: Sequence[Dataset]) -> tuple[str, ...]:
-        return describe(data)
+        return describe(data, is_private=self.settings.privacy is not None)
 
     def read(self, source: str, progress: ReadProgress | None = None) -> Dataset:
         with task_errors(self.task.name):
+            if isinstance(self.settings, SessionConfig):
+                return read_at_start(
+                    self.settings,
+                    lambda leniency: read_examples(self.task, source, leniency=leniency),
+                    lambda data: count_records(data.train),
+                )
             return self._datasets.get(source) or read_examples(self.task, source)
 
     def build(self, seed: int, device: torch.device | None = None) -> BuiltinModel:
