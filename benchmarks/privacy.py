@@ -115,6 +115,8 @@ def mesh(
     passed to `shoal init`.
     """
     (place / "preset.toml").write_text(settings)
+    # The data is public, and each run may spend a whole budget on it.
+    changes = (*changes, f"policy.budget_directory={place / 'budgets'}")
     shoal(
         "init", place / "mesh", "--nodes", nodes, "--port", free_ports(nodes)[0],
         "--model", model, "--data", place / "notes{index}.jsonl", "--preset", place / "preset.toml",

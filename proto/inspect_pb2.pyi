@@ -55,6 +55,8 @@ Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
 
 @_typing.final
 class StatusReply(_message.Message):
+    """Other members receive only the fields that node/settings/disclosures.py declares."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -149,6 +151,7 @@ class StatusReply(_message.Message):
     VALIDATION_FIELD_NUMBER: _builtins.int
     SCORES_FIELD_NUMBER: _builtins.int
     MASKED_SCORE_FIELD_NUMBER: _builtins.int
+    APPLICANTS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """the operator's name for it"""
     node_id: _builtins.str
@@ -241,6 +244,12 @@ class StatusReply(_message.Message):
     def masked_score(self) -> Global___MaskedScore:
         """only for other members, with privacy.sum_metrics"""
 
+    @_builtins.property
+    def applicants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Applicant]:
+        """Nodes that have asked this one to join, and need the validators' approval; at most 64. Only for
+        callers on this machine.
+        """
+
     def __init__(
         self,
         *,
@@ -276,10 +285,11 @@ class StatusReply(_message.Message):
         validation: Global___Validation | None = ...,
         scores: _abc.Iterable[Global___Score] | None = ...,
         masked_score: Global___MaskedScore | None = ...,
+        applicants: _abc.Iterable[Global___Applicant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_parameters", b"mesh_parameters", "privacy", b"privacy", "run", b"run", "training", b"training", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applicants", b"applicants", "archived_heights", b"archived_heights", "best_height", b"best_height", "carried_connections", b"carried_connections", "checkpoints", b"checkpoints", "consensus", b"consensus", "decided_parameters", b"decided_parameters", "event_loop", b"event_loop", "evicted", b"evicted", "examples", b"examples", "gossip", b"gossip", "masked_score", b"masked_score", "mesh_id", b"mesh_id", "mesh_parameters", b"mesh_parameters", "node", b"node", "node_id", b"node_id", "peers", b"peers", "privacy", b"privacy", "reached_through", b"reached_through", "received_bytes", b"received_bytes", "rejected", b"rejected", "resident_memory_bytes", b"resident_memory_bytes", "retention", b"retention", "role", b"role", "run", b"run", "scores", b"scores", "sent_bytes", b"sent_bytes", "training", b"training", "uptime_seconds", b"uptime_seconds", "validation", b"validation", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -493,6 +503,7 @@ class Score(_message.Message):
     GENERATED_FIELD_NUMBER: _builtins.int
     METRICS_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
+    OTHER_LABELS_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     full: _builtins.bool
     count: _builtins.int
@@ -502,7 +513,13 @@ class Score(_message.Message):
         """the loss and other means"""
 
     @_builtins.property
-    def labels(self) -> _containers.RepeatedCompositeFieldContainer[Global___LabelCounts]: ...
+    def labels(self) -> _containers.RepeatedCompositeFieldContainer[Global___LabelCounts]:
+        """only labels that are not rare in the member's sample"""
+
+    @_builtins.property
+    def other_labels(self) -> Global___LabelCounts:
+        """the sums over all other labels; its `label` is unused"""
+
     def __init__(
         self,
         *,
@@ -512,10 +529,11 @@ class Score(_message.Message):
         generated: _builtins.int = ...,
         metrics: _abc.Iterable[Global___Metric] | None = ...,
         labels: _abc.Iterable[Global___LabelCounts] | None = ...,
+        other_labels: Global___LabelCounts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["other_labels", b"other_labels"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "labels", b"labels", "metrics", b"metrics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "full", b"full", "generated", b"generated", "height", b"height", "labels", b"labels", "metrics", b"metrics", "other_labels", b"other_labels"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -789,8 +807,9 @@ class Training(_message.Message):
     WAITING_FOR_FIELD_NUMBER: _builtins.int
     CONTINUED_WITHOUT_FIELD_NUMBER: _builtins.int
     state: _builtins.str
-    """starting, training, finished, disabled, failed: MESSAGE"""
+    """starting, training, finished, disabled, failed: MESSAGE; other"""
     device: _builtins.str
+    """members get no MESSAGE"""
     parameters: _builtins.int
     round: _builtins.int
     """the last round that was published"""
@@ -1221,6 +1240,32 @@ class Peer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Peer: _TypeAlias = Peer  # noqa: Y015
+
+@_typing.final
+class Applicant(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    INVITER_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    address: _builtins.str
+    inviter: _builtins.str
+    """hex id"""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        address: _builtins.str = ...,
+        inviter: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "inviter", b"inviter", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Applicant: _TypeAlias = Applicant  # noqa: Y015
 
 @_typing.final
 class Evicted(_message.Message):

@@ -99,9 +99,9 @@ class Hostile:
         del member
         return Recalled()
 
-    def may_follow(self, invitation: bytes) -> bool:
-        del invitation
-        return False
+    def download_refusal(self, invitation: bytes, *, with_deltas: bool) -> str:
+        del invitation, with_deltas
+        return ""
 
     def address_of(self, member: bytes) -> str:
         del member

@@ -83,16 +83,19 @@ def found_mesh(
     lora: Mapping[str, Any] | None = None,
     privacy: Privacy | None = None,
     options: str = "",
+    access: Mapping[str, bool] = {},
     **mesh: Any,
 ) -> list[Path]:
     """Make the directories of a small mesh; returns them. options: for its data source, such as
     ?learn=all. base: the directory of a pretrained model, which replaces `model`. lora: a [lora]
     table.
     """
-    text = directory / "text"
-    text.mkdir(parents=True)
-    for number in range(40):
-        (text / f"{number}.txt").write_text(f"Story {number}. " + TEXT * 20)
+    # With differential privacy, no two members may have the same records.
+    text = directory / ("text{index}" if privacy is not None and privacy.has_budget else "text")
+    for index in range(nodes if "{index}" in text.name else 1):
+        (folder := text.with_name(text.name.format(index=index))).mkdir(parents=True)
+        for number in range(40):
+            (folder / f"{number}.txt").write_text(f"Story {40 * index + number}. " + TEXT * 20)
     defaults = {"local_steps": 2, "rounds_per_checkpoint": 2, "budget": budget_for(256, nodes)}
     # With every parameter set, none is replaced by a default for fine-tuning or for DP-SGD.
     parameters = asdict(MeshParameters(**defaults | mesh))
@@ -105,7 +108,9 @@ def found_mesh(
         ports=free_ports(nodes),
         data=f"{text}{options}",
         model=base or model,
-        preset=Preset(parameters, lora=lora or {}, privacy=privacy.to_json() if privacy else {}),
+        preset=Preset(
+            parameters, lora=lora or {}, privacy=privacy.to_json() if privacy else {}, access=access
+        ),
     )
     create_mesh(request)
     return request.directories

@@ -4,8 +4,11 @@ import gc
 import os
 import sys
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from uuid import uuid4
+
+import pytest
 
 from shoal.node.common.grpc_environment import configure_grpc
 from testing.forks.server import forking_python
@@ -24,6 +27,26 @@ def pytest_configure(config):
         stack = ExitStack()
         config.add_cleanup(stack.close)
         os.environ["FORKING_PYTHON"] = str(stack.enter_context(forking_python()))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _privacy_budgets_of_the_module(tmp_path_factory):
+    with _new_budgets(tmp_path_factory):
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _privacy_budgets_of_the_test(tmp_path_factory):
+    with _new_budgets(tmp_path_factory):
+        yield
+
+
+@contextmanager
+def _new_budgets(factory):
+    """Tests train on the same data again and again, and must not touch the user's own record."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(factory.getbasetemp() / f"state-{uuid4().hex}"))
+        yield
 
 
 def pytest_collection_finish():

@@ -5,7 +5,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import islice
 from operator import mul
@@ -28,6 +28,12 @@ MOMENTS = tuple(f"moment/{name}" for name in ("x", "y", "xx", "yy", "xy"))
 SIZE = "size/"
 # A language model has this metric only on short answers, so some members may lack it.
 EXACT_MATCH = "exact_match"
+# A member discloses no count of a label with fewer examples than this.
+RARE_BELOW = 10
+# The key of `Score.labels` with the sums over such labels. No label has an empty name.
+OTHER_LABELS = ""
+# The members' own macro F1, which replaces that of all their data if counts are missing.
+MEAN_F1 = "mean_macro_f1"
 # A variance below this share of the mean square is a rounding error.
 VARIANCE_MIN = 1e-12
 
@@ -73,6 +79,8 @@ class Score(Mapping[str, float]):
         if not present:
             return means
         averages = {"f1": fmean(f1 for f1, _ in present)}
+        if OTHER_LABELS in self.labels:
+            averages, present = {}, []
         # With one label for each example, micro F1 would only repeat the accuracy.
         if "accuracy" not in self.means:
             averages["micro_f1"] = _summed([*self.labels.values()]).f1
@@ -122,6 +130,28 @@ def count_labels(
     }
 
 
+def without_rare_labels(score: Score) -> Score:
+    """Return a score in which the counts of rare labels are merged into `OTHER_LABELS`.
+
+    Further labels are merged with them until their sum is no longer rare, since the sample size
+    would otherwise reveal it.
+    """
+    by_size = sorted(score.labels, key=lambda name: score.labels[name].references)
+    present = [name for name in by_size if score.labels[name].references]
+    merged = [name for name in present if score.labels[name].references < RARE_BELOW]
+    if not merged:
+        return score
+    for name in present[len(merged) :]:
+        if len(merged) < 2 or sum(score.labels[n].references for n in merged) < RARE_BELOW:
+            merged.append(name)
+    # Otherwise the labels that a member lacks would show which ones were merged.
+    merged += by_size[: len(by_size) - len(present)]
+    kept = score.labels.keys() - merged
+    labels = {name: counts for name, counts in score.labels.items() if name in kept}
+    labels[OTHER_LABELS] = _summed([score.labels[name] for name in merged])
+    return replace(score, means={**score.means, MEAN_F1: score["f1"]}, labels=labels)
+
+
 def regression_score(
     predictions: Sequence[float], references: Sequence[float], centre: float, scale: float
 ) -> Score:
@@ -144,8 +174,14 @@ def combine(scores: Sequence[Score]) -> Score:
 
     Means are weighted by sample size, or equally if a size is unknown, and only those that all
     scores have are kept. Losses, error rates, F1, RMSE and Pearson's correlation are exact.
-    Spearman's correlation needs the ranks in all of the data, so its mean gets another name.
+    Spearman's correlation needs the ranks in all of the data, and macro F1 the counts of rare
+    labels, so their means get other names.
     """
+    if any(MEAN_F1 in each.means for each in scores):
+        scores = [
+            replace(each, means={**each.means, MEAN_F1: each["f1"]}) if "f1" in each else each
+            for each in scores
+        ]
     is_counted = all(each.count for each in scores)
     sizes = [each.count if is_counted else 1 for each in scores]
     predictions = [each.generated or size for each, size in zip(scores, sizes, strict=True)]

@@ -17,7 +17,7 @@ import torch
 
 from shoal.training.data.documents import ReadProgress
 from shoal.training.device import device_of_rank, make_current, pick_device
-from shoal.training.errors import TrainingError
+from shoal.training.errors import TrainingError, fall_back
 from shoal.training.lora import require_base
 from shoal.training.models.build import set_attention
 from shoal.training.models.checkpoint_values import read_checkpoint
@@ -31,6 +31,7 @@ from shoal.training.privacy.budget import Steps
 from shoal.training.privacy.full_batch import FullBatchTrainer
 from shoal.training.privacy.private_steps import BudgetedTrainer, PrivateTrainer
 from shoal.training.privacy.settings import NEEDS_PROBE, Privacy
+from shoal.training.privacy.spending_log import Account, SpendingLog
 from shoal.training.process import transformers_lock
 from shoal.training.rounds import RoundOrder, RoundReport
 from shoal.training.scores import MASK_SEED, Score
@@ -111,13 +112,21 @@ class TrainingSession:
     def _private_trainer(
         self, privacy: Privacy, schedule: Schedule, options: dict[str, Any]
     ) -> LocalTrainer:
-        model, spent = self.model, [Steps(*each) for each in self._config.spent]
-        if privacy.full_batch:
-            if (probe := self.workload.probe(model, self.data)) is None:
-                raise TrainingError(NEEDS_PROBE)
-            return FullBatchTrainer(model, probe, schedule, privacy=privacy, spent=spent)
-        gradients = self.workload.record_gradients(model, self.data, privacy.clip)
-        return PrivateTrainer(model, gradients, schedule, privacy=privacy, spent=spent, **options)
+        config, model = self._config, self.model
+        trainer: BudgetedTrainer
+        common: dict[str, Any] = {"privacy": privacy, "spent": [Steps(*n) for n in config.spent]}
+        if config.account and (data := self.workload.fingerprint(config.data, self._all_data)):
+            common["log"] = SpendingLog(Account(*config.account), data, privacy)
+        if not privacy.full_batch:
+            gradients = self.workload.record_gradients(model, self.data, privacy.clip)
+            trainer = PrivateTrainer(model, gradients, schedule, **common, **options)
+        elif (probe := self.workload.probe(model, self.data)) is not None:
+            trainer = FullBatchTrainer(model, probe, schedule, **common)
+        else:
+            raise TrainingError(NEEDS_PROBE)
+        if remark := trainer.budget.remark:
+            fall_back(remark)
+        return trainer
 
     def lead(self, leader: Leader) -> None:
         """Start data-parallel training with the ranks of `leader`. Raises TrainingError."""
@@ -196,6 +205,8 @@ class TrainingSession:
                 f"lower learning_rate (now {self._config.learning_rate:g}) and restart from "
                 "the last checkpoint"
             )
+        if isinstance(self.trainer, BudgetedTrainer):
+            self.trainer.record_spending()
         return RoundReport(
             round=order.round,
             loss=loss,

@@ -93,6 +93,9 @@ class WorkloadSettings(TrainingOptions):
     fit_batch: bool = False
     # The tokens that a member is expected to train on, or 0 if the run has no end.
     run_tokens: Annotated[int, Field(ge=0)] = 0
+    # If the size of the data is private: the size that all members announce instead. Other members
+    # see the size of a step, so it must follow from this one.
+    public_size: Annotated[int, Field(ge=0)] = 0
 
     @classmethod
     def of(cls, options: TrainingOptions, **values: Any) -> Self:
@@ -143,6 +146,10 @@ class SessionConfig(WorkloadSettings):
     residual: Literal["node", "trainer", "auto"] = "node"
     # The DP-SGD steps that this node has already taken (privacy/budget.py).
     spent: list[Any] = []
+    # The fields of an Account (privacy/spending_log.py), for a node with differential privacy.
+    account: list[Any] = []
+    # Whether the mesh predates the checks of ?record= (data/stored_records.py).
+    is_older_mesh: bool = False
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:

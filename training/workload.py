@@ -19,6 +19,7 @@ from shoal.training.errors import TrainingError
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import Sampler
 from shoal.training.optim.optimiser import Optimiser
+from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.full_batch import Probe
 from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.settings import Privacy
@@ -66,6 +67,8 @@ class ModelRequest:
     # The DP-SGD settings, and whether the user chose the batch size or the steps among them.
     privacy: Privacy | None = None
     privacy_is_planned: bool = False
+    # Whether the mesh has differential privacy or secure aggregation.
+    has_private_data: bool = False
     options: TrainingOptions = TrainingOptions()  # noqa: RUF009 - it is immutable
 
     def settings(self, model: Mapping[str, Any], **values: Any) -> WorkloadSettings:
@@ -220,6 +223,10 @@ class Workload(ABC):
 
     def record_gradients(self, model: Any, data: Any, clip: float) -> RecordGradients:
         """Return the computation of clipped per-record gradients."""
+        raise AssertionError("the constructor refuses differential privacy")
+
+    def fingerprint(self, source: str, data: Any) -> Fingerprint | None:
+        """Return what recognises the data of a source, or None if it is public."""
         raise AssertionError("the constructor refuses differential privacy")
 
     def probe(self, model: Any, data: Any) -> Probe | None:

@@ -203,6 +203,9 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     initial, ports = row.early if row.joins_late else row.members, free_ports(row.members)
     # A mesh needs its labels named if not all data is there yet, or if the data is private.
     is_private = any("privacy.epsilon" in each for each in options)
+    if is_private:
+        # The data is public, and each run may spend a whole budget on it.
+        options.append(f"--set=policy.budget_directory={mesh.folder / 'budgets'}")
     has_classes = learner.labels and not isinstance(learner, Regression)
     needs_labels = has_classes and (row.joins_late or is_private)
     labels = ["--labels", ",".join(learner.labels)] if needs_labels else []
@@ -228,7 +231,7 @@ def _train(mesh: Mesh, experiment: Experiment, row: Row, data: str, options: lis
     mesh.wait(lambda: all(map(mesh.status, hosts)))
     invitation = mesh.command("invite", first, "--role", "validator", "--uses", row.members - 1)
     token = next(word for word in invitation.split() if word.startswith("shoal1."))
-    own_settings = [each for each in options if each.startswith("--set=train.")]
+    own_settings = [each for each in options if each.startswith(("--set=train.", "--set=policy."))]
     if isinstance(learner, Pretrained) and genesis.lora is not None:
         own_settings += ["--base", learner.location]
 

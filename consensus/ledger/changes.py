@@ -27,14 +27,15 @@ TERM_HEIGHTS = 64
 
 
 class ChangeKind(IntEnum):
-    """PROMOTE a member to validator, DEMOTE it, EXPEL it, put PARAMETERS in force, or OBJECT to
-    what a member adds to the model."""
+    """PROMOTE a member to validator, DEMOTE it, EXPEL it, put PARAMETERS in force, OBJECT to what
+    a member adds to the model, or ADMIT a newcomer (admission.py)."""
 
     PROMOTE = 1
     DEMOTE = 2
     EXPEL = 3
     PARAMETERS = 4
     OBJECT = 5
+    ADMIT = 6
 
 
 @dataclass(frozen=True, slots=True)

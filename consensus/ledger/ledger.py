@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from shoal.consensus.errors import ConsensusError
+from shoal.consensus.ledger.admission import NEEDS_APPROVAL, Admissions, Approval, read_admissions
 from shoal.consensus.ledger.changes import Approve, Change, ChangeKind, term_of
 from shoal.consensus.ledger.epochs import (
     EPOCH_PARAMETERS_BYTES_MAX,
@@ -42,7 +43,8 @@ RECENT_OPERATIONS = 256
 LEDGER_BYTES_MAX = 640 * 1024
 # Open changes stored per validator; a further one displaces its oldest.
 OPEN_CHANGES_MAX = 8
-_VERSION = 3
+# The second version adds the admissions, and is used only by meshes that require approvals.
+_VERSION, _ADMISSIONS_VERSION = 3, 4
 
 
 class Eviction(IntEnum):
@@ -91,6 +93,7 @@ class Ledger:
         self.turns: dict[bytes, bool] = {}
         self.next_parameters: bytes | None = None
         self.approvals: dict[bytes, tuple[bytes, ...]] = {}
+        self.admissions = Admissions()
 
     @classmethod
     def genesis(
@@ -99,9 +102,11 @@ class Ledger:
         members: Iterable[tuple[bytes, MemberRecord]],
         validators: Iterable[bytes],
         interval: int = STABILITY_INTERVAL,
+        approval: Approval = Approval.NEVER,
     ) -> "Ledger":
         """The state before sequence 1: the genesis members and validators, no checkpoint."""
         ledger = cls(first_epoch(mesh_id, validators), interval)
+        ledger.admissions = Admissions(approval)
         ledger.members = dict(sorted(members, key=lambda item: item[0]))
         if len(ledger.members) > MEMBERS_MAX:
             raise ValueError(f"a mesh can have at most {MEMBERS_MAX} members")
@@ -149,8 +154,14 @@ class Ledger:
             return "bad-time"
         if reason := invitation_refusal(self.members, join):
             return reason
-        full = known is None and len(self.members) >= MEMBERS_MAX
-        return "members-full" if full else None
+        if known is not None or join.invitation is None:
+            return None
+        if len(self.members) >= MEMBERS_MAX:
+            return "members-full"
+        inviter = join.invitation.inviter
+        decides = self.epoch.keys == (inviter,)
+        is_allowed = self.admissions.allows(join.member, inviter, self.members, decides=decides)
+        return None if is_allowed else NEEDS_APPROVAL
 
     def coming_validators(self) -> set[bytes]:
         """The voting set after all queued changes."""
@@ -180,6 +191,8 @@ class Ledger:
             return "already-approved"
         if change.kind is ChangeKind.PARAMETERS:
             return None
+        if change.kind is ChangeKind.ADMIT:
+            return self._check_admission(change.member)
         coming = self.coming_validators()
         if change.member not in self.members:
             return "not-a-member"
@@ -194,6 +207,15 @@ class Ledger:
                 return "no-validator"
             case _:
                 return self._check_removal(change.member)
+
+    def _check_admission(self, node: bytes) -> str | None:
+        admissions = self.admissions
+        if admissions.approval is Approval.NEVER:
+            return "no-approval-needed"
+        if self.is_evicted(node):
+            return "evicted"
+        is_member = node in self.members and node not in admissions.sponsors
+        return "admitted-already" if is_member or node in admissions.approved else None
 
     def execute(self, sequence: int, operation: Operation, digest: bytes) -> Result:
         """Apply the operation decided at this sequence, which must be the next one."""
@@ -219,6 +241,10 @@ class Ledger:
                 self.round = record.round
             case Join():
                 self.departed.pop(operation.member, None)
+                if operation.member not in self.members and operation.invitation is not None:
+                    inviter = operation.invitation.inviter
+                    decides = self.epoch.keys == (inviter,)
+                    self.admissions.enter(operation.member, inviter, decides=decides)
                 enter(self.members, operation)
             case Leave():
                 self._remove(operation.member, operation.time_ms)
@@ -232,6 +258,7 @@ class Ledger:
     def _remove(self, member: bytes, time_ms: int) -> None:
         """Remove a member at once; a validator still votes until the epoch ends."""
         del self.members[member]
+        self.admissions.sponsors.pop(member, None)
         self.turns.pop(member, None)
         if member in self.epoch.keys:
             self.turns[member] = False
@@ -260,6 +287,8 @@ class Ledger:
                 self._remove(change.member, Eviction.HARM)
             case ChangeKind.PARAMETERS:
                 self.next_parameters = change.parameters
+            case ChangeKind.ADMIT:
+                self.admissions.approve(change.member, is_member=change.member in self.members)
 
     def _turn(self, member: bytes, *, votes: bool) -> None:
         self.turns.pop(member, None)
@@ -314,8 +343,9 @@ class Ledger:
 
     def snapshot(self) -> bytes:
         """The canonical encoding of the whole state; `restore` is the inverse."""
+        has_admissions = self.admissions.approval is not Approval.NEVER
         parts = [
-            u8(_VERSION),
+            u8(_ADMISSIONS_VERSION if has_admissions else _VERSION),
             blob(self.epoch.to_bytes()),
             u8(self.interval),
             u64(self.sequence),
@@ -336,6 +366,8 @@ class Ledger:
         parts.append(u16(len(self.approvals)))
         for validator, digests in sorted(self.approvals.items()):
             parts += [validator, u16(len(digests)), *digests]
+        if has_admissions:
+            parts.append(self.admissions.to_bytes(self.members))
         return b"".join(parts)
 
     @classmethod
@@ -364,6 +396,8 @@ class Ledger:
             identity = reader.take(ID_BYTES)
             count = reader.count(OPEN_CHANGES_MAX)
             ledger.approvals[identity] = tuple(reader.take(DIGEST_BYTES) for _ in range(count))
+        if data[0] == _ADMISSIONS_VERSION:
+            ledger.admissions = read_admissions(reader, ledger.members)
         reader.end()
         if ledger.snapshot() != data:
             raise ConsensusError("not-canonical", "the ledger snapshot is not canonically encoded")
@@ -374,7 +408,7 @@ class Ledger:
 
 
 def _read_header(reader: Reader) -> EpochRecord:
-    if reader.u8() != _VERSION:
+    if reader.u8() not in (_VERSION, _ADMISSIONS_VERSION):
         raise ConsensusError("unknown-version", "the ledger snapshot has an unknown format version")
     inner = Reader(reader.blob(LEDGER_BYTES_MAX))
     epoch = read_epoch(inner)

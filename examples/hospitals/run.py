@@ -94,6 +94,8 @@ def train(place: Path, model: Path, args: argparse.Namespace) -> dict[str, Any]:
     plan = shoal(
         "init", mesh, "--nodes", count, "--host", "127.0.0.1", "--port", free_ports(count)[0],
         "--lora", "--model", model, "--data", f"{place}/notes{{index}}.csv?record=patient",
+        # The notes are invented, so each run may spend a whole budget on them.
+        "--set", f"policy.budget_directory={place / 'budgets'}",
         "--seed", args.seed, *options(args),
     )  # fmt: skip
     print(plan, file=sys.stderr)

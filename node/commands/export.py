@@ -101,7 +101,7 @@ def _export_whole(
     directory: Path, whole: Path, base: Path | None, trust: str | None, *, as_json: bool
 ) -> None:
     with progress_bar("loading"):
-        from shoal.node.daemon.model_card import CARD
+        from shoal.node.daemon.model_card import CARD, for_merged_model
         from shoal.node.models.open_model import own_base
         from shoal.node.models.whole_model import write_whole
         from shoal.node.storage.checkpoint_dirs import reading
@@ -113,7 +113,7 @@ def _export_whole(
     # The node's model card, if it describes this checkpoint.
     card = checkpoint.resolve().parent.parent / CARD
     if card.is_file() and proof.record.digest.hex().encode() in (text := card.read_bytes()):
-        (whole / CARD.name).write_bytes(text)
+        (whole / CARD.name).write_bytes(for_merged_model(text.decode()).encode())
     height, mesh = proof.record.height, proof.mesh_id.hex()
     facts = {"directory": str(whole), "height": height, "mesh_id": mesh}
     answer(facts, [f"{whole}: checkpoint {height} of mesh {mesh}"], as_json=as_json)

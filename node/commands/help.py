@@ -32,6 +32,7 @@ PURPOSES: Mapping[str, Sequence[str]] = {
     ),
     "Membership": (
         "invite",
+        "admit",
         "promote",
         "demote",
         "expel",

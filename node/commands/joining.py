@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import closing, nullcontext
 from enum import StrEnum
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -153,7 +154,9 @@ def join(
 ) -> None:
     """Join a running mesh with an invitation and start training.
 
-    The node first downloads and verifies the newest checkpoint and the deltas that came after it.
+    The command first prints what the mesh protects and what this node will disclose. It refuses a
+    mesh that is below the node's [policy] or [privacy] settings. The node then downloads and
+    verifies the newest checkpoint and the deltas that came after it.
 
     Example: shoal join --token shoal1.AAAA... --dir runs/fifth --data my-texts/
     """
@@ -165,11 +168,12 @@ def join(
     )
     from shoal.node.daemon.trainer_process import TrainerChild
     from shoal.node.settings.hub import base_setting
-    from shoal.node.settings.presets import planned_settings
+    from shoal.node.settings.policy import with_minimum
+    from shoal.node.settings.presets import load_preset, planned_settings
 
     chosen = {"train.device": device, "train.base": base_setting(base), "train.task": task}
     flags = {**chosen, "node.proxy": proxy, **parse_overrides(settings)}
-    train = planned_settings(preset, flags).train
+    train = planned_settings(preset, with_minimum(load_preset(preset), flags)).train
     # The training process must be forked before gRPC is used. It sleeps until the genesis shows
     # whether Shoal trains a model here.
     with closing(TrainerChild(train.threads)) if start else nullcontext() as child:
@@ -179,6 +183,8 @@ def join(
             from shoal.node.membership.join import MissingOptionsError
             from shoal.training.workloads import suggest
 
+        # A retry or an answered question would repeat it.
+        announce = cache(lambda text: print(text, flush=True))
         loaded = None
         while loaded is None:
             try:
@@ -192,6 +198,7 @@ def join(
                         preset=preset,
                         flags=flags,
                         suggest=child.suggest if child else suggest,
+                        report=lambda lines: announce("\n".join(lines)),
                     )
             except MissingOptionsError as missing:
                 flags |= _answers(missing, context.obj)

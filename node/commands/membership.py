@@ -1,4 +1,4 @@
-"""Commands that change the mesh: leave, promote, demote, expel, replace, parameters."""
+"""Commands that change the mesh: leave, admit, promote, demote, expel, replace, parameters."""
 
 import json
 import sys
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.node.commands.options import AsJson, answer
+from shoal.node.common.terminal import printable
 
 if TYPE_CHECKING:
     from shoal.consensus.ledger.invitations import Invitation
@@ -61,6 +62,39 @@ def leave(
 
     limit_s = limit if handover else 0.0
     _print_result(governance.leave(directory, force=force, limit_s=limit_s, report=report), as_json)
+
+
+def admit(
+    directory: Directory,
+    node: Annotated[
+        str | None,
+        typer.Argument(
+            help="The new node's id, or its first four or more digits. Default: list the nodes "
+            "that are waiting."
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Vote to admit a new member, or list the nodes that are waiting for approval.
+
+    A mesh with access.require_approval needs this for every new member. With secure aggregation, it
+    is needed once a member has invited so many nodes that they could unmask an update. A quorum of
+    the validators must run the command. Confirm the id with the new node's operator first.
+
+    Example: shoal admit runs/mesh/node0 3f2a
+    """
+    from shoal.consensus.ledger.changes import ChangeKind
+    from shoal.node.membership import governance
+
+    if node is not None:
+        _print_result(governance.approve(directory, ChangeKind.ADMIT, node), as_json)
+        return
+    waiting = governance.applicants(directory)
+    lines = [
+        printable(f"{each['node_id']} at {each['address']}, invited by {each['inviter'][:8]}")
+        for each in waiting
+    ]
+    answer({"waiting": waiting}, lines or ["no node is waiting for approval"], as_json=as_json)
 
 
 def promote(
@@ -190,5 +224,5 @@ def _print_result(sentence: str, as_json: bool) -> None:
 
 def register(app: typer.Typer) -> None:
     """Add these commands to the command line."""
-    for command in (leave, promote, demote, expel, replace, parameters):
+    for command in (leave, admit, promote, demote, expel, replace, parameters):
         app.command()(command)

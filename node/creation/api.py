@@ -10,7 +10,7 @@ from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
 from shoal.node.common.errors import UserError
 from shoal.node.common.own_address import own_address
 from shoal.node.creation.create import require_new, write_mesh
-from shoal.node.creation.measure import anchor_of
+from shoal.node.creation.measure import anchor_of, own_keys
 from shoal.node.creation.plan import Measurements, plan_mesh
 from shoal.node.creation.request import PORT, MeshRequest
 from shoal.node.creation.user_weights import Model, Saves, UserWeights, user_weights
@@ -40,6 +40,8 @@ def create_mesh(
     statistics: Literal["frozen", "local"] | None = None,
     secure_aggregation: bool = False,
     masked_sums: bool = False,
+    public_model: bool = False,
+    require_approval: bool = False,
     **parameters: Any,
 ) -> list[Path]:
     """Create a mesh that starts from a model's weights, and return its node directories.
@@ -60,6 +62,8 @@ def create_mesh(
       and "local" gives each member its own.
     - `secure_aggregation`: if true, members see only sums of each other's updates. `masked_sums` is
       an alias.
+    - `public_model`, `require_approval`: as in the `[access]` table of a preset. By default, only
+      members and holders of an invitation can download the model.
     - `parameters`: mesh parameters, as in the `[mesh]` table of a preset.
     """
     secure_aggregation = secure_aggregation or masked_sums
@@ -71,7 +75,8 @@ def create_mesh(
             )
         parameters |= {"ends": True, "epochs": examples / (nodes * SHARD_TOKENS)}
     privacy = {"mode": "none", "aggregation": "masked"} if secure_aggregation else {}
-    preset = Preset(mesh=parameters, privacy=privacy)
+    access = {"public_model": public_model, "require_approval": require_approval}
+    preset = Preset(mesh=parameters, privacy=privacy, access=access)
     request = MeshRequest(Path(directory), nodes, host, port, preset=preset, origin="create_mesh")
     try:
         require_new(request)
@@ -100,6 +105,7 @@ def _measure(
         mesh={"budget": _budget(len(flat), request.mesh.get("local_steps"))},
         train=Defaults({"program": True, **({"base": str(weights.base)} if weights.base else {})}),
         own_address=own_address(),
+        own_keys=own_keys(weights.config, {}),
     )
     return measured, anchor
 

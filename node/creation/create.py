@@ -1,9 +1,11 @@
 """Create a mesh: measure, plan, and write a directory for each initial member."""
 
+import json
 from typing import NamedTuple
 
 from shoal.gossip.anchor import Anchor
 from shoal.node.common.errors import PeerError, UserError
+from shoal.node.creation.data_budget import require_disjoint, with_earlier_spending
 from shoal.node.creation.measure import measure
 from shoal.node.creation.plan import MeshPlan, plan_mesh
 from shoal.node.creation.request import MeshRequest
@@ -31,7 +33,8 @@ def create_mesh(request: MeshRequest, *, dry_run: bool = False) -> CreatedMesh:
     require_new(request)
     try:
         measured, anchor = measure(request)
-        plan = plan_mesh(request, measured)
+        require_disjoint(measured)
+        plan = with_earlier_spending(plan_mesh(request, measured), request.settings.policy)
     except TrainingError as error:
         raise UserError(str(error)) from None
     return CreatedMesh(plan, None if dry_run else write_mesh(plan, anchor))
@@ -64,7 +67,11 @@ def write_mesh(plan: MeshPlan, anchor: Anchor) -> Genesis:
         lora=measured.lora,
         privacy=plan.privacy,
         builtin_text=is_builtin if measured.sources else None,
+        access=plan.access,
     )
+    content = json.loads(document)
+    plan.disclosed.require("genesis", content)
+    plan.disclosed.require("genesis.founders", content["founders"][0])
     try:
         genesis = parse_document(document)
     except PeerError as error:

@@ -2,8 +2,9 @@
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -16,8 +17,10 @@ from shoal.node.common.progress import report_progress
 from shoal.node.creation.link_budget import link_speed
 from shoal.node.creation.machine import node_defaults, read_source
 from shoal.node.creation.model_source import model_request
-from shoal.node.creation.plan import Measurements, mesh_parameters
+from shoal.node.creation.plan import Measurements, announced_sizes, mesh_parameters
 from shoal.node.creation.request import MeshRequest
+from shoal.node.settings.disclosures import Disclosed
+from shoal.node.settings.hub import local_data
 from shoal.serving.generation_settings import read_generation_settings
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import PARAMETERS_MAX
@@ -53,11 +56,14 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     report_progress("testing a training step")
     workload.check(model, data)
     if chosen.base is not None and describe(config).generates_text:
-        # A checkpoint with invalid generation settings could not be served.
-        try:
-            read_generation_settings(chosen.base, config, vocabulary_size=model.vocabulary_size)
-        except ValueError as error:
-            raise TrainingError(str(error)) from None
+        _require_servable(chosen.base, config, model.vocabulary_size)
+    sizes = [
+        workload.size(it) // (sum(it is other for other in data) if it.is_shared else 1)
+        for it in data
+    ]
+    if request.privacy is not None:
+        public = announced_sizes(sizes, Disclosed(request.privacy), parameters)[0]
+        workload.settings = workload.settings.model_copy(update={"public_size": public})
     train = node_defaults(workload, [*by_source.values()], request.nodes, ends=parameters.ends)
     workload.settings = workload.settings.model_copy(update=train.settings)
     measured = Measurements(
@@ -69,13 +75,11 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         train=train,
         is_pretrained=is_pretrained,
         sources=chosen.sources,
-        sizes=[
-            workload.size(it) // (sum(it is other for other in data) if it.is_shared else 1)
-            for it in data
-        ],
+        sizes=sizes,
         data=workload.describe([*by_source.values()]),
         layers=layers,
         own_address=own_address(),
+        own_keys=own_keys(config, chosen.config or {}),
     )
     if request.dp is not None:
         measured = _with_records(measured, workload, model, data)
@@ -84,6 +88,20 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         scales = {parameters.muon_scale, request.mesh.get("muon_scale", 0.0)}
         measured = replace(measured, step_seconds=step_seconds(workload, model, data[0], scales))
     return measured, anchor
+
+
+def own_keys(config: Mapping[str, Any], original: Mapping[str, Any]) -> list[str]:
+    """Return the labels and Shoal's keys in a configuration, unless the original has them too."""
+    ours = (key for key in config if key.startswith("shoal_") or key in ("id2label", "label2id"))
+    return [key for key in ours if config[key] != original.get(key)]
+
+
+def _require_servable(base: Path, config: Mapping[str, Any], vocabulary_size: int) -> None:
+    """Raise TrainingError for generation settings with which no checkpoint could be served."""
+    try:
+        read_generation_settings(base, config, vocabulary_size=vocabulary_size)
+    except ValueError as error:
+        raise TrainingError(str(error)) from None
 
 
 def _with_records(
@@ -97,6 +115,10 @@ def _with_records(
     return replace(
         measured,
         records=records,
+        fingerprints=[
+            workload.fingerprint(local_data(source), each)
+            for source, each in zip(measured.sources, data, strict=True)
+        ],
         record_seconds=seconds,
         trained=len(model.gradient),
         feature_norm=probe.public_norm() if probe else 0.0,

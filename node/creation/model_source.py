@@ -58,6 +58,7 @@ def model_request(request: MeshRequest) -> ModelRequest:
         language=request.language,
         privacy=request.dp,
         privacy_is_planned=is_planned(request.privacy_table),
+        has_private_data=request.privacy is not None,
         options=request.train.model_copy(update={"token_cache": str(cache)}),
     )
 

@@ -13,11 +13,15 @@ from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import UserError
 from shoal.node.creation.link_budget import with_budget
 from shoal.node.creation.request import MeshRequest
+from shoal.node.settings.access import Access
+from shoal.node.settings.disclosures import Disclosed
+from shoal.node.settings.policy import require_policy
 from shoal.node.settings.presets import check_names, with_preset
 from shoal.training.lora import Lora
 from shoal.training.models.config import is_by_epochs
+from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.plan import FULL_BATCH_MESH, plan_spending, with_full_batch
-from shoal.training.privacy.settings import NEEDS_PROBE, SHARD_TOKENS, Privacy
+from shoal.training.privacy.settings import NEEDS_PROBE, SHARD_TOKENS, Privacy, public_mean
 from shoal.training.settings import Defaults
 
 # With secure aggregation, each checkpoint reveals one sum, and the features that inspect individual
@@ -63,6 +67,10 @@ class Measurements:
     feature_norm: float = 0.0
     # The address at which others can reach this machine, if it is known.
     own_address: str = ""
+    # The keys of `config` that Shoal has added or changed, and that may depend on the data.
+    own_keys: Sequence[str] = ()
+    # For DP-SGD: what recognises each member's data; None if it is public.
+    fingerprints: Sequence[Fingerprint | None] = ()
 
 
 class NodePlan(NamedTuple):
@@ -84,6 +92,8 @@ class MeshPlan(NamedTuple):
     measured: Measurements
     # How the privacy budget is spent, and the expected benefit; () without a budget.
     spending: tuple[str, ...]
+    access: Access
+    disclosed: Disclosed
 
 
 def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
@@ -97,11 +107,7 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
     privacy, spending = request.privacy, tuple[str, ...]()
     if request.dp is not None:
         privacy, parameters, spending = _with_dp(request, request.dp, parameters, measured)
-    sizes = measured.sizes or [SHARD_TOKENS] * request.nodes
     if privacy is not None:
-        # A finite run needs the mean size. Two significant digits do not reveal exact counts.
-        mean = max(1, round(float(f"{sum(sizes) / len(sizes):.2g}")))
-        sizes = [mean if parameters.ends else SHARD_TOKENS] * request.nodes
         if parameters.ends and "weighted" not in request.privacy_table:
             privacy = replace(privacy, weighted=not privacy.has_budget)
         if parameters.ends and "sum_metrics" not in request.privacy_table:
@@ -111,8 +117,23 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
             raise UserError(
                 "privacy.sum_metrics needs a run of fixed length; remove it, or pass --epochs"
             )
+    policy, access = request.settings.policy, request.access
+    require_policy(policy, privacy, access)
+    disclosed = Disclosed(privacy, share_metrics=policy.share_metrics)
+    disclosed.require("config", measured.own_keys)
+    sizes = announced_sizes(measured.sizes or [SHARD_TOKENS] * request.nodes, disclosed, parameters)
     nodes = [_plan_node(request, measured, index, size) for index, size in enumerate(sizes)]
-    return MeshPlan(request.directory, nodes, parameters, privacy, measured, spending)
+    return MeshPlan(
+        request.directory, nodes, parameters, privacy, measured, spending, access, disclosed
+    )
+
+
+def announced_sizes(sizes: Sequence[int], disclosed: Disclosed, mesh: MeshParameters) -> list[int]:
+    """Return the sizes that the genesis states. A run of fixed length needs at least their mean."""
+    if "genesis.exact_sizes" in disclosed:
+        return [*sizes]
+    has_mean = mesh.ends and "genesis.mean_size" in disclosed
+    return [public_mean(sizes) if has_mean else SHARD_TOKENS] * len(sizes)
 
 
 def mesh_parameters(

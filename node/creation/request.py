@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from shoal.node.common.errors import UserError
-from shoal.node.settings.node_settings import TrainSettings, load_settings, setting_names
-from shoal.node.settings.presets import Preset, check_names, stored_privacy, with_preset
+from shoal.node.settings.access import Access
+from shoal.node.settings.node_settings import Settings, TrainSettings, load_settings, setting_names
+from shoal.node.settings.policy import privacy_table
+from shoal.node.settings.presets import Preset, check_names, with_preset
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.settings import Privacy
 
@@ -56,15 +58,23 @@ class MeshRequest:
     @property
     def privacy_table(self) -> dict[str, Any]:
         """The privacy settings that the user set."""
-        return {**self.preset.privacy, **stored_privacy(self._flags_of("privacy"), "--set")}
+        return privacy_table(self.preset, self.flags, self.origin)
+
+    @cached_property
+    def access(self) -> Access:
+        """Who may download the model and join the mesh."""
+        table = {**self.preset.access, **self._flags_of("access")}
+        check_names(f"{self.origin}: [access] ", table, asdict(Access()))
+        try:
+            return Access.from_json(table)
+        except ValueError as error:
+            raise UserError(f"{self.origin}: {error}") from None
 
     @cached_property
     def privacy(self) -> Privacy | None:
         """The privacy settings with their defaults, or None."""
         if not (table := self.privacy_table):
             return None
-        known = ["secure_aggregation", *asdict(Privacy())]
-        check_names(f"{self.origin}: [privacy] ", table, known)
         if self.mesh.get("evict_harmful"):
             raise UserError(
                 f"{self.origin}: [mesh] evict_harmful cannot be combined with [privacy], because "
@@ -83,15 +93,20 @@ class MeshRequest:
     @cached_property
     def node_flags(self) -> dict[str, object]:
         """The flags that belong in node.toml."""
-        shared = ("mesh.", "privacy.")
+        shared = ("mesh.", "privacy.", "access.")
         flags = {name: value for name, value in self.flags.items() if not name.startswith(shared)}
         check_names("--set ", flags, setting_names())
         return flags
 
     @cached_property
+    def settings(self) -> Settings:
+        """The nodes' settings before any default is derived from the model."""
+        return load_settings(None, with_preset(self.preset, {}, self.node_flags))
+
+    @property
     def train(self) -> TrainSettings:
-        """The [train] table before any default is derived from the model."""
-        return load_settings(None, with_preset(self.preset, {}, self.node_flags)).train
+        """Their [train] table."""
+        return self.settings.train
 
     def _flags_of(self, table: str) -> dict[str, Any]:
         parts = ((name.partition("."), value) for name, value in self.flags.items())

@@ -9,6 +9,7 @@ from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.creation.create import CreatedMesh
 from shoal.node.creation.link_budget import describe_dense, describe_sparse
 from shoal.node.creation.plan import MeshPlan
+from shoal.node.settings.policy import access_text
 from shoal.node.settings.toml_file import toml_value
 from shoal.node.storage.genesis import run_plan
 
@@ -35,6 +36,8 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
         "memory_bytes": needed_bytes(measured.schema.layout.total) + measured.train.step_bytes,
         "threads": plan.nodes[0].settings.get("train.threads", 1),
         "privacy": privacy.guarantee if privacy else "",
+        "access": access_text(plan.access, privacy),
+        "discloses": [each.name for each in plan.disclosed.entries],
         "end": _end(plan),
         "layers": measured.layers,
         "spending": plan.spending,
@@ -54,7 +57,9 @@ def summary_lines(created: CreatedMesh) -> list[str]:
     labelled = [
         ("where", where),
         *((name, facts[name]) for name in ("budget", "privacy")),
-        *zip(("plan", "gain"), plan.spending, strict=False),
+        *zip(("plan", "gain", "spent"), plan.spending, strict=False),
+        ("access", facts["access"]),
+        ("shares", f"{', '.join(facts['discloses'])} (see docs/privacy.md)"),
         ("wait", _wait(plan)),
         *((name, facts[name]) for name in ("end", "layers")),
         ("memory", f"{memory}, with {savings} under [train]" if savings else memory),

@@ -51,9 +51,12 @@ from shoal.node.member.member import restore_replica
 from shoal.node.membership.membership import MembershipEnded
 from shoal.node.network.server import Server
 from shoal.node.replication.damage import find_newest
+from shoal.node.settings.access import approval_rule
+from shoal.node.settings.data_sources import budget_directory
 from shoal.node.settings.hub import base_setting, local_data
 from shoal.node.settings.node_settings import Settings, TrainSettings, keep_settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
+from shoal.node.settings.policy import require_policy
 from shoal.node.storage.certified_checkpoint import read_anchor
 from shoal.node.storage.checkpoints import CheckpointStore
 from shoal.node.storage.database import Database
@@ -72,6 +75,10 @@ log = structlog.get_logger()
 
 # The default of `train.rehearsal` in meshes that do not train in shuffled epochs.
 EARLIER_REHEARSAL = 0.2
+BUDGET_IN_NODE = (
+    "the home directory is not writable, so other nodes will not know the privacy budget that this "
+    "one spends; set policy.budget_directory to a directory that they share"
+)
 ENDLESS = (
     "--until-done needs a run with an end, but this mesh trains until it is "
     "stopped. Start the node without it, or create a mesh with `shoal init "
@@ -128,6 +135,7 @@ async def open_node(settings: Settings) -> Opened:
     directory = settings.node.directory
     identity = Identity.load(directory / "identity.key")
     genesis, genesis_anchor, tokenizer = load_genesis(directory / "genesis")
+    require_policy(settings.policy, genesis.privacy, genesis.access)
     # Audits and followers need the newest checkpoint and those that it was computed from.
     settings = _keeping_whole(settings, 1 + len(genesis.rule.looks_back_to(COUNTER_MAX)))
     database = Database(directory / "safety.db")
@@ -186,7 +194,8 @@ def _first_ledger(genesis: Genesis) -> Ledger:
         (f.node_id, MemberRecord(f.address, f.shard_tokens, f.share_permille))
         for f in genesis.initial_members
     ]
-    return Ledger.genesis(genesis.mesh_id, initial_members, genesis.validators)
+    approval = approval_rule(genesis.access, genesis.privacy)
+    return Ledger.genesis(genesis.mesh_id, initial_members, genesis.validators, approval=approval)
 
 
 def _keeping_whole(settings: Settings, least: int) -> Settings:
@@ -232,6 +241,8 @@ async def run_node(
             steps = opened.spent.get("steps", [])
             prepare = partial(worker_configuration, settings, opened.genesis, steps)
             configuration = await aside(prepare, None)
+            if opened.genesis.budget is not None:
+                configuration = {**configuration, "account": _account(opened.node, trainer)}
         node = opened.node
         async with recording(node.state, opened.database.boots, trackers or {}) as recorder:
             node.rows.readers.append(recorder.tell)
@@ -293,7 +304,19 @@ def worker_configuration(
         "schedule_tokens": mesh.schedule_tokens,
         "residual": place_of_residual(train, genesis),
         "spent": list(spent),
+        "is_older_mesh": genesis.access is None,
     }
+
+
+def _account(node: Node, trainer: TrainerProcess) -> list[object]:
+    """Return where a node records the privacy budget of its data (spending_log.py)."""
+    settings = node.state.settings
+    if (directory := budget_directory(settings.policy)) is None:
+        directory = settings.node.directory / "privacy"
+        trainer.fallbacks.append(BUDGET_IN_NODE)
+        log.warning("training.fallback", what=BUDGET_IN_NODE)
+    ids = node.mesh_id.hex(), node.state.node_id.hex()
+    return [str(directory), *ids, settings.policy.max_epsilon]
 
 
 def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
@@ -316,6 +339,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
         ),
         "example_tokens": train.sequence if genesis.workload.unit == "tokens" else 1,
         "batch": defaults.get("batch", train.batch),
+        "hides_size": genesis.privacy is not None,
     }
 
 

@@ -45,7 +45,7 @@ class LockstepRounds(RoundLoop):
         return mesh.learning_rate * math.sqrt(len(terms.members)) / gain, mesh.local_steps
 
     async def _wait_for_turn(self) -> None:
-        while not self._run_is_complete:
+        while not (self._run_is_complete or self._why_withheld()):
             wait_s = await self._wait_for_members_s()
             if self._may_train and not wait_s:
                 await self._start_from_anchor()
@@ -58,5 +58,6 @@ class LockstepRounds(RoundLoop):
             # A secure sum waits for the members that are online.
             return self._slow.lockstep_s(others, self._loop.time(), only_offline=True)
         newest = await self._model.newest_sequences()
-        behind = {each for each in others if newest.get(each, 0) < self.facts.sequence}
+        # Not `facts.sequence`, which also counts refused deltas that no other member has seen.
+        behind = {each for each in others if newest.get(each, 0) < newest.get(self._me, 0)}
         return self._slow.lockstep_s(behind, self._loop.time())

@@ -13,7 +13,7 @@ from shoal.node.common.errors import PeerError
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.run_events import other_metrics
 from shoal.proto import inspect_pb2
-from shoal.training.scores import LabelCounts, Score
+from shoal.training.scores import OTHER_LABELS, LabelCounts, Score, without_rare_labels
 
 # A member keeps its newest scores only. Together they are the limit in status_client.py.
 SAMPLED_KEPT, FULL_KEPT = 4, 2
@@ -67,21 +67,23 @@ class MemberScores:
 
     def own_messages(self) -> list[inspect_pb2.Score]:
         """Return this node's scores as it reports them to other members."""
-        numbers = {name: number for number, name in enumerate(self._labels)}
-        return [
-            inspect_pb2.Score(
+        numbers, messages = {name: number for number, name in enumerate(self._labels)}, []
+        for key, own in self._scores.get(self._me, {}).items():
+            score = without_rare_labels(own)
+            message = inspect_pb2.Score(
                 height=key.height,
                 full=key.full,
                 count=score.count,
                 generated=score.generated,
                 metrics=metric_messages(score.means),
-                labels=[
-                    inspect_pb2.LabelCounts(label=numbers[name], **counts._asdict())
-                    for name, counts in score.labels.items()
-                ],
             )
-            for key, score in self._scores.get(self._me, {}).items()
-        ]
+            for name, counts in score.labels.items():
+                if name == OTHER_LABELS:
+                    message.other_labels.CopyFrom(inspect_pb2.LabelCounts(**counts._asdict()))
+                else:
+                    message.labels.add(label=numbers[name], **counts._asdict())
+            messages.append(message)
+        return messages
 
     def to_bytes(self) -> bytes:
         """Encode the full scores, which a restarted node should neither lose nor compute again."""
@@ -115,8 +117,8 @@ class MemberScores:
             raise PeerError("bad-score", "the accuracy is not between 0 and 1")
         if not message.generated <= message.count <= self._count_max:
             raise PeerError("bad-score", f"the reported sample size of {message.count} is invalid")
-        labels = {}
-        for each in message.labels:
+        labels, others = {}, [message.other_labels] if message.HasField("other_labels") else []
+        for number, each in enumerate((*others, *message.labels)):
             low, high = sorted((each.predicted, each.references))
             is_possible = (
                 each.correct <= low and 0 < high <= ENTITIES_PER_EXAMPLE_MAX * message.count
@@ -126,7 +128,7 @@ class MemberScores:
                     "bad-score", f"the reported counts for label {each.label} are impossible"
                 )
             counts = LabelCounts(each.correct, each.predicted, each.references)
-            labels[self._labels[each.label]] = counts
+            labels[OTHER_LABELS if number < len(others) else self._labels[each.label]] = counts
         return Score(means, message.count, labels, message.generated)
 
 

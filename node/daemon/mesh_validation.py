@@ -158,7 +158,8 @@ class MeshValidation:
         )
         self.scores = MemberScores(state.node_id, state.genesis)
         self.sum, privacy = ScoreSum(identity, remember), state.genesis.privacy
-        self._shares, self._sums = privacy is None, privacy is not None and privacy.sum_metrics
+        # Whether members exchange scores in the clear. A site's policy may still withhold its own.
+        self._shares = privacy is None
         self._peers: dict[bytes, PeerProgress] = {}
         self._asked_at = self._news_at = self._ended_at = 0.0
         self._has_ended = False
@@ -166,6 +167,10 @@ class MeshValidation:
         # For each peer that does not evaluate: the current pause between requests, and its end.
         self._pauses: dict[bytes, tuple[float, float]] = {}
         self._summarised: tuple[object, ...] = ()
+
+    @property
+    def _sums(self) -> bool:
+        return "status.masked_score.masked" in self._state.disclosed
 
     def news(self) -> None:
         """Note that there is a new checkpoint or score, which peers will have scores for too."""

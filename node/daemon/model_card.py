@@ -1,13 +1,14 @@
 """The model card of a node's best checkpoint, in the README.md format of the Hugging Face Hub.
 
 It is written beside the checkpoints, because `shoal verify` rejects files in a checkpoint that the
-mesh has not certified. Cards get published, so with privacy a card holds nothing that was computed
-from private data, apart from metrics that the members have summed.
+mesh has not certified. Cards get published, so a card is built from the declared disclosures
+(node/settings/disclosures.py), and says nothing about a single member.
 """
 
 import json
 import re
 from collections.abc import Iterator, Sequence
+from copy import copy
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +16,13 @@ import structlog
 
 from shoal.node.common.signals import Watch
 from shoal.node.common.terminal import printable
+from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.status import NodeState, StatusReply, status_reply
+from shoal.node.settings.disclosures import Disclosed
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.status_client import CheckpointReply
 from shoal.node.telemetry.validation_text import (
     SUMMED,
-    member_rows,
     metric_title,
     metrics_of,
     unit_of,
@@ -33,6 +35,8 @@ CARD = Path("model_card", "README.md")
 UPDATE_S = 10.0
 LABELS_SHOWN = 200
 TEXT_MAX = 120
+# Tasks that the Hub lists under another pipeline.
+HUB_PIPELINES = {"text2text-generation": "text-generation"}
 
 
 async def keep_model_card(state: NodeState) -> None:
@@ -48,7 +52,7 @@ async def keep_model_card(state: NodeState) -> None:
 
 def _update(state: NodeState) -> None:
     reply = status_reply(state, brief=True)
-    text = model_card(state.genesis, reply, [*state.shards().values()])
+    text = model_card(state.genesis, reply, [*state.shards().values()], state.disclosed)
     path = state.settings.node.directory / CARD
     try:
         if text and not (path.is_file() and path.read_bytes() == text.encode()):
@@ -59,12 +63,22 @@ def _update(state: NodeState) -> None:
         log.warning("model-card.not-written", why=f"{path}: {error.strerror}")
 
 
-def model_card(genesis: Genesis, reply: StatusReply, sizes: Sequence[int]) -> str:
+def for_merged_model(card: str) -> str:
+    """Return the card of adapters as that of the model into which they have been merged."""
+    return card.replace('\nlibrary_name: "peft"\n', '\nlibrary_name: "transformers"\n', 1)
+
+
+def model_card(
+    genesis: Genesis, status: StatusReply, sizes: Sequence[int], disclosed: Disclosed | None = None
+) -> str:
     """Return the card, or "" before the first trained checkpoint.
 
     Args:
         sizes: The amount of training data that each member has declared.
+        disclosed: What this node discloses; by default, all that its privacy mode allows.
     """
+    disclosed = disclosed or Disclosed(genesis.privacy)
+    reply = disclosed_status(copy(status), disclosed, ("status", "card"))
     trained = {each.height: each for each in reply.checkpoints if each.tokens and each.materialised}
     checkpoint = trained.get(reply.best_height or max(trained, default=0))
     if checkpoint is None:
@@ -74,7 +88,7 @@ def model_card(genesis: Genesis, reply: StatusReply, sizes: Sequence[int]) -> st
     lines = ["---", *(f"{key}: {json.dumps(value)}" for key, value in header.items()), "---"]
     for section in (
         _overview(genesis, reply, checkpoint),
-        _data(genesis, reply, checkpoint, sizes),
+        _data(genesis, reply, checkpoint, sizes, disclosed),
         _evaluation(genesis, reply),
         _privacy(genesis),
     ):
@@ -89,7 +103,9 @@ def _has_metrics(genesis: Genesis, reply: StatusReply) -> bool:
 def _metadata(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply) -> dict[str, Any]:
     header: dict[str, Any] = {"tags": ["shoal", "federated-learning"]}
     if task := genesis.workload.pipeline:
-        header |= {"library_name": "peft" if genesis.lora else "transformers", "pipeline_tag": task}
+        header["library_name"] = "peft" if genesis.lora else "transformers"
+        header["pipeline_tag"] = HUB_PIPELINES.get(task, task)
+        header["tags"] += [task] if task in HUB_PIPELINES else []
     # The Hub accepts only the id of one of its models here.
     if genesis.lora and re.fullmatch(r"[\w.-]+/[\w.-]+", genesis.lora.base):
         header["base_model"] = genesis.lora.base
@@ -124,20 +140,23 @@ def _overview(genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply)
 
 
 def _data(
-    genesis: Genesis, reply: StatusReply, checkpoint: CheckpointReply, sizes: Sequence[int]
+    genesis: Genesis,
+    reply: StatusReply,
+    checkpoint: CheckpointReply,
+    sizes: Sequence[int],
+    disclosed: Disclosed,
 ) -> Iterator[str]:
     yield "## Training data"
     unit, members = unit_of(reply), f"{len(sizes)} member{'s' * (len(sizes) != 1)}"
-    if genesis.privacy is not None or reply.training.by_program:
+    if "card.sizes" not in disclosed or reply.training.by_program:
         yield f"The mesh has {members}. They do not report the size of their data."
     else:
-        each = f" (from {min(sizes):,} to {max(sizes):,} per member)" if len(sizes) > 1 else ""
         yield (
-            f"The mesh has {members} with {sum(sizes):,} training {unit} in total{each}. This "
+            f"The mesh has {members} with {sum(sizes):,} training {unit} in total. This "
             f"checkpoint has been trained on {checkpoint.tokens:,} {unit}, counting every epoch."
         )
     # The single output of a regression model is not a label.
-    if len(labels := genesis.workload.labels) > 1:
+    if len(labels := genesis.workload.labels) > 1 and "card.labels" in disclosed:
         more = f", and {len(labels) - LABELS_SHOWN:,} more" * (len(labels) > LABELS_SHOWN)
         yield f"Labels: {', '.join(map(_code, labels[:LABELS_SHOWN]))}{more}."
 
@@ -158,10 +177,7 @@ def _evaluation(genesis: Genesis, reply: StatusReply) -> Iterator[str]:
     yield _table(
         [["metric", "value"], *([metric_title(n), f"{value:.4g}"] for n, value in metrics)]
     )
-    if rows := member_rows(reply):
-        yield _table(rows)
-    # With privacy, this follows from the losses of this node alone.
-    if reply.validation.loss_drop and genesis.privacy is None:
+    if reply.validation.loss_drop:
         yield "The validation loss was still falling fast when training ended."
 
 
@@ -175,7 +191,8 @@ def _privacy(genesis: Genesis) -> Iterator[str]:
     else:
         yield (
             f"Each member trained with DP-SGD. The model is ({budget.epsilon:g}, {budget.delta:g})-"
-            "differentially private with respect to any one record of a member."
+            "differentially private with respect to adding or removing any one record of a member. "
+            "A record is a row or a file, unless the member grouped them, for example by patient."
         )
     if genesis.privacy is not None and genesis.privacy.masked_sums:
         yield "With secure aggregation, members saw only sums of each other's updates."

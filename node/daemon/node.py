@@ -30,6 +30,7 @@ from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.errors import UserError
 from shoal.node.common.signals import Watch
 from shoal.node.daemon.best_checkpoint import BestCheckpoint
+from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
 from shoal.node.daemon.lockstep import limit_s
@@ -49,14 +50,7 @@ from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.shared_text import share_text
 from shoal.node.daemon.spot_checks import SpotChecks
 from shoal.node.daemon.state_log import log_state
-from shoal.node.daemon.status import (
-    CHECKPOINTS_SHOWN,
-    NodeState,
-    StatusReply,
-    status_reply,
-    without_private_facts,
-    without_text,
-)
+from shoal.node.daemon.status import CHECKPOINTS_SHOWN, NodeState, StatusReply, status_reply
 from shoal.node.daemon.trainer import TrainerProcess, TrainingFailed
 from shoal.node.daemon.worker import NodeWorker
 from shoal.node.identity.admitted_peers import AdmittedPeers
@@ -65,11 +59,12 @@ from shoal.node.identity.signed_statements import header_statement
 from shoal.node.member.events import Effect, Event
 from shoal.node.member.member import Member
 from shoal.node.membership.membership import Membership
-from shoal.node.membership.submit_operation import Submissions, may_follow
+from shoal.node.membership.submit_operation import Submissions, download_refusal
 from shoal.node.network.links import Links
 from shoal.node.network.transfer_messages import Contact, Recalled
 from shoal.node.replication.archive import open_holdings
 from shoal.node.replication.repair import Repair, repair_of_node
+from shoal.node.settings.access import is_public
 from shoal.node.settings.node_settings import Settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint, certified
@@ -137,7 +132,9 @@ class Node:
             # Rounded, because two sums that differ by one member reveal its size.
             lambda: coarse(self.state.shard_tokens),
         )
-        self.publisher = Publisher(identity, model, sender, stored.facts, self._worker.certain)
+        self.publisher = Publisher(
+            identity, model, sender, stored.facts, self._worker.certain, self.state.disclosed
+        )
         self._submissions = Submissions(stored.replica, stored.mesh, self.driver.submit)
         self._spot_checks = SpotChecks(
             identity, model, stored.replica, self.state.strikes, self.driver.submit
@@ -198,7 +195,7 @@ class Node:
         settings, me = self._settings, self._identity.node_id
         is_private = stored.genesis.privacy is not None
         is_proportional = stored.genesis.parameters.proportional_batches
-        has_labels = bool(stored.genesis.workload.labels)
+        has_labels, has_budget = bool(stored.genesis.workload.labels), bool(stored.genesis.budget)
 
         def stage() -> Stage:
             return self._model.terms.stage or Stage()
@@ -210,8 +207,8 @@ class Node:
             measures_all=lambda: self.state.run_tokens() > 0 and not settings.train.program,
             changed_after=lambda: stage().changed_after,
             # A node's own losses favour a model that leans toward its labels, or that predates
-            # other members' data.
-            takes_newest=lambda: is_private and (has_labels or stage().start > 0),
+            # other members' data. Epsilon does not cover a choice that depends on them.
+            takes_newest=lambda: has_budget or (is_private and (has_labels or stage().start > 0)),
             is_relearning=lambda: is_relearning(self._model.terms, self.state.run_tokens()),
             shards=lambda: self.state.shards() if is_proportional else {},
             uses_accuracy=has_labels and is_by_epochs(stored.genesis.model_config),
@@ -230,6 +227,7 @@ class Node:
             facts=stored.facts,
             best=best,
             questions=Questions(self._database.put_meta),
+            applicants=lambda: self._submissions.applicants(now_ms()),
         )
 
     def _make_repair(self) -> Repair:
@@ -285,6 +283,9 @@ class Node:
     async def run(self, trainer: TrainerProcess | None) -> None:
         """Run until cancelled. Raises UserError if training cannot start; other errors are bugs."""
         await self.state.best.restore(self._database)
+        if self._genesis.budget:
+            # Earlier versions chose by the losses.
+            await self.state.best.choose()
         self.state.questions.restore(await self._database.get_meta(ANSWERS))
         self._validation.scores.restore(await self._database.get_meta(STORED))
         self._validation.sum.restore(await self._database.get_meta(STORED_SUM))
@@ -358,14 +359,21 @@ class Node:
                 changes=Watch(
                     self.state.ledger_changed, self.links.changed, self.links.boots.refused
                 ),
+                on_waiting=self._await_approval,
             )
             group.create_task(membership.run())
+
+    def _await_approval(self, why: str) -> None:
+        if self.state.facts.approval != why:
+            self.state.facts.approval = why
+            log.warning("join.waiting", why=why)
 
     async def _train(self, trainer: TrainerProcess) -> None:
         await trainer.started()
         self.state.device = str(trainer.ready["device"])
         self.state.trainer = trainer
-        if self._genesis.parameters.short_rounds and self._genesis.privacy is None:
+        is_disclosed = "status.training.dominant_label" in self.state.disclosed
+        if self._genesis.parameters.short_rounds and is_disclosed:
             label = str(trainer.ready.get("dominant_label", ""))
             self.state.dominant_labels[self.state.node_id] = label
         rounds = (LockstepRounds if self._genesis.is_full_batch else RoundLoop)(
@@ -381,6 +389,7 @@ class Node:
             shards=self.state.shards,
             dominant_labels=self.state.labels_of_members,
             presence=self.state.presence,
+            why_withheld=self.state.why_withheld,
         )
         try:
             await rounds.run()
@@ -402,8 +411,8 @@ class Node:
         self._validation.news()
         if (trainer := self.state.trainer) is not None:
             # A vote that depends on private data would leak information about it.
-            private = self._genesis.privacy is not None
-            check = None if private else self._spot_checks.of(trainer, found)
+            may_vote = "status.peers.strikes" in self.state.disclosed
+            check = self._spot_checks.of(trainer, found) if may_vote else None
             self._evaluation.soon(trainer, found.height, directory, check)
 
     # --- what others ask for (server.Backend) -----------------------------------------------------
@@ -424,8 +433,8 @@ class Node:
 
     @property
     def best_height(self) -> int:
-        """The members' best checkpoint; 0 with privacy, because it depends on private data."""
-        return 0 if self._genesis.privacy is not None else self.state.best.height or 0
+        """The members' best checkpoint; 0 if this node does not disclose it."""
+        return (self.state.best.height or 0) if "status.best_height" in self.state.disclosed else 0
 
     def contacts(self) -> list[Contact]:
         """Return the members that joining nodes can be referred to."""
@@ -440,9 +449,14 @@ class Node:
         """Submit a signed operation to the validators; returns "" or the reason for refusal."""
         return self._submissions.submit(operation, now_ms())
 
-    def may_follow(self, invitation: bytes) -> bool:
-        """Return whether an invitation lets its holder download the deltas of committed cuts."""
-        return may_follow(invitation, self._replica.ledger, self._replica.epochs, now_ms())
+    def download_refusal(self, invitation: bytes, *, with_deltas: bool) -> str:
+        """Return why the bearer of an invitation may not use the join port, or ""."""
+        replica, is_closed = self._replica, not is_public(self._genesis.access)
+        if not (is_closed or with_deltas):
+            return ""
+        return download_refusal(
+            invitation, replica.ledger, replica.epochs, now_ms(), is_closed=is_closed
+        )
 
     def address_of(self, member: bytes) -> str:
         """Return a member's address in the ledger, or "" if there is none."""
@@ -454,16 +468,11 @@ class Node:
         return status_reply(self.state)
 
     def status_for_others(self, *, brief: bool = False) -> StatusReply:
-        """Return the status without this node's data or anything derived from private data."""
-        reply = without_text(status_reply(self.state, brief=brief))
-        if self._genesis.privacy is not None:
-            if self._genesis.privacy.sum_metrics:
-                reply.masked_score.CopyFrom(self._validation.sum.message)
-            return without_private_facts(reply)
-        # Each member builds its own table from the scores.
-        del reply.validation.by_member[:]
+        """Return the part of the status that this node discloses."""
+        reply = status_reply(self.state, brief=brief)
         reply.scores.extend(self._validation.scores.own_messages())
-        return reply
+        reply.masked_score.CopyFrom(self._validation.sum.message)
+        return disclosed_status(reply, self.state.disclosed)
 
     def brief_status(self) -> StatusReply:
         """Return the same without the lists that grow with the mesh."""

@@ -39,7 +39,8 @@ class PrivacySpent:
             raise TrainingFailed(
                 "this node's directory is an outdated copy or a backup: other members hold "
                 "updates from this node that the directory has no record of. The privacy "
-                "budget spent is therefore unknown; join again with a new directory"
+                "budget spent is therefore unknown; join again with a new directory on the machine "
+                "that ran this node, which has a record of it"
             )
         # Rounded up as in delta headers, so that all reports agree.
         epsilon = max(self._facts.epsilon, math.ceil(1000 * spent["epsilon"]) / 1000)

@@ -3,17 +3,18 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, fields
 from functools import partial
 
 import structlog
 
-from shoal.gossip.delta import make_delta
+from shoal.gossip.delta import DeltaHeader, make_delta
 from shoal.gossip.errors import DeltaError
 from shoal.gossip.rule.senders import Draft, Sender
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.identity.identity import Identity
+from shoal.node.settings.disclosures import Disclosed
 from shoal.node.telemetry.run_events import Stages
 
 log = structlog.get_logger()
@@ -31,10 +32,15 @@ class Publisher:
     sender: Sender
     facts: RoundFacts
     certain: asyncio.Event
+    disclosed: Disclosed = field(default_factory=lambda: Disclosed(None))
 
     async def publish(self, draft: Draft, stages: Stages) -> None:
         """Number, sign, store and add a delta, which the member announces. Raises DeltaError."""
         self.facts.sequence += 1
+        spent = round(1000 * self.facts.epsilon)
+        # Only `spent` is optional; without a budget it is 0.
+        names = (each.name for each in fields(DeltaHeader) if spent or each.name != "spent")
+        self.disclosed.require("header", names)
         with stages("sign"):
             delta = make_delta(
                 draft.frame,
@@ -45,7 +51,7 @@ class Publisher:
                 steps=draft.steps,
                 tokens=draft.tokens,
                 sign=self.identity.sign,
-                spent=round(1000 * self.facts.epsilon),
+                spent=spent,
             )
         with stages("publish"):
             await self.model.add(delta, own=True, sparse=draft.sparse)
@@ -67,7 +73,8 @@ class Publisher:
             state, end = self.facts.state, length()
             is_over = self.model.terms.tokens >= end if end else state == "finished"
             is_spent = self.facts.epsilon > 0 and not self.facts.steps_left
-            return trains and not (is_over or is_spent or state.startswith("failed"))
+            has_stopped = self.facts.is_withheld or state.startswith("failed")
+            return trains and not (is_over or is_spent or has_stopped)
 
         if self.model.tally.cuts_freely:
             return

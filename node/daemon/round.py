@@ -83,12 +83,14 @@ class RoundLoop:
         shards: Callable[[], Mapping[bytes, int]] = dict,
         dominant_labels: Callable[[], Iterable[str]] = tuple,
         presence: Callable[[], Presence] = Presence,
+        why_withheld: Callable[[], str] = str,
     ) -> None:
         """Set up the loop.
 
         `remember` writes a named value durably. `span` returns the current stage of the run.
         `begun` is called before the first round, once the training process has the mesh's weights.
         `shards` returns the size of each member's data. For `dominant_labels`, see short_rounds.py.
+        `why_withheld` returns why the site policy allows no update at the moment, or "".
         """
         self._publisher, self._sender = publisher, publisher.sender
         self._me = publisher.identity.node_id
@@ -100,7 +102,7 @@ class RoundLoop:
         self._privacy = privacy
         self._spent = PrivacySpent(publisher, remember)
         self._span = span
-        self._begun = begun
+        self._begun, self._why_withheld = begun, why_withheld
         self._shards, self._dominant_labels = shards, dominant_labels
         # A round's number determines which data it reads, so a restarted node continues there.
         self._ordered = publisher.facts.sequence
@@ -133,6 +135,7 @@ class RoundLoop:
         self.facts.state = "waiting for membership"
         await self._model.wait_until_member(self._me)
         await self._wait_for_min_members()
+        await self._wait_for_policy()
         self.facts.state = "training"
         self.facts.began_at = asyncio.get_running_loop().time()
         self._restart_speed_measurement()
@@ -146,6 +149,7 @@ class RoundLoop:
                 await self._publisher.certain.wait()
         while self._rounds_published < (self._max_rounds or math.inf):
             while not self._in_flight:
+                await self._wait_for_policy()
                 await (self._idle() if self._run_is_complete else self._wait_for_turn())
             result = await self._next_result()
             if result is None:
@@ -184,6 +188,15 @@ class RoundLoop:
                 log.info("training.waiting", why=f"{state}; `shoal invite` prints an invitation")
             await self._publisher.wait_for_change()
 
+    async def _wait_for_policy(self) -> None:
+        facts, before = self.facts, self.facts.state
+        while (why := self._why_withheld()) and not self._run_is_complete:
+            if why != facts.state:
+                facts.state, facts.is_withheld = why, True
+                log.warning("training.waiting", why=why)
+            await self._publisher.wait_for_change()
+        facts.state, facts.is_withheld = before, False
+
     async def _publish(self, result: RoundResult, stages: Stages) -> int:
         """Add a round to the residual and publish the compressed update; returns its size."""
         facts, size = self.facts, self._model.schema.trainable.layout.total
@@ -199,6 +212,8 @@ class RoundLoop:
         except DeltaError as error:
             # Peers would reject it too: a step is out of range, or the membership has ended.
             log.error("round.refused", round=facts.sequence, why=str(error))
+            if (what := f"an update was discarded: {error}") not in self._trainer.fallbacks:
+                self._trainer.fallbacks.append(what)
         else:
             facts.frame_bytes += len(draft.frame)
             facts.values_kept += size if draft.sparse is None else len(draft.sparse.indices)
@@ -274,7 +289,7 @@ class RoundLoop:
 
     async def _wait_for_turn(self) -> None:
         """Wait for secure aggregation or for slower members, then start from the new weights."""
-        while not (self._may_train or self._run_is_complete):
+        while not (self._may_train or self._run_is_complete or self._why_withheld()):
             await self._publisher.wait_for_change(self._wait_for_others_s() or math.inf)
         await self._start_from_anchor()
         self._order_rounds()
@@ -357,7 +372,7 @@ class RoundLoop:
         return max(FOLD_REST * fold_s, (self.facts.round_seconds or FIRST_ROUND_S) / PROGRAM_FOLDS)
 
     def _is_held_back(self) -> bool:
-        if not self._publisher.certain.is_set():
+        if not self._publisher.certain.is_set() or self._why_withheld():
             return True
         if self._model.index.pending_of(self._me) < OWN_PENDING_MAX:
             return False
@@ -407,7 +422,7 @@ class RoundLoop:
 
     def _order_rounds(self) -> None:
         """Keep the training process busy: one round runs while the next is queued."""
-        while self._may_train and not self._run_is_complete:
+        while self._may_train and not (self._run_is_complete or self._why_withheld()):
             if self._max_rounds and self._rounds_published + self._in_flight >= self._max_rounds:
                 return
             self._order_round()

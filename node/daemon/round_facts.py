@@ -14,6 +14,10 @@ class RoundFacts:
     """The state of training for `shoal status`."""
 
     state: str = "starting"
+    # What the operator must do before this node can join, if the mesh requires approval.
+    approval: str = ""
+    # Whether the site policy keeps this node from sending updates.
+    is_withheld: bool = False
     sequence: int = 0
     loss: float = 0.0
     losses: RecentLosses = field(default_factory=RecentLosses)

@@ -11,7 +11,7 @@ from shoal.node.daemon.lockstep import Lockstep
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.identity.identity import short
 from shoal.node.settings.node_settings import TrainSettings
-from shoal.node.telemetry.learning_state import WAIT_SETTINGS, skipped_text
+from shoal.node.telemetry.learning_state import BY_POLICY, WAIT_SETTINGS, skipped_text
 from shoal.node.telemetry.status_client import StatusReply
 
 log = structlog.get_logger()
@@ -37,6 +37,7 @@ def has_stopped(reply: StatusReply) -> bool:
     """Whether a member's status says that it sends no deltas until its operator acts."""
     training = reply.training
     is_stopped = training.state.startswith(("failed", "disabled", "waiting for your program"))
+    is_stopped = is_stopped or BY_POLICY in training.state
     return is_stopped or 0 < training.max_rounds <= training.round or has_finished_privately(reply)
 
 

@@ -15,6 +15,7 @@ import psutil
 
 from shoal import __version__
 from shoal.compression.layout import CHUNK
+from shoal.consensus.ledger.records import Join
 from shoal.consensus.quorum import quorum
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion, State
@@ -30,19 +31,22 @@ from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.slow_members import IDLE_STATES, Presence, named
 from shoal.node.daemon.trainer import TrainerProcess
+from shoal.node.identity.identity import short
 from shoal.node.identity.key_backup import backup_warnings
 from shoal.node.member.cut_trigger import run_span
 from shoal.node.member.liveness import why
 from shoal.node.member.member import Member
-from shoal.node.membership.membership import why_out
+from shoal.node.membership.membership import AWAITING_APPROVAL, why_out
 from shoal.node.network.links import Links
 from shoal.node.network.peer_record import PeerRecord
 from shoal.node.replication.archive import retention_of
+from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.node_settings import Settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
 from shoal.node.settings.run_length import CHECKPOINTS, seconds_to_checkpoint, warmup_end
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.genesis import Genesis
+from shoal.node.telemetry.learning_state import AWAITING_MEMBERS, BY_POLICY
 from shoal.node.telemetry.run_events import other_metrics
 from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2 import StatusReply
@@ -103,6 +107,8 @@ class NodeState:
     inbox: Callable[[], int]
     best: BestCheckpoint
     questions: Questions
+    # Returns the newcomers that await approval.
+    applicants: Callable[[], list[Join]] = list
     facts: RoundFacts = field(default_factory=RoundFacts)
     strikes: Strikes = field(default_factory=Strikes)
     # Kept up to date by mesh_validation.py.
@@ -128,6 +134,31 @@ class NodeState:
     ledger_changed: Signal = field(default_factory=Signal)
     checkpoint_written: Signal = field(default_factory=Signal)
     validation_changed: Signal = field(default_factory=Signal)
+    # What this node discloses, with its metrics and without them.
+    _disclosed: dict[bool, Disclosed] = field(default_factory=dict)
+
+    @property
+    def disclosed(self) -> Disclosed:
+        """What this node discloses now."""
+        policy, members = self.settings.policy, self.member.replica.ledger.members
+        shares = policy.share_metrics and len(members) >= policy.min_members
+        if shares not in self._disclosed:
+            self._disclosed[shares] = Disclosed(self.genesis.privacy, share_metrics=shares)
+        return self._disclosed[shares]
+
+    def why_withheld(self) -> str:
+        """Return why this node may send no update at the moment, or ""."""
+        ledger, least = self.member.replica.ledger, self.settings.policy.min_members
+        # A sum covers the members of the last checkpoint, which may lag behind the ledger.
+        members = len(ledger.members.keys() & self.model.terms.members)
+        if members < least:
+            return f"{AWAITING_MEMBERS} ({members} of {least}, {BY_POLICY})"
+        if excess := ledger.admissions.in_excess(ledger.members):
+            return (
+                f"{AWAITING_APPROVAL} of {short(excess[0])}: its inviter's nodes could unmask an "
+                "update, so the validators must admit or expel it"
+            )
+        return ""
 
     def scaled(self, seconds: float) -> float:
         """Return the interval in this mesh for work whose cost grows with the number of members."""
@@ -257,7 +288,11 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
         version=__version__,
         uptime_seconds=state.meters.uptime_seconds(),
         address=settings.node.advertised,
-        warnings=[*backup_warnings(settings.node.directory, state.node_id), *state.warnings],
+        warnings=[
+            *filter(None, ["" if member else state.facts.approval]),
+            *backup_warnings(settings.node.directory, state.node_id),
+            *state.warnings,
+        ],
         retention=retention_of(settings).common,
         role="validator" if validator else "member" if member else "joining",
         training=_training(state),
@@ -280,35 +315,19 @@ def status_reply(state: NodeState, *, brief: bool = False) -> StatusReply:
         carried_connections=state.links.nat_relay.connections,
         reached_through=sorted(each.hex() for each in +state.links.tunnels.callers)[:RELAYS_SHOWN],
         decided_parameters=_mesh(state.mesh.decided(replica.ledger)),
+        applicants=[
+            inspect_pb2.Applicant(
+                node_id=each.member.hex(),
+                address=each.address,
+                inviter=each.invitation.inviter.hex() if each.invitation else "",
+            )
+            for each in state.applicants()
+        ],
         evicted=[
             inspect_pb2.Evicted(node_id=member.hex(), why=why_out(eviction))
             for member, eviction in sorted(replica.ledger.evictions().items())
         ],
     )
-
-
-def without_text(reply: StatusReply) -> StatusReply:
-    """Remove the sample questions, and the fallbacks, which may name paths and data sizes."""
-    del reply.training.fallbacks[:]
-    del reply.examples[:]
-    return reply
-
-
-def without_private_facts(reply: StatusReply) -> StatusReply:
-    """Remove everything computed from private data: losses, metrics, data size and residual."""
-    reply.ClearField("validation")
-    reply.best_height = 0
-    if reply.HasField("run"):
-        reply.run.loss_before = 0.0
-    reply.training.loss = 0.0
-    reply.training.ClearField("trend")
-    del reply.training.metrics[:]
-    reply.training.ClearField("metrics_height")
-    reply.training.residual_norm = 0.0
-    reply.training.shard_tokens = 0
-    for checkpoint in reply.checkpoints:
-        checkpoint.held_out_loss, checkpoint.stored = 0.0, False
-    return reply
 
 
 def _mesh(mesh: MeshParameters | None) -> inspect_pb2.MeshParameters | None:

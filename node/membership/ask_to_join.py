@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import grpc
 import structlog
 
+from shoal.consensus.ledger.admission import NEEDS_APPROVAL
 from shoal.node.common.proxy import Proxy
 from shoal.node.network.channels import open_channel
 from shoal.node.network.checked_stubs import strict_stub
@@ -37,5 +38,6 @@ async def ask_to_join(
         if reply.accepted:
             return [*replies, ""]
         replies.append(reply.reason)
-        log.warning("join.refused", address=address, why=reply.reason)
+        if reply.reason != NEEDS_APPROVAL:
+            log.warning("join.refused", address=address, why=reply.reason)
     return replies

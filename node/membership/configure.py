@@ -1,7 +1,7 @@
 """`shoal join`: choose a new node's addresses, join the mesh and write its settings."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from shoal.consensus.ledger.invitations import Invitation
@@ -15,8 +15,16 @@ from shoal.node.membership.whom_to_ask import JoinTarget
 from shoal.node.settings.data_sources import absolute_source
 from shoal.node.settings.hub import local_data
 from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings
-from shoal.node.settings.presets import Preset, apply_preset, load_preset, with_preset
-from shoal.node.storage.genesis import load_genesis
+from shoal.node.settings.policy import (
+    privacy_table,
+    require_policy,
+    require_same_plan,
+    statement,
+    with_minimum,
+)
+from shoal.node.settings.presets import Preset, apply_preset, flatten, load_preset, with_preset
+from shoal.node.settings.toml_file import read_toml
+from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.training.workloads import suggest
 
 
@@ -30,12 +38,14 @@ def join_and_configure(
     preset: Path | None,
     flags: Mapping[str, object],
     suggest: Suggest = suggest,
+    report: Callable[[list[str]], None] = lambda lines: None,
 ) -> tuple[Settings, tuple[str, ...]]:
     """Download a mesh's genesis into a directory, then write its node.toml.
 
     Calling this again resumes an interrupted join. An existing node receives the new invitation and
     the given settings. `data` is None for the built-in text. `flags` are further settings by dotted
-    name, which are also written to node.toml. Returns the settings and a summary of the data.
+    name, which are also written to node.toml. `report` receives what the mesh protects and what
+    this node will disclose, before any data is read. Returns the settings and a data summary.
 
     Raises UserError for invalid input, before any request, NotAdmittedError for an invitation from
     another history, UnreachableError if no member answers, and the errors of `join_mesh`.
@@ -44,7 +54,18 @@ def join_and_configure(
         local_data(data)
         data = absolute_source(data)
     chosen = load_preset(preset)
-    if (directory / CONFIG_NAME).exists():
+    table, flags = privacy_table(chosen, flags), with_minimum(chosen, flags)
+    is_node = (directory / CONFIG_NAME).exists()
+
+    def review(genesis: Genesis) -> None:
+        stored = flatten(read_toml(directory / CONFIG_NAME)) if is_node else {}
+        policy = load_settings(None, with_preset(chosen, stored, flags)).policy
+        report([*statement(policy, genesis.privacy, genesis.access), *_unused(chosen)])
+        require_policy(policy, genesis.privacy, genesis.access)
+        require_same_plan(table, genesis.privacy)
+
+    if is_node:
+        review(load_genesis(directory / "genesis")[0])
         overrides = {"train.data": data, "node.listen": listen, "node.advertise": advertise or None}
         return _invited_again(directory, target.invitation, chosen, {**overrides, **flags}, suggest)
     proxy = load_settings(None, with_preset(chosen, {}, flags)).node.http_proxy
@@ -67,9 +88,16 @@ def join_and_configure(
             flags=flags,
             proxy=proxy,
             suggest=suggest,
+            review=review,
         )
     )
     return load_settings(directory), summary
+
+
+def _unused(preset: Preset) -> list[str]:
+    tables = [f"[{name}]" for name in ("mesh", "lora", "access") if getattr(preset, name)]
+    note = f"note: the mesh has its own settings in place of the preset's {' and '.join(tables)}"
+    return [note] if tables else []
 
 
 def addresses_to_join(listen: str | None, advertise: str, contact: str) -> tuple[str, str]:

@@ -17,15 +17,21 @@ from shoal.consensus.ledger.invitations import Invitation
 from shoal.gossip.errors import GossipError
 from shoal.node.common.addresses import is_sound_address
 from shoal.node.common.counters import Meters
-from shoal.node.common.errors import BusyError, PeerError, UnreachableError, UserError
+from shoal.node.common.errors import (
+    BusyError,
+    NotAdmittedError,
+    PeerError,
+    UnreachableError,
+    UserError,
+)
 from shoal.node.common.progress import report_progress
 from shoal.node.common.proxy import Proxy
 from shoal.node.identity.identity import short
 from shoal.node.membership.fetch_genesis import fetch_genesis, fetch_tokenizer
+from shoal.node.membership.invitations import REFUSALS
 from shoal.node.membership.verify_history import is_history_known, require_same_history
 from shoal.node.network import transfers
 from shoal.node.network.channels import open_channel
-from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.tls_probe import who_answers, who_answers_through
 from shoal.node.network.transfer_messages import Contact
 from shoal.node.replication.chunk_store import ChunkDirectory
@@ -89,7 +95,7 @@ async def fetch_mesh(
     Raises UnreachableError if no member responds, and UserError if the data is invalid or belongs
     to another mesh or history than the invitation or the directory.
     """
-    async with connected(address, contact, proxy) as (contact, stub):
+    async with connected(address, contact, proxy, invitation.to_bytes()) as (contact, stub):
         try:
             report_progress("fetching the genesis")
             genesis, parts, anchor = await fetch_genesis(
@@ -103,13 +109,15 @@ async def fetch_mesh(
             others = await acquaintances(stub, genesis.mesh_id)
             # The address at which the contact was reached overrides the one that it reports.
             known = {each.node_id: each.join_address for each in others} | {contact: address}
-            async with open_holders(known, proxy) as holders:
+            async with open_holders(known, invitation.to_bytes(), proxy) as holders:
                 checkpoints = directory / "checkpoints"
                 tokenizer = await fetch_tokenizer(genesis, parts, holders, checkpoints)
                 part = await fetch_newest(holders, genesis, certifier, checkpoints)
             if part is not None and (described := part.description()) is not None:
                 require_same_history(certifier.epochs(described), invitation)
         except transfers.FetchFailed as error:
+            if isinstance(error, transfers.NotInvited) and error.reason in REFUSALS:
+                raise NotAdmittedError(REFUSALS[error.reason]) from None
             why = f"cannot download the mesh's files from {address}: {error}"
             if isinstance(error, transfers.TooOld):
                 raise UnreachableError(why) from None
@@ -133,7 +141,7 @@ def write_mesh(directory: Path, fetched: FetchedMesh) -> None:
 
 @asynccontextmanager
 async def connected(
-    address: str, contact: bytes | None, proxy: Proxy | None
+    address: str, contact: bytes | None, proxy: Proxy | None, invitation: bytes = b""
 ) -> "AsyncIterator[tuple[bytes, Stub]]":
     """Yield the contact's id and a client of its join port; raises UserError, UnreachableError."""
     if contact is None:
@@ -148,7 +156,7 @@ async def connected(
                 await channel.channel_ready()
         except TimeoutError:
             raise await _diagnose(address, contact, proxy) from None
-        yield contact, strict_stub(channel)
+        yield contact, transfers.invited_stub(channel, invitation)
 
 
 async def _probe(address: str, proxy: Proxy | None) -> bytes:
@@ -194,14 +202,14 @@ def is_sound(contact: Contact) -> bool:
 
 @asynccontextmanager
 async def open_holders(
-    known: Mapping[bytes, str], proxy: Proxy | None = None
+    known: Mapping[bytes, str], invitation: bytes, proxy: Proxy | None = None
 ) -> "AsyncIterator[Holders]":
     """Yield clients for all members whose join port is known."""
     channels = {
         short(peer): open_channel(each, peer, None, proxy=proxy) for peer, each in known.items()
     }
     try:
-        yield {each: strict_stub(channel) for each, channel in channels.items()}
+        yield {name: transfers.invited_stub(each, invitation) for name, each in channels.items()}
     finally:
         for channel in channels.values():
             await channel.close()

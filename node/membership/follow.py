@@ -2,12 +2,12 @@
 
 A follower downloads one full checkpoint. From then on it fetches the signed deltas of each cut,
 applies them as members do, and compares the result with the root that a quorum certified. It falls
-back to a full checkpoint when it was offline for longer than members keep deltas, when its
-invitation has expired, or when the deltas are larger than the model.
+back to a full checkpoint when it was offline for longer than members keep deltas, or when the
+deltas are larger than the model. Without a valid invitation, it can follow only a public model.
 
     DIR/genesis/       the genesis document and the tokenizer
     DIR/checkpoints/   the newest certified checkpoints, as in a node's directory
-    DIR/invitation     presented with each request for deltas
+    DIR/invitation     presented with each request
     DIR/follow.json    the members' join ports
     DIR/proxy          the URL of the HTTP proxy, if one was given
 """
@@ -42,7 +42,7 @@ from shoal.node.membership.contact_mesh import (
     open_holders,
     write_mesh,
 )
-from shoal.node.membership.invitations import keep_invitation, kept_invitation
+from shoal.node.membership.invitations import REFUSALS, keep_invitation, kept_invitation
 from shoal.node.network import transfers
 from shoal.node.network.transfer_messages import Description
 from shoal.node.replication.next_checkpoint import CheckpointWriter
@@ -187,6 +187,8 @@ class Follower:
         """Log transitions between offline and online."""
         if is_offline and not self._is_offline:
             cause = {"why": self._proxy.explain(why, "a member's join port")} if self._proxy else {}
+            if refusal := next((text for code, text in REFUSALS.items() if code in why), ""):
+                cause = {"why": f"{refusal}, and pass it to `shoal follow --token`"}
             log.warning(
                 "follow.offline", height=self.height, unchecked_s=round(self.age_s), **cause
             )
@@ -199,7 +201,7 @@ class Follower:
         loop = asyncio.get_running_loop()
         began = advanced_at = asked_best = loop.time()
         pause = ASK_MIN_S
-        async with open_holders(self._contacts, self._proxy) as holders:
+        async with open_holders(self._contacts, self._invitation, self._proxy) as holders:
             while loop.time() < began + seconds:
                 try:
                     is_new = await self.advance(holders)
@@ -360,7 +362,6 @@ class Follower:
                     described.height,
                     file.write,
                     limit_bytes=4 + len(found.cut) * item_bytes,
-                    invitation=self._invitation,
                 )
             return await asyncio.to_thread(self._writer.read_cut, described, path), size
         finally:

@@ -6,7 +6,8 @@ running node forwards them to the validators.
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import NoReturn
@@ -17,6 +18,7 @@ from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.consensus.ledger.records import Leave, operation_bytes
 from shoal.consensus.quorum import quorum
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.node.common.addresses import parse_node_id
 from shoal.node.common.clock import now_ms
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import UnreachableError, UserError
@@ -82,6 +84,9 @@ _REASONS = {
     "parameters-decided": (
         "another parameter change is already decided; try again in the next validator epoch"
     ),
+    "no-approval-needed": "this mesh admits every invited node, so there is nothing to approve",
+    "admitted-already": "that node is already admitted",
+    "evicted": "that node has been expelled permanently",
     "bad-parameters": "the node and this command run different versions of Shoal; update both",
 }
 
@@ -183,10 +188,12 @@ def approve(directory: Path, kind: ChangeKind, member: str, *, force: bool = Fal
 
     async def work() -> str:
         identity, mesh_id, address, status = await own_node(directory)
-        warning = None if kind is ChangeKind.PROMOTE else _validators_after(status, -1)
+        adds = kind in (ChangeKind.PROMOTE, ChangeKind.ADMIT)
+        warning = None if adds else _validators_after(status, -1)
         if warning and not force:
             raise UserError(warning)
-        change = Change(kind, member_named(member, status))
+        named = _newcomer_named if kind is ChangeKind.ADMIT else member_named
+        change = Change(kind, named(member, status))
         operation = approval(identity, mesh_id, status.consensus.epoch, change)
         await _submit(address, identity, operation)
         needed = quorum(status.consensus.validators)
@@ -196,6 +203,15 @@ def approve(directory: Path, kind: ChangeKind, member: str, *, force: bool = Fal
         )
 
     return asyncio.run(work())
+
+
+def applicants(directory: Path) -> list[dict[str, str]]:
+    """Return the nodes that have asked the running node to join and await approval."""
+    *_, status = asyncio.run(own_node(directory))
+    return [
+        {"node_id": each.node_id, "address": each.address, "inviter": each.inviter}
+        for each in status.applicants
+    ]
 
 
 def mesh_parameters(directory: Path) -> MeshAnswer:
@@ -260,9 +276,16 @@ def _mesh(message: inspect_pb2.MeshParameters) -> MeshParameters:
     return mesh
 
 
-def member_named(text: str, status: StatusReply) -> bytes:
+def _newcomer_named(text: str, status: StatusReply) -> bytes:
+    """Like `member_named`. A newcomer that has not asked this node needs its whole ID."""
+    with suppress(ValueError):
+        return parse_node_id(text)
+    return member_named(text, status, [each.node_id for each in status.applicants])
+
+
+def member_named(text: str, status: StatusReply, others: Iterable[str] = ()) -> bytes:
     """Return the ID of the only node, peer or local, whose ID starts with `text`."""
-    known = [status.node_id, *(peer.node_id for peer in status.peers)]
+    known = {status.node_id, *(peer.node_id for peer in status.peers), *others}
     found = [node_id for node_id in known if node_id.startswith(text.lower())]
     if len(text) < 4 or len(found) != 1:
         what = "several nodes" if len(text) >= 4 and found else "no node"

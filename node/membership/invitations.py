@@ -48,6 +48,14 @@ REFUSALS = {
         "invitation with --role validator"
     ),
     "not-invited": f"joining needs an invitation; {ASK_AGAIN}",
+    "wrong-mesh": (
+        "wrong mesh: that node belongs to another mesh than the invitation; check the address and "
+        "the invitation"
+    ),
+    "wrong-history": (
+        "the mesh's history differs from the invitation's; do not join until the inviter has "
+        "confirmed which one is right"
+    ),
     "bad-invitation-signature": (
         f"the invitation was not signed by the member that it names; {ASK_AGAIN}"
     ),

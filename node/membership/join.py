@@ -92,6 +92,7 @@ async def join_mesh(
     flags: Mapping[str, object] | None = None,
     proxy: Proxy | None = None,
     suggest: Suggest = suggest,
+    review: Callable[[Genesis], None] = lambda genesis: None,
 ) -> tuple[str, ...]:
     """Fetch a mesh from `address` and write its genesis, newest checkpoint, a key and node.toml.
 
@@ -101,7 +102,8 @@ async def join_mesh(
     `invitation` identifies the mesh and an epoch of its history, and is stored for the node.
     `contact` is the ID required at the join port `address`; None trusts any. If `data` is None, the
     built-in text is used. Returns a summary of how much of the data the mesh's task can use.
-    With `retries`, a busy contact is asked again, as are the members that it names.
+    With `retries`, a busy contact is asked again, as are the members that it names. `review` may
+    refuse the mesh before any data is read.
 
     Raises UnreachableError if no member responds, and UserError if the data is invalid or belongs
     to another mesh or history than the invitation or the directory; only chunks are left behind
@@ -116,6 +118,7 @@ async def join_mesh(
     chosen = with_preset(preset, {} if data is None else {"train.data": data}, flags)
 
     def accept(genesis: Genesis) -> None:
+        review(genesis)
         if chosen.get("train.enabled", True):
             require_memory(genesis.schema.layout.total)
         try:

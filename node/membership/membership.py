@@ -12,6 +12,7 @@ from dataclasses import replace
 
 import structlog
 
+from shoal.consensus.ledger.admission import NEEDS_APPROVAL
 from shoal.consensus.ledger.changes import Approve, Change, ChangeKind
 from shoal.consensus.ledger.invitations import Invitation, InvitedRole
 from shoal.consensus.ledger.ledger import Eviction
@@ -54,6 +55,7 @@ HEIGHTS_BEHIND_MAX = 1
 HOPELESS_ROUNDS = 2
 # The same if some contacts did not answer, since only those may know the inviter.
 DOUBTFUL_ROUNDS = 4
+AWAITING_APPROVAL = "waiting for the validators' approval"
 NO_INVITATION = (
     "this node is not a member and has no invitation; ask a member to run `shoal invite`, then "
     "run `shoal join --token TOKEN --dir DIR` with this directory"
@@ -105,11 +107,13 @@ class Membership:
         submit: Callable[[bytes], None],
         certain: asyncio.Event,
         changes: Watch,
+        on_waiting: Callable[[str], None] = lambda why: None,
     ) -> None:
         """`size_may_change` says whether a new value of `shard_tokens` is announced to the mesh.
 
         `certain` is set once the peers have reported what they know of this key's earlier runs.
         `changes` follows the ledger, the links, and refusals of this process by peers.
+        `on_waiting` is told, repeatedly, what the operator must do before this node can join.
         """
         self._settings = settings
         self._identity = identity
@@ -122,6 +126,7 @@ class Membership:
         self._submit = submit
         self._certain = certain
         self._changes = changes
+        self._on_waiting = on_waiting
         self._approved: dict[bytes, float] = {}
         self._move_at = 0.0
         # Since when peers have refused this node because another process has its key.
@@ -193,22 +198,26 @@ class Membership:
     async def _request_until_member(self, invitation: Invitation) -> None:
         willing = self._settings.consensus.willing
         log.info("join.asking", invitation=describe(invitation))
-        operation = self._signed(
-            Join(
-                member=self._identity.node_id,
-                address=self._settings.node.advertised,
-                shard_tokens=self._shard_tokens(),
-                share_permille=self._settings.train.share_permille,
-                time_ms=now_ms(),
-                validates=willing and invitation.role is InvitedRole.VALIDATOR,
-                invitation=invitation,
-            )
+        join = Join(
+            member=self._identity.node_id,
+            address=self._settings.node.advertised,
+            shard_tokens=self._shard_tokens(),
+            share_permille=self._settings.train.share_permille,
+            time_ms=now_ms(),
+            validates=willing and invitation.role is InvitedRole.VALIDATOR,
+            invitation=invitation,
         )
         contacts, final_refusals = self._contacts(), 0
         waiting = pauses(JOIN_INTERVAL_S)
         while self._identity.node_id not in self._replica.ledger.members:
             self._require_not_evicted()
-            replies = await ask_to_join(contacts, operation, self._links.proxy)
+            replies = await ask_to_join(contacts, self._signed(join), self._links.proxy)
+            if NEEDS_APPROVAL in replies:
+                self._on_waiting(
+                    f"{AWAITING_APPROVAL}; ask them to run: shoal admit DIR {join.member.hex()}"
+                )
+                # The ledger may have executed this request already, and refused it.
+                join = replace(join, time_ms=now_ms())
             if "" in replies:
                 # Other members accept its links within moments of ordering the join.
                 self._links.hurry()
@@ -340,7 +349,9 @@ class Membership:
                 continue
             change = Change(ChangeKind.PROMOTE, member)
             free -= 1
-            if free < 0 and (state.faults_tolerated or not _is_approved(change, ledger.approvals)):
+            # A sponsor could otherwise promote its own nodes, and then approve any number of them.
+            may_follow = may_second and member not in ledger.admissions.sponsors
+            if free < 0 and not (may_follow and _is_approved(change, ledger.approvals)):
                 continue
             counted = change.digest in ledger.approvals.get(me, ())
             if counted or now - self._approved.get(member, -APPROVE_AGAIN_S) < APPROVE_AGAIN_S:

@@ -8,14 +8,18 @@ and whether it names another history of the mesh (docs/adr/0016).
 from collections.abc import Callable
 
 from shoal.consensus.errors import ConsensusError
+from shoal.consensus.ledger.admission import NEEDS_APPROVAL
 from shoal.consensus.ledger.epochs import EpochChain
-from shoal.consensus.ledger.invitations import Invitation, parse_invitation
+from shoal.consensus.ledger.invitations import JOINING, Invitation, parse_invitation
 from shoal.consensus.ledger.ledger import Ledger
 from shoal.consensus.ledger.records import Join, parse_operation
 from shoal.consensus.replica import Replica
 from shoal.node.identity.identity import verify
 from shoal.node.membership.invitations import REFUSALS, is_expired
 from shoal.node.settings.parameters_in_force import ParametersInForce
+
+# The newcomers that a node remembers as waiting for approval, and for how long after each request.
+APPLICANTS_MAX, APPLICANT_MS = 64, 300_000
 
 
 def is_of_another_history(invitation: Invitation, chain: EpochChain) -> bool:
@@ -25,22 +29,30 @@ def is_of_another_history(invitation: Invitation, chain: EpochChain) -> bool:
     return chain.record(invitation.epoch).digest != invitation.epoch_digest
 
 
-def may_follow(data: bytes, ledger: Ledger, chain: EpochChain, now_ms: int) -> bool:
-    """Return whether a member of this mesh has invited the bearer, to join or to follow.
+def download_refusal(
+    data: bytes, ledger: Ledger, chain: EpochChain, now_ms: int, *, is_closed: bool
+) -> str:
+    """Return why an invitation does not let its bearer download, as a key of REFUSALS, or "".
 
-    Following is not an operation in the log, so it does not count as a use of the invitation.
+    A download is not an operation in the log, so it does not count as a use of the invitation.
     """
     try:
         invitation = parse_invitation(data)
     except ConsensusError:
-        return False
-    return (
-        invitation.mesh_id == ledger.mesh_id
-        and invitation.inviter in ledger.members
-        and not is_expired(invitation, now_ms)
-        and not is_of_another_history(invitation, chain)
-        and verify(invitation.inviter, invitation.signed_bytes(), invitation.signature)
-    )
+        return "not-invited"
+    if invitation.mesh_id != ledger.mesh_id:
+        return "wrong-mesh"
+    # Checked before the ledger is, so that a stranger cannot ask who the members are.
+    if not verify(invitation.inviter, invitation.signed_bytes(), invitation.signature):
+        return "bad-invitation-signature"
+    if (inviter := ledger.members.get(invitation.inviter)) is None:
+        return "inviter-not-a-member"
+    if is_expired(invitation, now_ms):
+        return "invitation-expired"
+    if is_of_another_history(invitation, chain):
+        return "wrong-history"
+    is_counted = is_closed and invitation.role in JOINING
+    return (inviter.issued.refusal(invitation) if is_counted else "") or ""
 
 
 class Submissions:
@@ -52,6 +64,17 @@ class Submissions:
         self._replica = replica
         self._mesh = mesh
         self._submit = submit
+        # The latest request of each newcomer that needs approval, and when it arrived.
+        self._applicants: dict[bytes, tuple[Join, int]] = {}
+
+    def applicants(self, now_ms: int) -> list[Join]:
+        """Return the recent requests to this node that still need the validators' approval."""
+        return [
+            join
+            for join, asked_ms in self._applicants.values()
+            if now_ms < asked_ms + APPLICANT_MS
+            and self._replica.ledger.refusal(join) == NEEDS_APPROVAL
+        ]
 
     def submit(self, operation: bytes, now_ms: int) -> str:
         """Forward a signed operation to the validators; returns "", or the reason for refusal.
@@ -59,8 +82,10 @@ class Submissions:
         now_ms: wall-clock time.
         """
         reason = self._replica.check(operation)
-        if reason == "already-executed":
-            return self._outcome(operation)
+        if reason == "already-executed" and not (reason := self._outcome(operation)):
+            return ""
+        if reason == NEEDS_APPROVAL:
+            return self._newcomers_reason(operation, now_ms) or self._apply(operation, now_ms)
         if reason == "already-approved":
             # A repetition, probably because the first reply was lost.
             return ""
@@ -75,7 +100,16 @@ class Submissions:
         """The result of an operation that was ordered before; a Join may have failed."""
         parsed = parse_operation(operation)
         reason = self._replica.ledger.refusal(parsed) if isinstance(parsed, Join) else None
-        return reason if reason in REFUSALS else ""
+        return reason if reason in (*REFUSALS, NEEDS_APPROVAL) else ""
+
+    def _apply(self, operation: bytes, now_ms: int) -> str:
+        join = parse_operation(operation)
+        assert isinstance(join, Join), "only newcomers need approval"
+        self._applicants.pop(join.member, None)
+        self._applicants[join.member] = join, now_ms
+        if len(self._applicants) > APPLICANTS_MAX:
+            del self._applicants[next(iter(self._applicants))]
+        return NEEDS_APPROVAL
 
     def _newcomers_reason(self, operation: bytes, now_ms: int) -> str | None:
         parsed = parse_operation(operation)

@@ -18,10 +18,10 @@ from shoal.consensus.ledger.validators import STABILITY_INTERVAL
 from shoal.node.common.errors import NotAdmittedError, PeerError
 from shoal.node.common.proxy import Proxy
 from shoal.node.identity.identity import verify
+from shoal.node.membership.invitations import REFUSALS
 from shoal.node.membership.submit_operation import is_of_another_history
 from shoal.node.network import transfers
 from shoal.node.network.channels import open_channel
-from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.storage.genesis import Genesis
 
 log = structlog.get_logger()
@@ -39,6 +39,14 @@ def require_same_history(chain: EpochChain, invitation: Invitation) -> None:
         )
 
 
+def require_accepted(error: Exception) -> None:
+    """Raise NotAdmittedError if a download failed because the invitation will never be accepted."""
+    reason = error.reason if isinstance(error, transfers.NotInvited) else ""
+    # A member that is behind may not know the inviter yet.
+    if reason in REFUSALS and reason != "inviter-not-a-member":
+        raise NotAdmittedError(REFUSALS[reason]) from None
+
+
 async def is_history_known(
     contacts: Sequence[tuple[bytes, str]],
     genesis: Genesis,
@@ -47,15 +55,18 @@ async def is_history_known(
 ) -> bool:
     """Query these join ports until one has a chain that includes the invitation's epoch.
 
-    Returns False if none has yet. Raises NotAdmittedError for a different history.
+    Returns False if none has yet. Raises NotAdmittedError for a different history, or for an
+    invitation that is no longer valid.
     """
     for peer, address in contacts:
         try:
             async with open_channel(address, peer, None, proxy=proxy) as channel:
-                data = await transfers.fetch_epochs(strict_stub(channel), genesis.mesh_id)
+                stub = transfers.invited_stub(channel, invitation.to_bytes())
+                data = await transfers.fetch_epochs(stub, genesis.mesh_id)
             # Checking the signatures of thousands of epochs takes seconds.
             chain = await asyncio.to_thread(_checked, data, genesis)
         except (transfers.FetchFailed, PeerError, ConsensusError) as error:
+            require_accepted(error)
             log.info("join.epochs-unknown", address=address, why=str(error))
             continue
         require_same_history(chain, invitation)

@@ -318,14 +318,19 @@ class JoinServicer(MeshServicer):
         )
 
     async def _answer(self, want: Want, context: Any) -> AsyncIterator[mesh_pb2.Chunk]:
-        # Checkpoints and the genesis are available to any caller. Deltas are for members, and those
-        # of committed cuts also for followers with an invitation.
+        # Deltas are for members, and those of committed cuts also for holders of an invitation.
         if isinstance(want, WantDelta):
             raise _NotHereError
-        if isinstance(want, WantDeltaLog):
-            invitation = dict(context.invocation_metadata()).get(INVITATION_METADATA, b"")
-            if not self._backend.may_follow(bytes(invitation)):
+        invitation = bytes(dict(context.invocation_metadata()).get(INVITATION_METADATA, b""))
+        with_deltas = isinstance(want, WantDeltaLog)
+        if reason := self._backend.download_refusal(invitation, with_deltas=with_deltas):
+            if (substitute := self._backend.genesis.for_strangers) is None:
+                # The caller can still download the whole checkpoint.
                 raise _NotHereError
+            self._refuse("not-invited")
+            if isinstance(want, WantGenesis) and not invitation:
+                yield make_genesis_header(substitute)
+            await _abort(context, grpc.StatusCode.PERMISSION_DENIED, reason)
         async for chunk in super()._answer(want, context):
             yield chunk
 

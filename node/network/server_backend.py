@@ -37,6 +37,8 @@ class ServingGenesis(Protocol):
     # As one message; None if it does not fit.
     whole: GenesisParts | None
     in_pieces: GenesisParts
+    # What a client without an invitation gets instead; None if the model is public.
+    for_strangers: GenesisParts | None
 
     def chunk(self, address: bytes) -> bytes | None:
         """Return a chunk of the tokenizer, or None."""
@@ -77,8 +79,8 @@ class Backend(Protocol):
     async def submit(self, operation: bytes) -> str:
         """Forward a signed operation to the validators; returns "", or the reason for refusal."""
 
-    def may_follow(self, invitation: bytes) -> bool:
-        """Whether a member's invitation lets its bearer have the deltas of committed cuts."""
+    def download_refusal(self, invitation: bytes, *, with_deltas: bool) -> str:
+        """Return why the bearer of an invitation may not use the join port, or "" if it may."""
 
     def address_of(self, member: bytes) -> str:
         """Return a member's address in the ledger, "" if there is none."""
@@ -87,8 +89,7 @@ class Backend(Protocol):
         """Return the status of this node, for this machine."""
 
     def status_for_others(self) -> inspect_pb2.StatusReply:
-        """Return this node's status without the fields that the mesh's privacy settings
-        withhold."""
+        """Return this node's status, reduced to the fields that it discloses."""
 
     def brief_status(self) -> inspect_pb2.StatusReply:
         """Return the same without the lists of peers and signers, which grow with the mesh."""

@@ -7,12 +7,14 @@ here: the caller checks the data by its hash or certificate.
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 import grpc
 
 from shoal.node.common.cancellation import raise_if_cancelled
 from shoal.node.common.errors import PeerError
+from shoal.node.network.checked_stubs import strict_stub
 from shoal.node.network.link_messages import Reference
 from shoal.node.network.message_screen import sound
 from shoal.node.network.transfer_messages import (
@@ -50,7 +52,7 @@ if TYPE_CHECKING:
 # A transfer fails after this long without progress; a slow one does not. Deltas come from
 # neighbours with a live link, so waiting for a channel to connect is worthwhile.
 STALL_TIMEOUT_S = 10.0
-# A follower's invitation, sent with its requests for deltas.
+# The invitation of a joining node or a follower, sent with each request to a join port.
 INVITATION_METADATA = "shoal-invitation-bin"
 # Sent with a member's contacts: the height of the best checkpoint. Older versions omit it.
 BEST_METADATA = "shoal-best-height"
@@ -62,6 +64,14 @@ class FetchFailed(Exception):
 
 class NotHeld(FetchFailed):
     """The holder does not have the data."""
+
+
+class NotInvited(FetchFailed):
+    """The holder refuses the caller's invitation; `reason` is its reason code."""
+
+    @property
+    def reason(self) -> str:
+        return str(self).partition(": ")[2]
 
 
 class TooOld(FetchFailed):
@@ -78,9 +88,17 @@ class _NotUnderstood(FetchFailed):
 
 _KINDS = {
     grpc.StatusCode.NOT_FOUND: NotHeld,
+    grpc.StatusCode.PERMISSION_DENIED: NotInvited,
     grpc.StatusCode.RESOURCE_EXHAUSTED: _TooMuch,
     grpc.StatusCode.INVALID_ARGUMENT: _NotUnderstood,
 }
+
+
+def invited_stub(channel: grpc.aio.Channel, invitation: bytes) -> "MeshAsyncStub":
+    """Return a client of a join port that presents an invitation with each download."""
+    stub: Any = strict_stub(channel)
+    stub.Fetch = partial(stub.Fetch, metadata=((INVITATION_METADATA, invitation),))
+    return cast("MeshAsyncStub", stub)
 
 
 def chunks(data: bytes) -> list[Chunk]:
@@ -257,15 +275,12 @@ async def fetch_delta_log(
     write: Callable[[bytes], object],
     *,
     limit_bytes: int,
-    invitation: bytes = b"",
 ) -> int:
     """Pass the data of a height's delta log to `write` as it arrives; returns its size.
 
-    invitation: what a join port asks for, since the caller is not a member. The data is unchecked.
-    Raises NotHeld, FetchFailed, and PeerError("oversized").
+    The data is unchecked. Raises NotHeld, FetchFailed, and PeerError("oversized").
     """
-    call_metadata = ((INVITATION_METADATA, invitation),) if invitation else None
-    call = stub.Fetch(make_fetch(mesh_id, WantDeltaLog(height)), metadata=call_metadata)
+    call = _call(stub, mesh_id, WantDeltaLog(height))
     total = 0
     try:
         stream = aiter(call)

@@ -51,6 +51,7 @@ PATHS = (
     ("train", "base"),
     ("train", "sentence_encoder"),
     ("train", "token_cache"),
+    ("policy", "budget_directory"),
     ("tracking", "directory"),
 )
 
@@ -175,6 +176,23 @@ class TrainSettings(TrainingOptions):
     """fraction of the time that this node spends training, in thousandths"""
 
 
+class PolicySettings(_Section):
+    max_epsilon: Annotated[float, Field(ge=0, le=1000, allow_inf_nan=False)] = 0.0
+    """require differential privacy, with at most this epsilon over all meshes; 0: not required"""
+    max_delta: Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)] = 0.0
+    """require differential privacy with at most this delta; 0: not required"""
+    secure_aggregation: bool = False
+    """require secure aggregation"""
+    closed_mesh: bool = False
+    """require that only members and holders of an invitation can download the model"""
+    min_members: Annotated[int, Field(ge=0, le=1024)] = 0
+    """send no updates or metrics while the mesh has fewer members"""
+    share_metrics: bool = True
+    """whether other members may receive this node's losses and validation metrics"""
+    budget_directory: str = ""
+    """where spent privacy budgets are recorded; if empty, ~/.local/state/shoal/privacy"""
+
+
 class GossipSettings(_Section):
     degree: Annotated[int, Field(ge=1, le=64)] = 8
     """number of gossip neighbours; in a mesh of up to 16 members, all are neighbours"""
@@ -241,6 +259,7 @@ class Settings(BaseSettings):
 
     node: NodeSettings = NodeSettings()
     train: TrainSettings = TrainSettings()
+    policy: PolicySettings = PolicySettings()
     gossip: GossipSettings = GossipSettings()
     consensus: ConsensusSettings = ConsensusSettings()
     retention: RetentionSettings = RetentionSettings()
@@ -255,6 +274,7 @@ class Settings(BaseSettings):
 SECTIONS: dict[str, type[BaseModel]] = {
     "node": NodeSettings,
     "train": TrainSettings,
+    "policy": PolicySettings,
     "gossip": GossipSettings,
     "consensus": ConsensusSettings,
     "retention": RetentionSettings,
@@ -434,6 +454,11 @@ def _no_such(where: str, section: str, key: str) -> str:
         return (
             f"{where}: mesh parameters are shared by all members and cannot be set for one node; "
             f"propose a change with {change}"
+        )
+    if section in ("privacy", "access"):
+        return (
+            f"{where}: [{section}] is fixed when a mesh is created; to require a protection for "
+            "this node, set it under [policy]"
         )
     known = setting_names() if key else [*SECTIONS, *setting_names()]
     suggestion = nearest(f"{section}.{key}" if key else section, known)

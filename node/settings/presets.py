@@ -1,8 +1,8 @@
 """Presets: TOML files with the settings that differ from the defaults, applied once to a new node.
 
-Three tables go into the genesis: [mesh] has the parameters that all members share, [lora] the
-adapters to train, and [privacy] the privacy guarantees. The rest is written to node.toml, where the
-operator can change it.
+Four tables go into the genesis: [mesh] has the parameters that all members share, [lora] the
+adapters to train, [privacy] the privacy guarantees, and [access] who may download and join. The
+rest is written to node.toml, where the operator can change it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -38,6 +38,7 @@ class Preset:
     settings: Mapping[str, Any] = field(default_factory=dict)
     lora: Mapping[str, Any] = field(default_factory=dict)
     privacy: Mapping[str, Any] = field(default_factory=dict)
+    access: Mapping[str, Any] = field(default_factory=dict)
 
 
 def load_preset(path: Path | None) -> Preset:
@@ -56,12 +57,12 @@ def load_preset(path: Path | None) -> Preset:
             )
         path = OWN / f"{path}.toml"
     content = read_toml(path)
-    for name in ("mesh", "lora", "privacy"):
+    for name in ("mesh", "lora", "privacy", "access"):
         if not isinstance(content.get(name, {}), dict):
             raise UserError(
                 f"{path}: {name} must be a table; write [{name}] with its keys below it"
             )
-    mesh, lora = content.pop("mesh", {}), content.pop("lora", {})
+    mesh, lora, access = (content.pop(name, {}) for name in ("mesh", "lora", "access"))
     privacy = stored_privacy(content.pop("privacy", {}), str(path))
     settings = flatten(content)
     check_names(f"{path}: ", settings, setting_names())
@@ -71,7 +72,7 @@ def load_preset(path: Path | None) -> Preset:
         first = error.errors(include_url=False)[0]
         name = ".".join(map(str, first["loc"][:2]))
         raise UserError(f"{path}: {name}: {first['msg']}, not {first['input']!r}") from None
-    return Preset(mesh=mesh, settings=settings, lora=lora, privacy=privacy)
+    return Preset(mesh=mesh, settings=settings, lora=lora, privacy=privacy, access=access)
 
 
 def stored_privacy(table: Mapping[str, Any], where: str) -> dict[str, Any]:

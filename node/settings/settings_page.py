@@ -13,6 +13,7 @@ from dataclasses import fields
 from typing import Any
 
 from shoal.gossip.rule.mesh_parameters import FIXED, RANGES, MeshParameters
+from shoal.node.settings.access import Access
 from shoal.node.settings.node_settings import SECTIONS, Settings
 from shoal.node.settings.presets import SECURE_AGGREGATION
 from shoal.node.settings.toml_file import toml_value
@@ -32,6 +33,7 @@ FLAGS: Mapping[str, tuple[str, str]] = {
 ABOUT = {
     "node": "The node's name, directory and addresses.",
     "train": "Training data, device and resources.",
+    "policy": "The least protection that this site accepts ([privacy](privacy.md#site-policy)).",
     "gossip": "Exchange of deltas and failure detection.",
     "consensus": "Consensus and validators.",
     "retention": "Which checkpoints the node keeps.",
@@ -69,7 +71,13 @@ These settings control differential privacy and secure aggregation ([privacy](pr
 off by default. Setting any of these keys turns on differential privacy, unless `mode` is `"none"`.
 Set them with `shoal init --set privacy.KEY=VALUE` or in `[privacy]` of a `--preset`. They are part
 of the genesis and never change. Unless you set `lot`, `steps` and `delta`, `shoal init` chooses
-them to suit the initial members' record counts.
+them to suit the initial members' record counts. For `shoal join`, they are a minimum.
+"""
+ACCESS = """\
+## [access]
+
+Set these with `shoal init --set access.KEY=true` or in `[access]` of a `--preset`. They are part of
+the genesis and never change.
 """
 
 
@@ -84,6 +92,7 @@ def page() -> str:
     blocks.append("Fixed in the genesis:\n\n" + "\n".join(fixed) + "\n")
     blocks.append(PRIVACY)
     blocks.append(_table(("setting", *columns), _privacy_rows()))
+    blocks += [ACCESS, _table(("setting", *columns), _shared_rows(Access, {}, {}))]
     return "\n".join(blocks)
 
 

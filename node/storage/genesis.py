@@ -36,6 +36,7 @@ from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.node.common.atomic_files import write_durably
 from shoal.node.common.errors import DamagedError, PeerError
 from shoal.node.identity.identity import verify
+from shoal.node.settings.access import Access
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
 from shoal.training.lora import Lora
@@ -62,6 +63,11 @@ FORMAT_KINDS = 6
 # weights and metrics in secure aggregation, stages of a run, weights that shrink in a new stage,
 # and rounds that shorten with label skew.
 FORMAT_EPOCHS = 7
+# Adds the rules of access, by which a mesh is closed by default.
+FORMAT_ACCESS = 8
+# All that a join port of a closed mesh tells a client without an invitation. Older versions of
+# Shoal send none, and on reading this they advise an update.
+CLOSED_DOCUMENT = json.dumps({"format": FORMAT_ACCESS}).encode()
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
 # The limit on JSON lists and objects; a tensor has one of each. A million empty ones parse slowly.
@@ -102,6 +108,8 @@ class Genesis:
     privacy: Privacy | None
     # Whether all initial members train on the built-in text; None in meshes of older versions.
     builtin_text: bool | None
+    # None in meshes of older versions, which serve their model to anyone.
+    access: Access | None = None
 
     @cached_property
     def mesh_id(self) -> bytes:
@@ -263,6 +271,7 @@ def make_document(
     lora: Lora | None = None,
     privacy: Privacy | None = None,
     builtin_text: bool | None = None,
+    access: Access | None = None,
 ) -> bytes:
     """Return the bytes of `genesis.json`."""
     if not parameters.ends:
@@ -270,11 +279,12 @@ def make_document(
     # Older versions refuse names that they do not know.
     known = (name for name, each in DECLARED.items() if each.since <= parameters.version)
     shared = {name: getattr(parameters, name) for name in known}
-    version = _format(schema, model_config, parameters, lora, privacy)
+    version = FORMAT_ACCESS if access else _format(schema, model_config, parameters, lora, privacy)
     content = {
         **({} if lora is None else {"lora": lora.to_json()}),
         **({} if privacy is None else {"privacy": privacy.to_json()}),
         **({} if builtin_text is None else {"builtin_text": builtin_text}),
+        **({} if access is None else {"access": access.to_json()}),
         **({"frozen_tensors": schema.frozen} if version >= FORMAT_EPOCHS else {}),
         "format": version,
         "name": name,
@@ -331,17 +341,18 @@ def parse_document(document: bytes) -> Genesis:
         raise PeerError("genesis-size", "genesis.json has too many lists and objects")
     try:
         content = json.loads(document)
-        if content["format"] not in range(FORMAT, FORMAT_EPOCHS + 1):
+        if content["format"] not in range(FORMAT, FORMAT_ACCESS + 1):
             raise PeerError(
                 "genesis-format",
                 f"the mesh uses genesis format {content['format']}, but this Shoal reads up "
-                f"to {FORMAT_EPOCHS}; update Shoal",
+                f"to {FORMAT_ACCESS}; update Shoal",
             )
         is_recent = content["format"] >= FORMAT_PRIVATE
         is_private = content["format"] == FORMAT_PRIVATE or (is_recent and "privacy" in content)
         schema = ModelSchema.from_json(content["schema"])
         if content["format"] >= FORMAT_EPOCHS:
             schema = replace(schema, frozen=content["frozen_tensors"])
+        has_access = content["format"] >= FORMAT_ACCESS
         is_large = schema.layout.total > sample.PARAMETERS
         genesis = Genesis(
             document=document,
@@ -361,6 +372,7 @@ def parse_document(document: bytes) -> Genesis:
             workload=describe(content["model"]),
             privacy=Privacy.from_json(content["privacy"]) if is_private else None,
             builtin_text=content.get("builtin_text"),
+            access=Access.from_json(content["access"]) if has_access else None,
         )
     except PeerError:
         raise

@@ -12,7 +12,8 @@ from pathlib import Path
 from shoal.gossip.chunks.chunks import chunk_address, split
 from shoal.node.common.counters import Meters
 from shoal.node.network.transfer_messages import FilePieces, GenesisParts, HeldChunks
-from shoal.node.storage.genesis import Genesis
+from shoal.node.settings.access import is_public
+from shoal.node.storage.genesis import CLOSED_DOCUMENT, Genesis
 
 
 class ServedGenesis:
@@ -23,6 +24,9 @@ class ServedGenesis:
     ) -> None:
         """anchor: the file of the first anchor, which is streamed from disk."""
         self.anchor = anchor
+        self.for_strangers = (
+            None if is_public(genesis.access) else GenesisParts(CLOSED_DOCUMENT, 0, {})
+        )
         self._meters = meters
         self._chunks: dict[bytes, memoryview] = {}
         pieces = {}

@@ -17,6 +17,8 @@ STEADY = 0.01
 # The prefix of validation metrics in a status.
 HELD_OUT = "held_out_"
 AWAITING_MEMBERS = "waiting for members to join"
+# In the state of a node that waits for more members than the mesh requires.
+BY_POLICY = "by policy.min_members"
 WAIT_SETTINGS = "train.slow_wait_s and train.offline_wait_s set how long a node waits"
 
 

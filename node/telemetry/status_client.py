@@ -51,6 +51,7 @@ STATUSES = Screen(
         "StatusReply.warnings": 16,
         "StatusReply.archived_heights": 256,
         "StatusReply.evicted": 1024,
+        "StatusReply.applicants": 64,
         "StatusReply.reached_through": 16,
         "Training.metrics": 16,
         "Training.fallbacks": 16,

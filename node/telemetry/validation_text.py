@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Mapping
 
 from shoal.node.telemetry.status_client import MetricReply, StatusReply
-from shoal.training.scores import EXACT_MATCH
+from shoal.training.scores import EXACT_MATCH, MEAN_F1
 
 # The stages of the final evaluation, as `Validation.stage` in inspect.proto describes them.
 SCORING, COLLECTING, COLLECTED, EXCHANGED = "scoring", "collecting", "collected", "exchanged"
@@ -35,7 +35,7 @@ def metric_title(name: str) -> str:
     """Return a metric's name as it is usually written."""
     titles = {"macro_f1": "macro F1", "micro_f1": "micro F1", "chrf": "chrF"}
     titles |= {"pearson": "Pearson", "spearman": "Spearman", "exact_match": "exact match"}
-    titles |= {"mean_spearman": "mean Spearman of members"}
+    titles |= {"mean_spearman": "mean Spearman of members", MEAN_F1: "mean macro F1 of members"}
     titles |= {"ndcg_at_10": "nDCG@10", "mrr_at_10": "MRR@10", "recall_at_10": "recall@10"}
     titles |= {each: each.upper() for each in ("f1", "bleu", "wer", "cer", "rmse", "mae")}
     return titles.get(name, name)

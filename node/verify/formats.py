@@ -368,7 +368,7 @@ def parse_genesis(document: bytes) -> Genesis:
             privacy=_parse_privacy(content),
         )
         sound = (
-            content["format"] in (2, 3, 4, 5, 6, 7)
+            content["format"] in (2, 3, 4, 5, 6, 7, 8)
             and (content["format"] >= 5 or (content["format"] == 4) == ("privacy" in content))
             and 1 <= len(keys) <= VALIDATORS_MAX
             and len(set(keys)) == len(keys)

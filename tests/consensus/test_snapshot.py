@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.consensus.errors import ConsensusError
+from shoal.consensus.ledger.admission import APPROVED_MAX, Admissions, Approval
 from shoal.consensus.ledger.certificate import Certificate
 from shoal.consensus.ledger.epochs import EPOCH_PARAMETERS_BYTES_MAX
 from shoal.consensus.ledger.invitations import USED_NUMBERS_MAX, Issued
@@ -135,6 +136,7 @@ def test_a_full_ledger_fits_where_it_has_to() -> None:
     ledger.turns = dict.fromkeys(names(MEMBERS_MAX + VALIDATORS_MAX), True)
     ledger.next_parameters = bytes(EPOCH_PARAMETERS_BYTES_MAX)
     ledger.approvals = dict.fromkeys(names(VALIDATORS_MAX), tuple(names(OPEN_CHANGES_MAX)))
+    ledger.admissions = Admissions(Approval.LIMITED, {}, dict.fromkeys(names(APPROVED_MAX)))
     snapshot = ledger.snapshot()
     assert len(snapshot) <= LEDGER_BYTES_MAX
     assert Ledger.restore(snapshot).snapshot() == snapshot

@@ -107,7 +107,7 @@ def test_with_secure_aggregation_the_final_metrics_cover_all_members(tmp_path, m
     # The second run restarts one node, which must know the result without the others.
     for own, shared in asyncio.run(run(directories)) + asyncio.run(run(directories[:1])):
         text = validation_state(own)
-        assert not (shared.HasField("validation") or shared.scores or own.validation.by_member)
+        assert not (shared.validation.metrics or shared.scores or own.validation.by_member)
         assert bool(shared.masked_score.masked) == sums == ("this node only" not in text)
         assert (
             text.startswith("accuracy 0.8,") and "100 validation examples from 3" in text

@@ -5,9 +5,11 @@ from dataclasses import replace
 
 import pytest
 
+from shoal.gossip.errors import DeltaError
 from shoal.node.commands.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.lockstep import Lockstep
+from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainingFailed
 from shoal.node.daemon.until_done import run_summary
 from shoal.node.membership.governance import approve_parameters
@@ -33,9 +35,12 @@ def each_round_spends_a_step(monkeypatch):
 
 
 def create(place, nodes, *options):
-    tiny.examples(place / "data", "text-classification")
+    for index in range(nodes):
+        rows = (f"{' '.join(each)} {index},{each[1]}" for each in tiny.PHRASES)
+        (place / f"{index}.csv").write_text("\n".join(["text,label", *rows]))
     words = ("--nodes", nodes, "--port", free_ports(nodes)[0], f"--set=privacy.steps={STEPS}")
-    assert tiny.init(place, "bert", *words, "--labels", ",".join(tiny.COLOURS), *options) == 0
+    labels = ("--labels", ",".join(tiny.COLOURS))
+    assert tiny.init(place, "bert", *words, *labels, *options, data="{index}.csv") == 0
     return [place / "mesh" / f"node{index}" for index in range(nodes)]
 
 
@@ -45,6 +50,25 @@ async def finish(nodes):
 
     await until(lambda: all(has_ended(each.node.status()) for each in nodes), nodes)
     return nodes[0].node.status()
+
+
+def test_members_whose_updates_were_refused_do_not_wait_for_each_other(tmp_path, monkeypatch):
+    add = SharedModel.add
+
+    async def refusing(model, delta, *, own=False, **more):
+        if own and delta.header.sequence == 2:
+            raise DeltaError("increment-too-large", "a step is too large")
+        return await add(model, delta, own=own, **more)
+
+    monkeypatch.setattr(SharedModel, "add", refusing)
+
+    async def story():
+        async with running(create(tmp_path, 2), rounds=0) as nodes:
+            return await finish(nodes)
+
+    training = asyncio.run(story()).training
+    assert training.round == STEPS and not training.continued_without
+    assert "an update was discarded" in training.fallbacks[0]
 
 
 def test_members_wait_for_one_that_starts_late_and_is_slow(tmp_path):

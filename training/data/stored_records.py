@@ -1,7 +1,7 @@
 """Start a node whose ?record= an earlier version accepted although it could not follow it.
 
-The commands that set up a node refuse such data. A node that exists must still start, so it groups
-as much as it can and reports the rest as a fallback, which `shoal status` shows.
+The commands that set up a node refuse such data. A node of an older mesh must still start, so it
+groups as much as it can and reports the rest as a fallback.
 """
 
 from collections.abc import Callable

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ import numpy as np
 import torch
 
 from shoal.gossip.rule.run_plan import STAGE_SHRINK
-from shoal.training.data.conversations import Question
+from shoal.training.data.conversations import Document, Question
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.data.records import Leniency
 from shoal.training.data.stored_records import read_at_start
@@ -71,7 +72,9 @@ from shoal.training.models.inspection import context_length, layers_of, output_l
 from shoal.training.models.sentence_encoder import SentenceEncoder
 from shoal.training.models.sharded_base import shard_base
 from shoal.training.models.weights_file import load_weights
+from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
+from shoal.training.privacy.settings import public_mean
 from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSettings
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
 
@@ -142,9 +145,10 @@ class LanguageWorkload(Workload):
             count(outline(settings.model)),
             plan.WEIGHT_SHARE * adapted_scale(model.module),
         )
+        # The rate is public, and must not reveal the exact size of the data.
         rate, least = (
             min(plan.rate_share(size, tokens) * mesh["learning_rate"], limit)
-            for tokens in (sum(map(self.size, data)), sys.maxsize)
+            for tokens in (public_mean([*map(self.size, data)]) * len(data), sys.maxsize)
         )
         fitted = {**mesh, "learning_rate": float(f"{rate:.3g}")}
         if not is_by_epochs(settings.model):
@@ -165,7 +169,7 @@ class LanguageWorkload(Workload):
         sequence = sizing.fitting_sequence(settings, context_length(module), summary)
         fit = Defaults({"sequence": sequence})
         if settings.privacy is None:
-            tokens = summary.tokens if ends else 0
+            tokens = (settings.public_size * machine.nodes or summary.tokens) if ends else 0
             longest = max(map(self._repetition, data), default=NO_REPETITION)
             fit = sizing.fit_memory(
                 settings, machine, sequence=sequence, corpus_tokens=tokens, repetition=longest
@@ -200,7 +204,7 @@ class LanguageWorkload(Workload):
                 leniency=leniency,
             )
 
-        if isinstance(self.settings, SessionConfig):
+        if isinstance(self.settings, SessionConfig) and self.settings.is_older_mesh:
             return read_at_start(self.settings, read, count_records)
         return read(Leniency.NONE)
 
@@ -239,7 +243,8 @@ class LanguageWorkload(Workload):
         _ = settings.compile and model.ends_with_output
         step_tokens, repetition = settings.batch * sequence, self._repetition(data)
         if settings.fit_batch and settings.processes == 1:
-            size = len(data.train)
+            public_size = round(settings.public_size / repetition.counted_share)
+            size = public_size or len(data.train)
             step_tokens = default_step_tokens(
                 size,
                 batch=settings.batch,
@@ -271,12 +276,27 @@ class LanguageWorkload(Workload):
         else:
             sampler = own.sampler(self._batch, sequence, settings.micro_batch)
         counted = repetition.counted(round(own_share * sampler.step_tokens))
+        if settings.public_size:
+            counted = self._public_step_tokens()
         sampler = sampler._replace(step_tokens=counted)
         if settings.sentence_encoder and own_share == 1:
             fall_back(f"train.sentence_encoder has no effect: {REQUIREMENTS}")
         questions = [[turns[-1]["content"], answer] for turns, answer in self._questions(own)]
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
         return Feed(own, sampler, status | {"rehearses": replay is not None})
+
+    def _public_step_tokens(self) -> int:
+        """Return the size that a step has for other members, which depends on no data."""
+        settings = self.settings
+        if not (settings.fit_batch and settings.processes == 1):
+            return settings.batch * settings.sequence
+        return default_step_tokens(
+            settings.public_size,
+            batch=settings.batch,
+            sequence=settings.sequence,
+            run_tokens=settings.run_tokens,
+            parameters=count_parameters(settings.model),
+        )
 
     @property
     def _may_generate_data(self) -> bool:
@@ -392,6 +412,15 @@ class LanguageWorkload(Workload):
     def record_gradients(self, model: LanguageModel, data: Corpus, clip: float) -> TextGradients:
         return TextGradients(model, data, clip, self.settings.sequence, self.settings.micro_batch)
 
+    def fingerprint(self, source: str, data: Corpus) -> Fingerprint | None:
+        if source.startswith("builtin"):
+            return None
+        # The grouping does not matter here, and `read` has checked it.
+        legacy = has_legacy_data_rules(self.settings.model)
+        documents = FileDocuments.of(source, legacy=legacy)
+        documents.leniency = Leniency.NO_FOLDERS
+        return Fingerprint.of(source, chain.from_iterable(map(_texts_of, documents)))
+
     def synthetic(self, data: Corpus, records: int) -> Corpus:
         document = [FIRST, *[TARGET] * min(self.settings.sequence, SYNTHETIC_TOKENS)]
         marks = np.array(document * records, np.uint8)
@@ -426,6 +455,12 @@ class LanguageWorkload(Workload):
         # A larger loss would overflow.
         means = {**score.means, "perplexity": math.exp(min(score["loss"], 700))}
         return Evaluation(replace(score, means=means), skipped, sequence)
+
+
+def _texts_of(document: Document) -> list[str]:
+    if isinstance(document, str):
+        return [document]
+    return [str(message["content"]) for message in document.messages]
 
 
 def _configured(request: ModelRequest) -> tuple[dict[str, Any], Tokenizer, dict[str, bytes]]:

@@ -32,6 +32,13 @@ class Steps(NamedTuple):
     made: int
 
 
+class Limit(NamedTuple):
+    """The steps that other nodes have taken on the same records, and the epsilon for all."""
+
+    steps: Sequence[Steps]
+    epsilon: float
+
+
 class Spent(NamedTuple):
     """The state of a budget: an upper bound on the epsilon spent, and the steps that remain."""
 
@@ -108,23 +115,33 @@ class Budget:
     """Tracks how much of its privacy budget this node has spent."""
 
     def __init__(
-        self, privacy: Privacy, rate: float, noise: float, earlier: Sequence[Steps]
+        self,
+        privacy: Privacy,
+        rate: float,
+        noise: float,
+        earlier: Sequence[Steps],
+        limits: Sequence[Limit] = (),
     ) -> None:
-        """`earlier` holds the steps of all previous runs of this node."""
-        self._privacy = privacy
+        """`earlier` holds the steps of all previous runs of this node.
+
+        The first of `limits` is that of this mesh, whose steps count towards the stated epsilon.
+        """
+        self._privacy, self._limits = privacy, limits or [Limit((), privacy.epsilon)]
         self.rate, self.noise = rate, noise
         self._spent = [Steps(*each) for each in earlier]
         if not self._spent or self._spent[-1][:2] != (rate, noise):
             self._spent.append(Steps(rate, noise, 0))
-        self.steps_left = self._find_left()
+        self.steps_left = min(map(self._find_left, self._limits))
 
     @classmethod
-    def of(cls, privacy: Privacy, records: int, earlier: Sequence[Steps]) -> Self:
+    def of(
+        cls, privacy: Privacy, records: int, earlier: Sequence[Steps], limits: Sequence[Limit] = ()
+    ) -> Self:
         """Return the budget of a node with this many records; raises like `require_records`."""
         require_records(privacy, records)
         rate = privacy.sampling_rate(records)
         same = [noise for before, noise, _ in earlier if before == rate]
-        return cls(privacy, rate, same[-1] if same else noise_for(privacy, rate), earlier)
+        return cls(privacy, rate, same[-1] if same else noise_for(privacy, rate), earlier, limits)
 
     @property
     def spent(self) -> list[Steps]:
@@ -140,18 +157,38 @@ class Budget:
 
     def state(self) -> "Spent":
         """Return the privacy cost of all steps so far."""
-        return Spent(epsilon_of(self._spent, self._privacy.delta), self.spent, self.steps_left)
+        epsilon = epsilon_of([*self._limits[0].steps, *self._spent], self._privacy.delta)
+        return Spent(epsilon, self.spent, self.steps_left)
 
-    def _find_left(self) -> int:
-        """Return how many more steps fit within epsilon."""
+    @property
+    def total(self) -> float:
+        """The epsilon of the data over all meshes, once the remaining steps are taken."""
+        rest = Steps(self.rate, self.noise, self.steps_left)
+        return epsilon_of([*self._limits[-1].steps, *self._spent, rest], self._privacy.delta)
+
+    @property
+    def remark(self) -> str:
+        """A sentence on what other nodes have spent on the same data; "" if nothing."""
+        if not (others := self._limits[-1].steps):
+            return ""
+        return (
+            "other nodes on this machine have spent or reserved epsilon "
+            f"{epsilon_of(others, self._privacy.delta):.3g} on the same data; with this node's "
+            f"{self.steps_left:,} steps, the total is {self.total:.3g}"
+        )
+
+    def _find_left(self, limit: Limit) -> int:
+        """Return how many more steps fit within a limit."""
         before = self._spent[-1].made
-        if len(self._spent) == 1:
+        if len(self._spent) == 1 and not limit.steps:
             return max(0, self._privacy.steps - before)
 
         def fits(more: int) -> bool:
-            planned = [*self._spent[:-1], Steps(self.rate, self.noise, before + more)]
-            return epsilon_of(planned, self._privacy.delta) <= self._privacy.epsilon
+            planned = [*limit.steps, *self._spent[:-1], Steps(self.rate, self.noise, before + more)]
+            return epsilon_of(planned, self._privacy.delta) <= limit.epsilon
 
+        if fits(self._privacy.steps):
+            return self._privacy.steps
         low, high = -1, self._privacy.steps + 1
         while high - low > max(1, self._privacy.steps // 100):
             middle = (low + high) // 2

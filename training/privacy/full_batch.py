@@ -23,6 +23,7 @@ from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.budget import Steps
 from shoal.training.privacy.private_steps import BudgetedTrainer
 from shoal.training.privacy.settings import Privacy
+from shoal.training.privacy.spending_log import SpendingLog
 
 MOMENTUM = 0.7
 # The number of records whose logits are in memory at once.
@@ -77,9 +78,11 @@ class FullBatchTrainer(BudgetedTrainer):
         *,
         privacy: Privacy,
         spent: list[Steps],
+        log: SpendingLog | None = None,
     ) -> None:
         # A step counts as one example, because the number of records is private.
-        super().__init__(model, schedule, privacy, spent, records=len(probe.sizes), step_tokens=1)
+        records = len(probe.sizes)
+        super().__init__(model, schedule, privacy, spent, log, records=records, step_tokens=1)
         self._probe, layer = probe, probe.layer
         self._momentum = layer.weight.new_zeros(layer.out_features, layer.in_features + 1)
 

@@ -16,6 +16,7 @@ from shoal.training.privacy.budget import Budget, Spent, Steps
 from shoal.training.privacy.record_gradients import RecordGradients
 from shoal.training.privacy.secure_random import SecureRandom
 from shoal.training.privacy.settings import Privacy
+from shoal.training.privacy.spending_log import SpendingLog
 from shoal.training.task import Cursor
 
 # The final fraction of the steps, over which the learning rate decays to zero.
@@ -34,15 +35,19 @@ class BudgetedTrainer(LocalTrainer):
         schedule: Schedule,
         privacy: Privacy,
         spent: list[Steps],
+        log: SpendingLog | None,
         *,
         records: int,
         step_tokens: int,
         weight_decay: float = 0.0,
         muon_scale: float = 0.0,
     ) -> None:
-        """`spent` holds the steps of all previous runs. Raises TrainingError."""
-        self._privacy, self._random = privacy, SecureRandom()
-        self.budget = Budget.of(privacy, records, spent)
+        """`spent` holds the steps of all previous runs. Raises TrainingError.
+
+        `log` knows what other nodes have spent on the same data; None for public data.
+        """
+        self._privacy, self._random, self._log = privacy, SecureRandom(), log
+        self.budget = log.open(records, spent) if log else Budget.of(privacy, records, spent)
         # The records are drawn from secret random numbers, never from the seed.
         sampler = Sampler(lambda _: self._random.draw(records, self.budget.rate), step_tokens)
         super().__init__(model, sampler, schedule, weight_decay=weight_decay, muon_scale=muon_scale)
@@ -53,6 +58,11 @@ class BudgetedTrainer(LocalTrainer):
         """Charge the budget before the steps run; the total cost is computed in the background."""
         self.budget.charge(steps)
         return self._accountant.submit(self.budget.state)
+
+    def record_spending(self) -> None:
+        """Store the steps so far for other nodes on this machine. Raises TrainingError."""
+        if self._log is not None:
+            self._log.record(self.budget)
 
     def _learning_rate(self, tokens: int) -> float:
         """Decay to zero as this member's budget runs out, regardless of the number of members.
@@ -83,12 +93,14 @@ class PrivateTrainer(BudgetedTrainer):
         spent: list[Steps],
         weight_decay: float,
         muon_scale: float = 0.0,
+        log: SpendingLog | None = None,
     ) -> None:
         super().__init__(
             model,
             schedule,
             privacy,
             spent,
+            log,
             records=gradients.count,
             step_tokens=privacy.lot * gradients.record_tokens,
             weight_decay=weight_decay,

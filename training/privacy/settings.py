@@ -4,7 +4,7 @@ They are fixed when the mesh is created, apply to all members and cannot be chan
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 
@@ -121,7 +121,8 @@ class Privacy:
         batch = "on all records" if self.full_batch else f"of {self.lot} records each"
         budget = (
             f"each record has differential privacy with epsilon {self.epsilon:g} (delta "
-            f"{self.delta:g}); the budget covers {self.steps:,} steps {batch}"
+            f"{self.delta:g}) for adding or removing one record; the budget covers "
+            f"{self.steps:,} steps {batch}"
         )
         return f"{budget}; {sums}" if sums else budget
 
@@ -138,6 +139,16 @@ class Privacy:
         """Return the JSON that `from_json` reads."""
         # Older versions refuse names that they do not know.
         return {key: each for key, each in asdict(self).items() if each or key not in SWITCHES}
+
+
+def rounded(value: float) -> float:
+    """Round a statistic to two significant digits, so that it reveals no exact sum or count."""
+    return float(f"{value:.2g}")
+
+
+def public_mean(sizes: Collection[int]) -> int:
+    """Return the mean dataset size that the initial members of a private mesh disclose."""
+    return max(1, round(rounded(sum(sizes) / len(sizes))))
 
 
 def coarse(count: int) -> int:

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from shoal.training.data.examples import Example
+from shoal.training.privacy.settings import rounded
 from shoal.training.scores import Score, count_labels
 from shoal.training.tasks.base import Tensors, text_of
 from shoal.training.tasks.classification import TableClassifier
@@ -27,12 +28,12 @@ class MultiLabelClassifier(TableClassifier):
         self, module: Any, examples: Sequence[Example], files: dict[str, bytes], language: str
     ) -> tuple[dict[str, Any], str]:
         positives = sum(len(each.target) for each in examples)
-        return {DENSITY: (positives + 1) / (len(examples) * len(self.labels) + 2)}, ""
+        density = rounded((positives + 1) / (len(examples) * len(self.labels) + 2))
+        return {DENSITY: min(density, 0.99)} if examples else {}, ""
 
     def adjust_new_output(self, layer: torch.nn.Linear) -> None:
         """Start at the labels' prior, or the first steps would only learn that labels are rare."""
-        if layer.bias is not None:
-            density = self.config[DENSITY]
+        if layer.bias is not None and (density := self.config.get(DENSITY)):
             layer.bias.fill_(math.log(density / (1 - density)))
 
     def validated_target(self, target: Any) -> tuple[str, ...]:

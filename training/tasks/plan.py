@@ -1,6 +1,7 @@
 """Configure a built-in task for a new mesh: its labels, files and trainable layers."""
 
 import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from shoal.training.models.config import (
 )
 from shoal.training.models.flat_model import tensors_to_keep
 from shoal.training.privacy.plan import ADAPTERS
+from shoal.training.scores import RARE_BELOW
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.modules import head_of, last_layers, linear_layers
 from shoal.training.tasks.pretrained_head import in_declared_order
@@ -70,6 +72,16 @@ def with_labels(task: BuiltinTask, labels: Sequence[str], *, widen: bool = False
         "label2id": {label: number for number, label in enumerate(outputs)},
     }
     return task_of({**task.config, **names}, task.files)
+
+
+def require_common_labels(members: Sequence[Counter[str]]) -> None:
+    """Raise TrainingError if publishing the labels of this data would reveal a rare one."""
+    counts = sum(members, Counter[str]())
+    if rare := sorted(label for label, count in counts.items() if count < RARE_BELOW):
+        raise TrainingError(
+            f"all members will see the label names, but {rare[0]!r:.60} has fewer than "
+            f"{RARE_BELOW} examples; list the labels that may be public with --labels A,B,C"
+        )
 
 
 def with_padding(task: BuiltinTask) -> BuiltinTask:

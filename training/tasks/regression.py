@@ -5,6 +5,7 @@ output layer holds their mean and scale, and the loss is the squared error of st
 The layers below therefore train in the same way for scores of any magnitude.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean, pstdev
@@ -15,6 +16,7 @@ from torch.nn import functional
 
 from shoal.training.data.examples import Example
 from shoal.training.errors import TrainingError
+from shoal.training.privacy.settings import rounded
 from shoal.training.scores import Score, regression_score
 from shoal.training.tasks.base import Tensors
 from shoal.training.tasks.classification import TableClassifier
@@ -55,7 +57,9 @@ class TextRegressor(TableClassifier):
                 f"the scores have {statistics}, but the deviation must be at least {least:.2g} and "
                 f"both must be below {MAGNITUDE_MAX:,.0f}; shift or rescale the scores"
             )
-        return {MEAN: mean, DEVIATION: deviation}, f", scores with {statistics}"
+        # Both become public. The mean keeps the decimal places of the rounded deviation.
+        mean = round(mean, 1 - math.floor(math.log10(deviation)))
+        return {MEAN: mean, DEVIATION: rounded(deviation)}, f", scores with {statistics}"
 
     def adjust_new_output(self, layer: torch.nn.Linear) -> None:
         layer.weight.mul_(self._deviation)

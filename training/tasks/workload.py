@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,7 @@ from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, in_sequence
 from shoal.training.optim.one_label import balancing, damping, has_one_label
 from shoal.training.optim.optimiser import Optimiser
+from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.full_batch import Probe
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.scores import FULL_EXAMPLES_MAX, Score, batched
@@ -106,6 +108,8 @@ class BuiltinWorkload(Workload):
         if not task.labels:
             merge_spellings(task, datasets.values())
         if not task.labels and (labels := {n for each in datasets.values() for n in each.labels}):
+            if request.has_private_data:
+                plan.require_common_labels([each.labels for each in datasets.values()])
             # Sorted, so that the order does not reveal which member has which label.
             task = plan.with_labels(task, sorted(labels), widen=True)
             if not {*task.outputs_for([*labels])} <= {*task.labels}:
@@ -210,7 +214,7 @@ class BuiltinWorkload(Workload):
 
     def read(self, source: str, progress: ReadProgress | None = None) -> Dataset:
         with task_errors(self.task.name):
-            if isinstance(self.settings, SessionConfig):
+            if isinstance(self.settings, SessionConfig) and self.settings.is_older_mesh:
                 return read_at_start(
                     self.settings,
                     lambda leniency: read_examples(self.task, source, leniency=leniency),
@@ -331,6 +335,12 @@ class BuiltinWorkload(Workload):
 
     def record_gradients(self, model: BuiltinModel, data: Dataset, clip: float) -> ExampleGradients:
         return ExampleGradients(model, data.train, clip, self.settings.micro_batch)
+
+    def fingerprint(self, source: str, data: Dataset) -> Fingerprint:
+        inputs = (each.inputs for each in data.examples)
+        pieces = (n if isinstance(n, tuple | list) else [n] for n in inputs)
+        with task_errors(self.task.name):
+            return Fingerprint.of(source, chain.from_iterable(pieces))
 
     def probe(self, model: BuiltinModel, data: Dataset) -> Probe | None:
         return linear_probe.probe_of(model, data.train)

@@ -40,6 +40,8 @@ class ProgramConfig:
     batch: int
     # The number of tensors at the end that the mesh does not train.
     frozen: int = 0
+    # Whether the mesh keeps the size of each member's data private.
+    hides_size: bool = False
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:
@@ -118,6 +120,9 @@ class ProgramSession:
             program.send("refused", why=reason)
         steps = max(1, int(trained["steps"]))
         examples = int(trained["examples"] or steps * self._config.batch)
+        if self._config.hides_size:
+            # Other members see these numbers, and a round may be one pass over the data.
+            steps, examples = order.steps, order.steps * self._config.batch
         return RoundReport(
             round=order.round,
             loss=math.nan if trained["loss"] is None else float(trained["loss"]),

@@ -36,7 +36,7 @@ async def followed(directory: Path, *, rounds: int = 60, keep_whole: int = 2, me
             first.settings.node.join_listen, place, invitation=invitation, contact=first.id
         )
         holders = {each.id: each.settings.node.join_listen for each in nodes}
-        async with open_holders(holders) as stubs:
+        async with open_holders(holders, invitation.to_bytes()) as stubs:
             yield Follower(place), stubs, nodes
 
 

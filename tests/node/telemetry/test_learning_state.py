@@ -2,11 +2,13 @@
 
 import pytest
 
-from shoal.node.daemon.status import without_private_facts
+from shoal.node.daemon.disclosed_status import disclosed_status
+from shoal.node.settings.disclosures import Disclosed
 from shoal.node.telemetry.learning_state import about, best_state, learning_state, metrics_state
 from shoal.node.telemetry.loss_trend import RecentLosses
 from shoal.node.telemetry.mesh_state import mesh_state
 from shoal.node.telemetry.status_client import StatusReply
+from shoal.training.privacy.settings import Privacy
 from tests.node.fake_node import example_checkpoint, example_reply
 
 
@@ -116,7 +118,7 @@ def test_the_trend_is_of_the_last_ten_minutes_and_not_of_noise(an_hour, told):
     trend = reply.training.trend
     trend.now, trend.earlier, trend.seconds = losses.trend()
     assert mesh_state(reply).sentence.startswith(f"training: loss {told} 10 minutes; round 18")
-    assert "loss" not in mesh_state(without_private_facts(reply)).sentence
+    assert "loss" not in mesh_state(disclosed_status(reply, Disclosed(Privacy()))).sentence
 
 
 def test_a_slow_run_is_not_red_before_its_next_checkpoint_is_due():

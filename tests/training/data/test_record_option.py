@@ -225,7 +225,7 @@ def test_the_commands_state_the_unit(tmp_path, capsys):
 
 
 def start(source, privacy=None, spent=()):
-    settings = SessionConfig.model_construct(privacy=privacy, spent=[*spent])
+    settings = SessionConfig.model_construct(privacy=privacy, spent=[*spent], is_older_mesh=True)
     return read_at_start(
         settings, lambda it: corpus(source, by_record=bool(privacy), leniency=it), count_records
     )

@@ -59,6 +59,9 @@ MODELS = {
     "gpt2": lambda: hf.GPT2LMHeadModel(
         hf.GPT2Config(**SIZE, **TOKENS, bos_token_id=2, eos_token_id=3)
     ),
+    "llama": lambda: hf.LlamaForCausalLM(
+        hf.LlamaConfig(**SIZE, **TOKENS, bos_token_id=2, eos_token_id=3)
+    ),
     "t5-encoder": lambda: hf.T5EncoderModel(MODELS["t5"]().config),
     "swin": lambda: hf.SwinForImageClassification(
         hf.SwinConfig(image_size=16, embed_dim=8, depths=[1, 1], num_heads=[1, 2], window_size=2)

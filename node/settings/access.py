@@ -1,0 +1,47 @@
+"""Who may download a mesh's model, and who may join it. The genesis fixes both."""
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, fields
+from typing import Any, Self
+
+from shoal.consensus.ledger.admission import Approval
+from shoal.training.privacy.settings import Privacy
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Access:
+    """The [access] table of a new mesh."""
+
+    public_model: bool = False
+    """serve the model, its labels and its tokenizer to anyone who can reach a join port"""
+    require_approval: bool = False
+    """admit a new member only after a quorum of the validators has run `shoal admit`"""
+
+    @classmethod
+    def from_json(cls, content: Mapping[str, Any]) -> Self:
+        """Parse untrusted JSON, in which each setting is optional; raises ValueError."""
+        known = [each.name for each in fields(cls)]
+        for name, value in content.items():
+            if name not in known:
+                raise ValueError(f"unknown setting access.{name!s:.60}; update Shoal")
+            if not isinstance(value, bool):
+                raise ValueError(f"access.{name} must be true or false, not {value!r:.60}")
+        return cls(**content)
+
+    def to_json(self) -> dict[str, bool]:
+        """Return the JSON that `from_json` reads."""
+        return asdict(self)
+
+
+def is_public(access: Access | None) -> bool:
+    """Whether anyone may download the model. `access` is None before genesis format 8."""
+    return access is None or access.public_model
+
+
+def approval_rule(access: Access | None, privacy: Privacy | None) -> Approval:
+    """Return which newcomers need the approval of a quorum."""
+    if access is None:
+        return Approval.NEVER
+    if access.require_approval:
+        return Approval.ALWAYS
+    return Approval.LIMITED if privacy is not None and privacy.masked_sums else Approval.NEVER
