@@ -50,6 +50,9 @@ COPY gossip gossip
 COPY consensus consensus
 COPY training training
 COPY serving serving
+COPY export export
+COPY simulator simulator
+COPY cli cli
 COPY node node
 COPY configs configs
 RUN /opt/shoal/bin/pip wheel --no-deps --wheel-dir /wheel .

@@ -31,7 +31,7 @@ install-dev: $(VENV)/.installed-dev ## add all extras and the development tools 
 # The import checks the installation, and compiles the modules that every node loads.
 $(VENV)/.installed: pyproject.toml constraints.txt scripts/install.sh
 	PYTHON=$(PYTHON) sh scripts/install.sh $(VENV) lora
-	$(BIN)/python -c 'import peft, shoal.node.commands.main, shoal.training.worker.__main__'
+	$(BIN)/python -c 'import peft, shoal.cli.main, shoal.training.worker.__main__'
 	touch $@
 
 $(VENV)/.installed-dev: pyproject.toml constraints.txt scripts/install.sh

@@ -28,11 +28,11 @@ import psutil
 import torch
 
 from benchmarks.sizes import shoal
-from shoal.node.models.compress_parent import open_parent
-from shoal.node.models.llama_process import LlamaProcess
-from shoal.node.models.open_model import open_model
+from shoal.export.compress_parent import open_parent
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS
 from shoal.node.verify.compressed import FACTS
+from shoal.serving.llama_process import LlamaProcess
+from shoal.serving.open_model import open_model
 
 ROWS = (
     "--quantize bf16",

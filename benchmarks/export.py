@@ -19,10 +19,10 @@ import numpy as np
 import torch
 from torch.nn.functional import cross_entropy
 
-from shoal.node.models.gguf_file import export
-from shoal.node.models.gguf_writer import PRECISIONS
-from shoal.node.models.llama_process import LlamaProcess
-from shoal.node.models.open_model import open_model
+from shoal.export.gguf_file import export
+from shoal.export.gguf_writer import PRECISIONS
+from shoal.serving.llama_process import LlamaProcess
+from shoal.serving.open_model import open_model
 from shoal.training.lm.model import LanguageModel
 
 GREEDY_TOKENS = 200

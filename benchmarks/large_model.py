@@ -28,9 +28,9 @@ from benchmarks.federated.pretrained import Chat
 from benchmarks.federated.processes import Process, exit_on_signals
 from benchmarks.federated.sources import fetch
 from shoal.node.common.free_ports import free_ports
-from shoal.node.models.llama_process import LlamaProcess
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.checkpoint_dirs import chosen_checkpoint
+from shoal.serving.llama_process import LlamaProcess
 
 MODEL = "hub:HuggingFaceTB/SmolLM2-1.7B-Instruct"
 SITES = ("6_NINDS_QA", "9_CDC_QA")

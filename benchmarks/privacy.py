@@ -23,8 +23,8 @@ import torch
 
 from benchmarks.sizes import running, shoal
 from shoal.node.common.free_ports import free_ports
-from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+from shoal.serving.open_model import open_model
 from shoal.training.lm.build import build_model, load_model
 from shoal.training.lm.corpus import load
 from shoal.training.lm.model import LanguageModel

@@ -31,11 +31,11 @@ from shoal.compression.codec import decode, max_frame_bytes
 from shoal.gossip.delta import BLOB_OVERHEAD_BYTES, Delta
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.density import budget_for
-from shoal.node.models.open_model import open_model
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
 from shoal.node.storage.checkpoints import read_list
 from shoal.node.storage.genesis import load_genesis
+from shoal.serving.open_model import open_model
 from shoal.training.privacy.budget import noise_for
 from shoal.training.privacy.plan import ADAPTERS
 from testing.canaries import GENTLE, SEQUENCE, Canaries, learned, plant, write_base, write_model

@@ -5,7 +5,7 @@
     python -m benchmarks.robustness all --out runs/robustness.jsonl --plots  everything, 3 seeds
 
 Prints JSON lines; --plots writes plots to benchmarks/plots/. Uses the real strategies, codec and
-anchors (node/commands/simulate/simulate.py). Attackers send false updates through the honest code.
+anchors (simulator/simulate.py). Attackers send false updates through the honest code.
 The baseline for an attacked run is the honest peers alone, with the same data ("honest only").
 """
 
@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.simulated import PLOTS, mean_over_seeds, run_all
-from shoal.node.commands.simulate.plan import ABSENT, CUT_ROUNDS, SimulationPlan
-from shoal.node.commands.simulate.plots import plot_lines
+from shoal.simulator.plan import ABSENT, CUT_ROUNDS, SimulationPlan
+from shoal.simulator.plots import plot_lines
 
 RATES = (0.0, 0.1, 0.2, 0.3, 0.5)
 STRATEGIES = ("delta-log", "choco", "gasloc", "noloco", "diloco", "dpsgd")

@@ -6,7 +6,7 @@
 Prints JSON lines; --plots writes plots to benchmarks/plots/. Every size trains for the same number
 of rounds on the same text, so each peer of a larger mesh has less of it, and more peers help only
 as far as the strategy spreads their updates. Uses the real strategies, codec and anchors
-(node/commands/simulate/simulate.py); in delta-log the anchors of every cut are compared bit for
+(simulator/simulate.py); in delta-log the anchors of every cut are compared bit for
 bit. Losses are those of individual peers' models.
 """
 
@@ -19,10 +19,10 @@ from typing import Any
 
 from benchmarks.simulated import PLOTS, mean_over_seeds, run_all
 from shoal.gossip.relay.topology import DEGREE, FULL_MESH_MAX, Graph, graph
-from shoal.node.commands.simulate.delivery import spread_rounds
-from shoal.node.commands.simulate.plan import SimulationPlan
-from shoal.node.commands.simulate.plots import plot_lines
-from shoal.node.commands.simulate.simulate import peer_id
+from shoal.simulator.delivery import spread_rounds
+from shoal.simulator.plan import SimulationPlan
+from shoal.simulator.plots import plot_lines
+from shoal.simulator.simulate import peer_id
 
 SIZES = (4, 8, 16, 32, 64, 128, 256, 512, 1024)
 STRATEGIES = ("delta-log", "choco", "gasloc", "noloco", "dpsgd", "isolated")

@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from shoal.node.commands.simulate.plan import SimulationPlan
-from shoal.node.commands.simulate.simulate import World, summary_of
+from shoal.simulator.plan import SimulationPlan
+from shoal.simulator.simulate import World, summary_of
 
 PLOTS = Path(__file__).parent / "plots"
 

@@ -29,8 +29,8 @@ from benchmarks.common_work import (
 )
 from benchmarks.mesh_end import MeshEnd
 from benchmarks.network import INTERFACE, Star
-from shoal.node.models.weight_snapshots import SNAPSHOTS
 from shoal.node.storage.genesis import load_genesis
+from shoal.node.storage.weight_snapshots import SNAPSHOTS
 
 ROOT = Path(__file__).resolve().parent.parent
 RIVALS = Path(os.environ.get("SHOAL_RIVALS", ROOT / "runs" / "rivals"))

@@ -2,6 +2,6 @@
 
 import sys
 
-from shoal.node.cli import main
+from shoal.cli.entry import main
 
 sys.exit(main())

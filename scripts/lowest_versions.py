@@ -22,7 +22,7 @@ TESTS = (
     "tests/integration/test_serving.py",
     "tests/training/tasks/test_builtin_tasks.py::test_adapters_open_in_peft_and_answer_as_their_users_expect",
     "tests/node/test_adapters.py::test_a_mesh_is_founded_on_a_models_directory",
-    "tests/node/models/test_open_files.py::test_adapters_are_added_to_their_base",
+    "tests/serving/test_open_files.py::test_adapters_are_added_to_their_base",
     "tests/node/telemetry/test_trackers.py",
     "tests/training/privacy/test_budget.py::test_the_noise_is_the_least_that_lasts",
     "tests/training/data/test_file_formats.py",

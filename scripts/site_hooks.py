@@ -106,7 +106,7 @@ def commands_page() -> str:
     from typer.cli import get_docs_for_click
     from typer.main import get_command
 
-    from shoal.node.commands.main import app
+    from shoal.cli.main import app
 
     command = get_command(app)
     context = typer.Context(command)

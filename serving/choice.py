@@ -17,8 +17,8 @@ from transformers.generation.logits_process import (
     TopPLogitsWarper,
 )
 
-from shoal.serving.generation_settings import Rules
 from shoal.serving.sampling import TEMPERATURE_MIN, Sampling
+from shoal.training.lm.generation_settings import Rules
 
 
 class Choice:

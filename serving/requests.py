@@ -21,8 +21,8 @@ from pydantic import (
 )
 
 from shoal.serving.errors import RequestError, unsupported
-from shoal.serving.generation_settings import DRAWING, PENALTIES, GenerationSettings
 from shoal.serving.sampling import Sampling
+from shoal.training.lm.generation_settings import DRAWING, PENALTIES, GenerationSettings
 
 # The name of the node's model in the API, whatever the checkpoint.
 MODEL = "shoal"

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
 from shoal.serving.errors import TOO_LONG, RequestError
-from shoal.serving.generation_settings import GenerationSettings
 from shoal.serving.sampling import Sampling
+from shoal.training.lm.generation_settings import GenerationSettings
 
 Finish = Literal["", "stop", "length"]
 

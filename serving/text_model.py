@@ -12,7 +12,6 @@ from transformers.cache_utils import DynamicCache
 
 from shoal.serving.choice import Choice
 from shoal.serving.errors import RequestError
-from shoal.serving.generation_settings import GenerationSettings
 from shoal.serving.prefix_cache import PrefixCache
 from shoal.serving.reading import Reading, remembers_keys_and_values
 from shoal.serving.sampling import Sampling
@@ -25,6 +24,7 @@ from shoal.serving.text_format import (
     TextFormat,
     Tokenizer,
 )
+from shoal.training.lm.generation_settings import GenerationSettings
 
 # Prompts are processed in parts of this size, so that a long one does not block others.
 PREFILL_TOKENS = 256

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from structlog.testing import capture_logs
 
-from shoal.node.commands.doctor.doctor import examine_files
-from shoal.node.commands.doctor.findings import Verdict
-from shoal.node.commands.main import main
+from shoal.cli.doctor.doctor import examine_files
+from shoal.cli.doctor.findings import Verdict
+from shoal.cli.main import main
 from shoal.node.common.errors import UserError
 from shoal.node.common.refusal import kept_in
 from shoal.node.daemon.daemon import open_node

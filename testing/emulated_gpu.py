@@ -276,6 +276,6 @@ def _describe() -> None:
 
 if __name__ == "__main__":
     install()
-    from shoal.node.cli import main
+    from shoal.cli.entry import main
 
     sys.exit(main())

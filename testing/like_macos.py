@@ -40,7 +40,7 @@ def remove_linux() -> None:
 if __name__ == "__main__":
     remove_linux()
     if sys.argv[1:]:
-        from shoal.node.cli import main
+        from shoal.cli.entry import main
         from shoal.node.daemon import trainer_process
 
         trainer_process.FORKS = False

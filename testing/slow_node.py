@@ -9,7 +9,7 @@ import time
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from shoal.node.cli import main as shoal
+from shoal.cli.entry import main as shoal
 
 STEP_S = 0.2
 

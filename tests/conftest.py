@@ -2,6 +2,7 @@
 
 import gc
 import os
+import shutil
 import sys
 from collections import Counter
 from contextlib import ExitStack, contextmanager
@@ -47,6 +48,21 @@ def _new_budgets(factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(factory.getbasetemp() / f"state-{uuid4().hex}"))
         yield
+
+
+@pytest.fixture(scope="session")
+def written(tmp_path_factory: pytest.TempPathFactory) -> dict[int, Path]:
+    """A checkpoint directory of epoch 0 and one of epoch 2, to read."""
+    from tests.node.certified import MESHES
+
+    root = tmp_path_factory.mktemp("certified")
+    return {epoch: mesh.write(root / str(epoch)) for epoch, mesh in MESHES.items()}
+
+
+@pytest.fixture
+def directory(written: dict[int, Path], tmp_path: Path) -> Path:
+    """A copy of the checkpoint of epoch 2, to spoil."""
+    return Path(shutil.copytree(written[2], tmp_path / "5"))
 
 
 def pytest_collection_finish():

@@ -16,27 +16,31 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("proto", "compression", "gossip", "consensus", "training", "serving", "node")
+CORE = {"proto", "compression", "gossip", "consensus", "training"}
 ALLOWED = {
     "proto": {"proto"},
     "compression": set(),
     "gossip": {"compression"},
     "consensus": set(),
     "training": {"compression", "gossip"},
-    "serving": set(),
-    "node": {"proto", "compression", "gossip", "consensus", "training", "serving"},
+    "node": CORE,
+    "simulator": {*CORE, "node"},
+    # These two use each other, because llama.cpp serves what is exported.
+    "serving": {*CORE, "node", "export"},
+    "export": {*CORE, "node", "serving"},
+    "cli": {*CORE, "node", "simulator", "serving", "export"},
 }
+FOLDERS = tuple(ALLOWED)
 # The subpackages of node/, from the ground up: each may import those on the lines above its own.
 NODE_FLOORS = (
     {"common"},
     {"settings", "identity", "verify"},
     {"network"},
     {"storage", "telemetry"},
-    {"replication", "models"},
+    {"replication"},
     {"creation"},
     {"membership", "member"},
     {"daemon"},
-    {"commands"},
 )
 # The same for the other packages; a module outside any subpackage is named by its file.
 CORE_FLOORS = {
@@ -75,7 +79,7 @@ PROTO_USERS = {
     "node/network/transfer_messages.py",
     "node/network/links.py",
     "node/network/status_service.py",
-    "node/models/text_service.py",
+    "serving/text_service.py",
     "node/network/nat_relay.py",
     "node/network/nat_relay_messages.py",
     "node/network/dial_back.py",
@@ -90,8 +94,8 @@ PROTO_USERS = {
     "node/membership/ask_to_join.py",
     "node/membership/governance.py",
     "node/telemetry/status_client.py",
-    "node/commands/status_view.py",
-    "node/commands/demo/demo.py",
+    "cli/status_view.py",
+    "cli/demo/demo.py",
     "node/replication/handover.py",
 }
 UNSAFE_NAMES = {"eval", "exec", "compile", "__import__"}
@@ -165,7 +169,8 @@ EVERYTHING = [*ALL_SOURCES, *sources("tests", "testing", "benchmarks", "scripts"
 
 @for_each(ALL_SOURCES)
 def test_imports_point_one_way(path: Path) -> None:
-    folder = relative(path).split("/")[0]
+    # `python -m shoal.node` runs the command line.
+    folder = "cli" if path == ROOT / "node" / "__main__.py" else relative(path).split("/")[0]
     for module in imported_modules(ast.parse(path.read_text())):
         target = folder_of(module)
         if target is not None and target != folder:
@@ -186,7 +191,7 @@ def test_subpackages_import_only_what_lies_below(path: Path) -> None:
     folder, package = module.split(".")[1:3]
     floors = NODE_FLOORS if folder == "node" else CORE_FLOORS[folder]
     if path.parent == ROOT / "node":
-        return  # Where the command begins, and a documented import path.
+        return  # Where the command begins.
     for target in imported_modules(ast.parse(path.read_text())):
         if target.startswith(f"shoal.{folder}.") and target.split(".")[2] != package:
             assert floor_of(floors, target) < floor_of(floors, module), f"may not import {target}"
@@ -264,11 +269,7 @@ def test_the_second_opinion_is_independent_of_the_first(path: Path) -> None:
             assert module.split(".")[0] in allowed - network, module
 
 
-@for_each(
-    sources(
-        "compression", "gossip", "consensus", "node/member", "node/commands/simulate/strategies"
-    )
-)
+@for_each(sources("compression", "gossip", "consensus", "node/member", "simulator/strategies"))
 def test_the_cores_have_no_clock_no_chance_and_no_io(path: Path) -> None:
     banned = {"time", "random", "secrets", "asyncio", "socket", "os", "pathlib", "datetime"}
     tree = ast.parse(path.read_text())

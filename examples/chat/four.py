@@ -25,10 +25,10 @@ import torch
 
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
-from shoal.node.models.open_model import open_model
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.genesis import load_genesis
+from shoal.serving.open_model import open_model
 from shoal.training.data.documents import FileDocuments
 from shoal.training.lm.encoding import TARGET, DocumentEncoder, Marks
 from shoal.training.lm.model import LanguageModel

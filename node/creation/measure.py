@@ -21,8 +21,8 @@ from shoal.node.creation.plan import Measurements, announced_sizes, mesh_paramet
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.hub import local_data
-from shoal.serving.generation_settings import read_generation_settings
 from shoal.training.errors import TrainingError
+from shoal.training.lm.generation_settings import read_generation_settings
 from shoal.training.models.config import PARAMETERS_MAX
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import LocalTrainer

@@ -7,10 +7,10 @@ from typing import Any
 
 from shoal.node.common.errors import UserError
 from shoal.node.creation.request import MeshRequest
-from shoal.node.models.open_model import adapters_of, own_base
 from shoal.node.settings.data_sources import absolute_source, token_cache
 from shoal.node.settings.hub import local_data, local_model, model_name
 from shoal.node.settings.presets import check_names
+from shoal.node.storage.base_model import adapters_of, own_base
 from shoal.training.lm.tokenizer_files import has_tokenizer
 from shoal.training.lora import require_base
 from shoal.training.models.config import ADAPTER_WEIGHTS

@@ -16,9 +16,9 @@ from shoal.node.creation.model_source import read_model_config
 from shoal.node.creation.user_adapters import UserAdapters, embeddings_of, user_adapters
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG
-from shoal.serving.generation_settings import GENERATION_CONFIG
 from shoal.training.client.compatibility import describe
 from shoal.training.client.tensor_names import named_tensors, plain_name, saved_name, unwrapped
+from shoal.training.lm.generation_settings import GENERATION_CONFIG
 from shoal.training.lm.plan import with_tokenizer
 from shoal.training.lm.tokenizer_files import has_tokenizer, model_files
 from shoal.training.lora import Lora

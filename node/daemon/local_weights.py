@@ -9,9 +9,9 @@ from shoal.compression.vectors import Array
 from shoal.gossip.rule.senders import Sender
 from shoal.node.daemon.shared_model import SharedModel
 from shoal.node.daemon.trainer import TrainerProcess
-from shoal.node.models.local_average import OwnMean
-from shoal.node.models.weight_snapshots import WeightSnapshots
 from shoal.node.settings.node_settings import TrainSettings
+from shoal.node.storage.local_average import OwnMean
+from shoal.node.storage.weight_snapshots import WeightSnapshots
 
 
 class LocalWeights:

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from shoal.node.creation.api import create_mesh, found_mesh
-    from shoal.node.models.open_model import load
     from shoal.node.telemetry.run_summary import loss_table as losses
+    from shoal.serving.open_model import load
     from shoal.training.client.join import join_training
     from shoal.training.client.lightning_callback import LightningCallback
     from shoal.training.client.trainer_callback import MeshCallback
@@ -46,12 +46,16 @@ _MODULES = {
     "create_mesh": "node.creation.api:create_mesh",
     "found_mesh": "node.creation.api:found_mesh",
     "join_training": "training.client.join:join_training",
-    "load": "node.models.open_model:load",
+    "load": "serving.open_model:load",
     "losses": "node.telemetry.run_summary:loss_table",
 }
 # Module paths of earlier releases, which still import.
 _MOVED = {
+    "shoal.node.cli": "shoal.cli.entry",
+    "shoal.node.local_model": "shoal.serving.open_model",
     "shoal.node.membership.own_model": "shoal.node.creation.api",
+    "shoal.node.models": "shoal.serving",
+    "shoal.node.models.open_model": "shoal.serving.open_model",
     "shoal.training.kinds": "shoal.training.tasks",
     "shoal.training.kinds.media": "shoal.training.data.media",
     "shoal.training.kinds.writers": "shoal.training.tasks.seq2seq",

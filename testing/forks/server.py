@@ -32,7 +32,7 @@ LOADED = (
     "transformers.trainer",
     "peft",
     "dp_accounting",
-    "shoal.node.cli",
+    "shoal.cli.entry",
     "shoal.node.daemon.daemon",
     "shoal.training.session",
 )

@@ -15,15 +15,15 @@ import pytest
 import torch
 
 import shoal
-from shoal.node.commands.doctor import torch_checks, torch_probe
-from shoal.node.commands.doctor.findings import Verdict
-from shoal.node.commands.main import main
+from shoal.cli.doctor import torch_checks, torch_probe
+from shoal.cli.doctor.findings import Verdict
+from shoal.cli.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
-from shoal.node.models import serve, serve_task
-from shoal.node.models.open_text import TextOpener
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
+from shoal.serving import serve, serve_task
+from shoal.serving.open_text import TextOpener
 from shoal.serving.sampling import Sampling
 from shoal.training import device_check
 from shoal.training.device import accelerator, pick_device
@@ -37,8 +37,8 @@ from testing import emulated_gpu
 from testing.forks.python import PYTHON
 from testing.mesh import TEXT, found_mesh
 from testing.processes import materialised_height, root_at, run_node, status, wait_until
-from tests.node.models.test_compact_base import write_rounded
 from tests.node.serving_fixtures import ENDLESS, certify
+from tests.serving.test_compact_base import write_rounded
 from tests.training.example_tasks import write_line
 from tests.training.tasks.test_builtin_tasks import Member
 from tests.training.tasks.tiny import examples, init

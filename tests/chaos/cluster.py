@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from shoal.cli.demo.processes import clean_environment
 from shoal.gossip.weighting.density import budget_for
-from shoal.node.commands.demo.processes import clean_environment
 from shoal.node.common.free_ports import free_ports
 from shoal.node.creation.create import create_mesh
 from shoal.node.creation.request import MeshRequest

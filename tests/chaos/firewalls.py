@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from shoal.node.commands.demo.processes import clean_environment
+from shoal.cli.demo.processes import clean_environment
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from testing.mesh import TEXT
 from tests.chaos.netns import PORT, Spaces, made_spaces, node_host

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from shoal.node.commands.main import app
+from shoal.cli.main import app
 from tests.docs.blocks import LANGUAGES, PAGES, ROOT, Block, read_blocks, without_comment
 from tests.docs.reader import Reader
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("docs")]
 # Not typed here: why, and who types it instead.
 ELSEWHERE = {
     "make install": "it has made what these tests run in; tests/deploy/test_install.py",
-    "make demo": "minutes; tests/node/commands/demo/test_demo_run.py runs the same demo, smaller",
+    "make demo": "minutes; tests/cli/demo/test_demo_run.py runs the same demo, smaller",
     "shoal doctor --accelerator": "needs a GPU; tests/accelerator runs it on an emulated one",
     "make test": "this very suite",
     "make check": "CI, before this suite",
@@ -54,8 +54,8 @@ UNTYPED = {
     "docs/deploy.md": "needs root, containers or a cluster; tests/deploy reads what it starts, and "
     "make compose-test starts the containers",
     "docs/compress.md": "the reader's model is too small to lose anything; "
-    "tests/node/models/test_compress.py types these commands",
-    "docs/notebook.md": "its model needs a chat template; tests/node/models/test_notebook.py "
+    "tests/export/test_compress.py types these commands",
+    "docs/notebook.md": "its model needs a chat template; tests/serving/test_notebook.py "
     "runs this page",
     "docs/your-program.md": "needs programs of one's own; tests/integration/test_own_programs.py "
     "and tests/training/client/test_join_training.py have some",

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.node.commands import main
+from shoal.cli import main
 from tests.docs.blocks import PAGES, ROOT, Block, read_blocks, without_comment
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("docs")]

@@ -20,8 +20,8 @@ from shoal.gossip.weighting.delta_terms import (
     message_norms,
 )
 from shoal.gossip.weighting.gain import Contribution
-from shoal.node.commands.simulate.strategies.delta_log import DeltaLog
-from shoal.node.commands.simulate.strategies.strategy import Work
+from shoal.simulator.strategies.delta_log import DeltaLog
+from shoal.simulator.strategies.strategy import Work
 from testing.deltas import table_ids
 from tests.gossip.builders import (
     SCHEMA,

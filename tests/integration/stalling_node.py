@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from shoal.node.commands.options import parse_overrides
+from shoal.cli.options import parse_overrides
 from shoal.node.daemon.trainer_process import TrainerChild, training_child
 from shoal.node.settings.node_settings import Settings, load_settings
 from testing.processes import QUICK

@@ -13,13 +13,13 @@ import torch
 import transformers
 
 import shoal
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.common.free_ports import free_ports
-from shoal.node.models.open_model import open_model
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import checkpoint_directories, newest_checkpoint
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.verify import verify_checkpoint
+from shoal.serving.open_model import open_model
 from shoal.training.lm.build import load_model
 from shoal.training.lm.corpus import Corpus, load
 from shoal.training.lm.evaluation import validation_batches

@@ -100,7 +100,7 @@ def test_a_program_reaches_a_node_with_a_long_path_without_proc(tmp_path, monkey
 
 
 def test_windows_gets_one_line():
-    code = "import sys; sys.platform = 'win32'; sys.modules['fcntl'] = None; import shoal.node.cli"
+    code = "import sys; sys.platform = 'win32'; sys.modules['fcntl'] = None; import shoal.cli.entry"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     (line,) = done.stderr.splitlines()
     assert done.returncode == 1 and "WSL2" in line

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.settings.node_settings import load_settings
 from shoal.training.tasks.classification import TextClassifier

@@ -13,11 +13,11 @@ import openai
 import torch
 
 from shoal.node.creation.measure import first_anchor
-from shoal.node.models.checkpoint_watcher import CheckpointWatcher
-from shoal.node.models.llama_engine import EngineSettings
-from shoal.node.models.open_model import own_base
-from shoal.node.models.open_text import TextOpener
-from shoal.node.models.serve import Serving, bind, serve
+from shoal.node.storage.base_model import own_base
+from shoal.serving.checkpoint_watcher import CheckpointWatcher
+from shoal.serving.llama_engine import EngineSettings
+from shoal.serving.open_text import TextOpener
+from shoal.serving.serve import Serving, bind, serve
 from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer

@@ -14,12 +14,12 @@ from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.common.errors import DamagedError, PeerError, UserError
 from shoal.node.creation.measure import first_anchor
-from shoal.node.models.generate import continue_text
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoint_dirs import newest_checkpoint
 from shoal.node.storage.checkpoints import write_model
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
+from shoal.serving.generate import continue_text
 from shoal.training.lora import Lora
 from shoal.training.models.config import default_config
 from shoal.training.rounds import RoundOrder

@@ -17,9 +17,9 @@ from shoal.gossip.manifest import Manifest
 from shoal.node.common.errors import UserError
 from shoal.node.creation.create import create_mesh
 from shoal.node.creation.request import MeshRequest
-from shoal.node.models.open_model import open_model
 from shoal.node.storage.checkpoints import CheckpointFiles, CheckpointStore
 from shoal.node.storage.genesis import load_genesis
+from shoal.serving.open_model import open_model
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig

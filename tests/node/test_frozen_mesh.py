@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from structlog.testing import capture_logs
 
+from shoal.cli.main import main
 from shoal.gossip.rule.senders import MaskedSender
-from shoal.node.commands.main import main
 from shoal.node.common.errors import PeerError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.model_card import CARD

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
+from shoal.cli.main import main
 from shoal.gossip.errors import DeltaError
-from shoal.node.commands.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.lockstep import Lockstep
 from shoal.node.daemon.shared_model import SharedModel

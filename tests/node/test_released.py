@@ -14,8 +14,8 @@ import torch
 import typer
 from transformers import AutoModelForCausalLM
 
+from shoal.cli.main import app
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.node.commands.main import app
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import import_key
 from shoal.node.membership.invitations import parse_line
@@ -72,7 +72,9 @@ def test_every_grpc_method_and_message_field_is_there():
 
 def test_every_route_metric_and_log_event_is_there():
     text = "".join(
-        path.read_text() for folder in ("node", "serving") for path in (ROOT / folder).rglob("*.py")
+        path.read_text()
+        for each in ("node", "serving", "cli", "export")
+        for path in (ROOT / each).rglob("*.py")
     )
     quoted = set(re.findall(r'"([^"\n]+)"', text))
     for kind in ("http", "metrics", "log_events"):

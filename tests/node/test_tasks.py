@@ -14,16 +14,16 @@ import pytest
 import torch
 
 import shoal
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.common.errors import PeerError, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.daemon.trainer import Evaluated, RoundResult
-from shoal.node.models.evaluate import evaluate
-from shoal.node.models.generate import continue_text
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import Genesis, load_genesis, parse_document
 from shoal.node.verify.verify import verify_checkpoint
+from shoal.serving.evaluate import evaluate
+from shoal.serving.generate import continue_text
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig

@@ -4,11 +4,11 @@ from typing import Any
 
 import torch
 
-from shoal.serving.generation_settings import GenerationSettings
 from shoal.serving.sampling import Sampling
 from shoal.serving.text_format import Stream
 from shoal.serving.text_model import TextModel
 from shoal.training.lm.build import build_model
+from shoal.training.lm.generation_settings import GenerationSettings
 from shoal.training.lm.tokenizer import ByteTokenizer
 
 SMALL: dict[str, Any] = {

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.serving.generation_settings import (
+from shoal.serving.requests import ChatRequest, CompletionRequest, parse_request
+from shoal.training.lm.build import build_model
+from shoal.training.lm.generation_settings import (
     GENERATION_CONFIG,
     GenerationSettings,
     read_generation_settings,
 )
-from shoal.serving.requests import ChatRequest, CompletionRequest, parse_request
-from shoal.training.lm.build import build_model
 from shoal.training.lm.tokenizer import ByteTokenizer
 from tests.serving.models import SMALL, start, text_model, text_of
 

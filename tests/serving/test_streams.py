@@ -13,10 +13,10 @@ from starlette.testclient import TestClient
 
 from shoal.serving.answers import Answer, Origin
 from shoal.serving.api import make_app
-from shoal.serving.generation_settings import GenerationSettings
 from shoal.serving.scheduler import ChatFormat, Scheduler, Served, ServerContext
 from shoal.serving.text_format import Piece, TextFormat
 from shoal.serving.tools import certain_text, split_calls
+from shoal.training.lm.generation_settings import GenerationSettings
 from shoal.training.lm.tokenizer import ByteTokenizer
 
 ORIGIN = Origin(height=1, root="", mesh="")

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import typer
 
-from shoal.node.commands import main
+from shoal.cli import main
 from shoal.node.common.errors import OK, UNREACHABLE
 from shoal.node.common.progress import progress_bar, progress_listener, report_progress
 from shoal.node.verify.verify import verify_checkpoint

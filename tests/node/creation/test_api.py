@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from transformers import AutoModelForCausalLM
 
 import shoal
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.storage.genesis import load_genesis
 from tests.training.base_models import write_base
 from tests.training.worker_process import TINY_MODEL

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from shoal.cli import main
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.density import LEVELS
-from shoal.node.commands import main
 from shoal.node.common.errors import UserError
 from shoal.node.creation.link_budget import describe_sparse, with_budget
 from shoal.node.creation.measure import measure

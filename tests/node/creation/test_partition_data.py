@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.common.errors import UserError
 from shoal.node.creation.model_source import node_sources
 from shoal.node.creation.partition_data import partitioned

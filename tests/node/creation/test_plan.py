@@ -6,8 +6,8 @@ from dataclasses import asdict, replace
 
 import pytest
 
+from shoal.cli.main import main
 from shoal.gossip.schema import ModelSchema, TensorSchema
-from shoal.node.commands.main import main
 from shoal.node.common.errors import UserError
 from shoal.node.creation.plan import Measurements, mesh_parameters, plan_mesh
 from shoal.node.creation.request import MeshRequest

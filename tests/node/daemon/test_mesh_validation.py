@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.common.errors import PeerError
 from shoal.node.daemon import mesh_validation
 from shoal.node.daemon.member_scores import MemberScores, ScoreKey

@@ -19,11 +19,11 @@ from shoal.consensus.ledger.ledger import Eviction
 from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.weighting.delta_terms import DeltaTerms
-from shoal.node.commands.simulate.strategies.attacks import Sight, sign_flip
 from shoal.node.common.errors import DamagedError
 from shoal.node.daemon.spot_checks import CutDelta, SpotChecks, read, with_all_of, without
 from shoal.node.daemon.trainer import BatchLosses, Evaluated, RoundResult
 from shoal.node.settings.node_settings import load_settings
+from shoal.simulator.strategies.attacks import Sight, sign_flip
 from shoal.training.scores import Score
 from testing import mesh
 from testing.mesh import MadeUpTraining, RunningNode, found_mesh, until, until_rebuilt

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.common.errors import DamagedError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import backup_warnings, export_key, import_key

@@ -3,10 +3,10 @@
 from types import SimpleNamespace
 from typing import Any
 
-from shoal.node.commands.peers_view import explain_view
+from shoal.cli.peers_view import explain_view
 from shoal.node.daemon.explain_reply import explain_reply
 from shoal.node.member.cut_history import KEPT, CutHistory
-from tests.node.commands.test_status_view import text_of
+from tests.cli.test_status_view import text_of
 from tests.node.fake_node import example_explanation
 
 A, B, C, D = (bytes([each]) * 32 for each in (1, 2, 3, 4))

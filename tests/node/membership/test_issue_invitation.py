@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.common.errors import BAD_INPUT, NotAdmittedError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.membership.invitations import INVITATION_NAME

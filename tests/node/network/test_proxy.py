@@ -11,12 +11,12 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, supp
 import grpc
 import pytest
 
+from shoal.cli.doctor.doctor import examine
+from shoal.cli.doctor.findings import Verdict
+from shoal.cli.doctor.network_facts import ask_member
+from shoal.cli.doctor.peer_checks import PeerFacts
+from shoal.cli.doctor.proxy_checks import judge_proxy
 from shoal.consensus.ledger.invitations import InvitedRole
-from shoal.node.commands.doctor.doctor import examine
-from shoal.node.commands.doctor.findings import Verdict
-from shoal.node.commands.doctor.network_facts import ask_member
-from shoal.node.commands.doctor.peer_checks import PeerFacts
-from shoal.node.commands.doctor.proxy_checks import judge_proxy
 from shoal.node.common.addresses import port_above, split_address
 from shoal.node.common.errors import UNREACHABLE, UnreachableError, UserError
 from shoal.node.common.proxy import PROXY_VARIABLE, Proxy, without_passwords

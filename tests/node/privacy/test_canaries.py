@@ -13,9 +13,9 @@ import pytest
 from google.protobuf.message import Message
 from PIL import Image
 
+from shoal.cli.main import main
 from shoal.consensus.ledger.invitations import InvitedRole
 from shoal.gossip.delta import DeltaHeader
-from shoal.node.commands.main import main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import trainer_process
 from shoal.node.daemon.daemon import worker_configuration

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
+from shoal.cli.main import main
 from shoal.consensus.ledger.invitations import InvitedRole
-from shoal.node.commands.main import main
 from shoal.node.common.errors import NotAdmittedError
 from shoal.node.membership.contact_mesh import connected, fetch_mesh
 from shoal.node.network import transfers

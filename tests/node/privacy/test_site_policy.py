@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.common.errors import UserError
 from shoal.node.daemon.daemon import open_node, worker_configuration
 from shoal.node.daemon.model_card import for_merged_model

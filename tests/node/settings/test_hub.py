@@ -10,8 +10,8 @@ import pytest
 from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError
 from huggingface_hub.utils import filter_repo_objects
 
-from shoal.node.commands.doctor.directory_checks import judge_text, text_facts
-from shoal.node.commands.main import main
+from shoal.cli.doctor.directory_checks import judge_text, text_facts
+from shoal.cli.main import main
 from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from shoal.cli import main
 from shoal.consensus.ledger.changes import Change, ChangeKind
 from shoal.gossip.delta import DeltaReference
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.delta_terms import DeltaTerms
-from shoal.node.commands import main
 from shoal.node.common.errors import DAMAGED, OK, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.membership.governance import approve_parameters, mesh_parameters

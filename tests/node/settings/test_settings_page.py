@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from shoal.cli import main
 from shoal.gossip.rule.mesh_parameters import RANGES, MeshParameters
-from shoal.node.commands import main
 from shoal.node.settings.node_settings import setting_names
 from shoal.node.settings.settings_page import FLAGS, page
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from shoal.cli import main
 from shoal.consensus.ledger.certificate import Certificate
 from shoal.consensus.ledger.records import (
     Checkpoint,
@@ -25,7 +26,6 @@ from shoal.gossip.delta import Delta, make_delta
 from shoal.gossip.manifest import Manifest
 from shoal.gossip.weighting import sample
 from shoal.gossip.weighting.delta_terms import DeltaTerms, Stage
-from shoal.node.commands import main
 from shoal.node.common.errors import BAD_INPUT, DAMAGED, OK, DamagedError, UserError
 from shoal.node.identity.identity import Identity
 from shoal.node.storage.audit import Audit, audit_all, audit_checkpoint

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from shoal.node.commands import main
+from shoal.cli import main
 from shoal.node.common import web_page
 from shoal.node.common.errors import BAD_INPUT, OK
-from shoal.node.models import serve
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.telemetry import dashboard as server
 from shoal.node.telemetry.mesh_poller import ENTRIES_MAX, Journal, Target, find_target
+from shoal.serving import serve
 from testing.mesh import found_mesh
 from testing.processes import command
 from tests.node.fake_node import example_reply, fake_node

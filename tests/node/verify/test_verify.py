@@ -331,7 +331,7 @@ def test_the_operation_of_the_builder_is_the_one_that_consensus_writes() -> None
 
 def test_the_command_loads_none_of_the_code_that_it_checks(written: dict[int, Path]) -> None:
     program = (
-        "import sys; from shoal.node.commands.main import main; "
+        "import sys; from shoal.cli.main import main; "
         f"code = main(['verify', {str(written[2])!r}, '--trust', {MESH.mesh_id.hex()!r}]); "
         "theirs = ('shoal.consensus', 'shoal.gossip', 'shoal.compression', 'torch', 'grpc'); "
         "sys.exit(code or ' '.join(m for m in sys.modules if m.startswith(theirs)) or 0)"

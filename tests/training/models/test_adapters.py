@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.node.models.model_files import read_tensors
+from shoal.serving.model_files import read_tensors
 from shoal.training.errors import TrainingError
 from shoal.training.lm.build import adapted_model, load_model
 from shoal.training.lm.model import LanguageModel

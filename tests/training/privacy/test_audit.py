@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis

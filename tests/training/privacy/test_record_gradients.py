@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.daemon.daemon import worker_configuration
-from shoal.node.models.open_model import open_checkpoint
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
+from shoal.serving.open_model import open_checkpoint
 from shoal.training.lm.records import TextGradients
 from shoal.training.privacy.record_gradients import STATES
 from shoal.training.session import read_data

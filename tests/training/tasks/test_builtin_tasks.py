@@ -9,15 +9,15 @@ import torch
 import transformers
 from starlette.testclient import TestClient
 
+from shoal.cli.main import main
 from shoal.gossip.anchor import Anchor
-from shoal.node.commands.main import main
 from shoal.node.daemon.daemon import worker_configuration
-from shoal.node.models.open_model import open_checkpoint
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.checkpoints import write_model
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.verify.adapters import parse_adapters
 from shoal.serving.answers import Origin
+from shoal.serving.open_model import open_checkpoint
 from shoal.serving.predictions import Predictor, make_app
 from shoal.training.optim.schedule import Schedule
 from shoal.training.rounds import RoundOrder

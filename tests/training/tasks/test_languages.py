@@ -6,7 +6,7 @@ import pytest
 import torch
 import transformers as hf
 
-from shoal.node.models.open_model import open_checkpoint
+from shoal.serving.open_model import open_checkpoint
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import WRITE, Member
 

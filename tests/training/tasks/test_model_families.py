@@ -5,7 +5,7 @@ import json
 import pytest
 import transformers
 
-from shoal.node.models.open_model import open_checkpoint
+from shoal.serving.open_model import open_checkpoint
 from shoal.training.errors import FallbackWarning, TrainingError
 from shoal.training.tasks.detection import detect_task
 from shoal.training.tasks.fixed_head import ROW_NORM

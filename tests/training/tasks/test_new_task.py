@@ -4,7 +4,7 @@ import json
 import re
 from pathlib import Path
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis

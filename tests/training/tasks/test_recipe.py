@@ -12,8 +12,8 @@ import transformers
 
 from shoal.node.common.errors import PeerError
 from shoal.node.creation.machine import node_defaults
-from shoal.node.models.open_model import open_checkpoint
 from shoal.node.storage.genesis import load_genesis, parse_document
+from shoal.serving.open_model import open_checkpoint
 from shoal.training.data.examples import Example
 from shoal.training.models.config import (
     BALANCED_LABELS,

@@ -10,10 +10,10 @@ from safetensors.torch import save_file
 from torch.nn.functional import normalize
 
 from shoal.node.common.errors import PeerError
-from shoal.node.models.open_model import open_checkpoint
 from shoal.node.storage.genesis import check_tokenizer_names
 from shoal.node.verify.content import check_nothing_else
 from shoal.node.verify.formats import Refused
+from shoal.serving.open_model import open_checkpoint
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import EMBED, Member
 

@@ -11,11 +11,11 @@ from scipy import stats
 from sklearn.metrics import f1_score
 from starlette.testclient import TestClient
 
-from shoal.node.models.evaluate import evaluate
-from shoal.node.models.serve_task import open_predictor
 from shoal.node.storage.genesis import load_genesis
 from shoal.serving.answers import Origin
+from shoal.serving.evaluate import evaluate
 from shoal.serving.predictions import make_app
+from shoal.serving.serve_task import open_predictor
 from shoal.training.scores import Score, combine, regression_score
 from shoal.training.tasks.multi_label import MultiLabelClassifier
 from shoal.training.workloads import describe, with_known_loss

@@ -11,7 +11,7 @@ import transformers as hf
 from PIL import Image
 from tokenizers import pre_tokenizers
 
-from shoal.node.commands.main import main
+from shoal.cli.main import main
 
 COLOURS = ("red", "green", "blue")
 THINGS = ("rake", "tent", "loom", "drill", "kayak", "anvil")

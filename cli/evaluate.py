@@ -1,0 +1,75 @@
+"""`shoal evaluate`: score a checkpoint on a data file."""
+
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from shoal.cli.options import AsJson, Device, answer
+from shoal.node.common.progress import progress_bar
+
+
+def evaluate(
+    checkpoint: Annotated[
+        Path,
+        typer.Argument(
+            help="A checkpoint or a transformers model, also as hub:NAME. Given a node directory, "
+            "the command evaluates that node's best checkpoint."
+        ),
+    ],
+    data: Annotated[
+        str,
+        typer.Option(
+            metavar="FILE", help="The test data, in any format that `shoal init` accepts."
+        ),
+    ],
+    base: Annotated[
+        Path | None, typer.Option(help="Base model directory for a checkpoint of LoRA adapters.")
+    ] = None,
+    task: Annotated[
+        str | None,
+        typer.Option(
+            help="The task, if it cannot be detected from the checkpoint: a built-in task such as "
+            "text2text-generation, or module:Class to import a custom task."
+        ),
+    ] = None,
+    sequence: Annotated[
+        int | None,
+        typer.Option(
+            min=2,
+            help="Sequence length for a language model. Default: the node's training length, or "
+            "512 without a node.",
+        ),
+    ] = None,
+    device: Device = None,
+    as_json: AsJson = False,
+) -> None:
+    """Evaluate a checkpoint on a data file.
+
+    Scores every example in the file, and prints the sample size, the loss and the task's metrics.
+    A chat model is scored on the tokens of the answers.
+
+    Example: shoal evaluate runs/mesh/node0 --data test.csv
+    """
+    from shoal.node.settings.hub import local_model
+    from shoal.node.storage.checkpoint_dirs import is_certified, reading
+
+    directory = local_model(checkpoint) or checkpoint
+    # Unlike a checkpoint, a plain model may have its weights in several files.
+    opened = reading(directory) if is_certified(directory) else nullcontext(directory)
+    with opened as chosen, progress_bar("loading"):
+        from shoal.serving.evaluate import evaluate as score
+        from shoal.training.device import pick_device
+
+        where = pick_device(device or "auto")
+        result = score(chosen, data, base=base, task=task, sequence=sequence, device=where)
+    if chosen == directory:
+        # A model from the Hub keeps its name, instead of its path in the cache.
+        result = result._replace(checkpoint=checkpoint)
+    answer(result.as_plain(), result.lines(), as_json=as_json)
+
+
+def register(app: typer.Typer) -> None:
+    """Add this command to the command line."""
+    app.command()(evaluate)

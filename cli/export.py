@@ -1,0 +1,124 @@
+"""`shoal export`: convert a certified checkpoint for use in other programs."""
+
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from shoal.cli.options import AsJson, answer
+from shoal.node.common.errors import UserError
+from shoal.node.common.progress import progress_bar
+from shoal.node.common.terminal import size
+
+
+class Precision(StrEnum):
+    """The type of the weights in a file."""
+
+    F32 = "f32"
+    Q8_0 = "q8_0"
+    Q4_1 = "q4_1"
+    Q4_0 = "q4_0"
+
+
+def export(
+    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
+    gguf: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write a GGUF file to this path.")
+    ] = None,
+    transformers: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Write a complete model for from_pretrained to this directory, instead of a "
+            "GGUF file.",
+        ),
+    ] = None,
+    quantize: Annotated[Precision, typer.Option(help="Precision of the weights.")] = Precision.F32,
+    base: Annotated[
+        Path | None,
+        typer.Option(help="Base model directory. LoRA adapters are merged into this model."),
+    ] = None,
+    adapters_alone: Annotated[
+        bool,
+        typer.Option(
+            "--adapters-alone",
+            help="Export only the LoRA adapters, to be loaded together with a GGUF file of the "
+            "base model.",
+        ),
+    ] = False,
+    trust: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MESH",
+            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Export a checkpoint as a GGUF file or a transformers model.
+
+    GGUF files work with llama.cpp, Ollama and LM Studio. The checkpoint is verified before it is
+    exported. To check later that a GGUF file was made from it, run `shoal verify FILE --checkpoint
+    DIR`.
+
+    Example: shoal export runs/mesh/node0 --gguf model.gguf --quantize q8_0
+    """
+    if transformers is not None:
+        if gguf or adapters_alone or quantize is not Precision.F32:
+            raise UserError(
+                "--transformers cannot be combined with --gguf, --quantize or --adapters-alone"
+            )
+        _export_whole(directory, transformers, base, trust, as_json=as_json)
+        return
+    if gguf is None:
+        raise UserError("no output was given; pass --gguf FILE or --transformers DIR")
+    with progress_bar("loading"):
+        from shoal.export import gguf_file
+        from shoal.node.storage.base_model import own_base
+        from shoal.node.storage.checkpoint_dirs import reading
+        from shoal.node.verify.verify import trusted_mesh
+
+        mesh_id = trusted_mesh(trust) if trust is not None else None
+        with reading(directory) as checkpoint:
+            found = gguf_file.export(
+                checkpoint,
+                gguf,
+                str(quantize),
+                base=own_base(directory, base),
+                trust=mesh_id,
+                adapters_alone=adapters_alone,
+            )
+    facts = found.as_plain()
+    from_where = f"checkpoint {facts['height']} of mesh {facts['mesh_id']}"
+    lines = [f"{gguf}: {size(gguf.stat().st_size)}, {from_where}"]
+    if found.modelfile is not None:
+        lines += gguf_file.how_to_use(gguf, found.modelfile)
+    answer(facts, lines, as_json=as_json)
+
+
+def _export_whole(
+    directory: Path, whole: Path, base: Path | None, trust: str | None, *, as_json: bool
+) -> None:
+    with progress_bar("loading"):
+        from shoal.export.whole_model import write_whole
+        from shoal.node.daemon.model_card import CARD, for_merged_model
+        from shoal.node.storage.base_model import own_base
+        from shoal.node.storage.checkpoint_dirs import reading
+        from shoal.node.verify.verify import trusted_mesh
+
+        mesh_id = trusted_mesh(trust) if trust is not None else None
+        with reading(directory) as checkpoint:
+            proof = write_whole(checkpoint, whole, base=own_base(directory, base), trust=mesh_id)
+    # The node's model card, if it describes this checkpoint.
+    card = checkpoint.resolve().parent.parent / CARD
+    if card.is_file() and proof.record.digest.hex().encode() in (text := card.read_bytes()):
+        (whole / CARD.name).write_bytes(for_merged_model(text.decode()).encode())
+    height, mesh = proof.record.height, proof.mesh_id.hex()
+    facts = {"directory": str(whole), "height": height, "mesh_id": mesh}
+    answer(facts, [f"{whole}: checkpoint {height} of mesh {mesh}"], as_json=as_json)
+
+
+def register(app: typer.Typer) -> None:
+    """Add this command to the command line."""
+    app.command()(export)

@@ -1,0 +1,136 @@
+"""`shoal follow`: keep the newest certified model on a machine that does not train."""
+
+import asyncio
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from shoal.cli.export import Precision
+from shoal.cli.options import JoinPort, ProxyUrl, TrustId
+from shoal.cli.serve import read_key
+from shoal.node.common.addresses import DEFAULT_SERVE
+from shoal.node.common.errors import OK
+from shoal.node.common.progress import progress_bar
+
+
+def follow(
+    directory: Annotated[
+        Path,
+        typer.Option(
+            "--dir", help="Directory for the model. Pass an existing one to resume following."
+        ),
+    ],
+    address: JoinPort = None,
+    token: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TOKEN", help="The invitation printed by `shoal invite --role follower`."
+        ),
+    ] = None,
+    trust_id: TrustId = None,
+    proxy_url: ProxyUrl = None,
+    serves: Annotated[
+        bool,
+        typer.Option("--serve/--no-serve", help="Serve the model over an OpenAI-compatible API."),
+    ] = True,
+    listen: Annotated[
+        str, typer.Option(help="The host:port on which to serve HTTP.")
+    ] = DEFAULT_SERVE,
+    api_key_file: Annotated[
+        Path | None,
+        typer.Option(help="A file whose first line is the API key that clients must send."),
+    ] = None,
+    base: Annotated[
+        Path | None, typer.Option(help="Base model directory, if the mesh trains LoRA adapters.")
+    ] = None,
+    quantize: Annotated[Precision, typer.Option(help="Precision of the weights.")] = Precision.F32,
+    threads: Annotated[int, typer.Option(min=1, max=1024, help="Number of CPU threads.")] = 1,
+    requests: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            max=1024,
+            help="Maximum number of concurrent requests. Further requests are queued.",
+        ),
+    ] = 4,
+) -> None:
+    """Keep a local copy of a mesh's newest model and serve it.
+
+    A follower does not train. It downloads one checkpoint and after that only the signed deltas,
+    and it checks each resulting model against the validators' certificate. It keeps serving while
+    the network is down.
+
+    Example: shoal follow --token shoal1.AAAA... --dir model
+    """
+    from shoal.node.common.clock import now_ms
+    from shoal.node.common.log import configure_logging
+    from shoal.node.membership.follow import (
+        Follower,
+        begin_following,
+        follower_proxy,
+        is_following,
+        keep_proxy,
+    )
+    from shoal.node.membership.invitations import keep_invitation, require_current
+    from shoal.node.membership.whom_to_ask import given_invitation, whom_to_ask
+
+    key = read_key(api_key_file, listen) if serves else ""
+    proxy = follower_proxy(directory, proxy_url)
+    if not is_following(directory):
+        invitation = given_invitation(token, directory)
+        where, contact = whom_to_ask(invitation, address, trust_id, first_use=False)
+        require_current(invitation, now_ms())
+        with progress_bar("looking for a member"):
+            asyncio.run(
+                begin_following(
+                    where, directory, invitation=invitation, contact=contact, proxy=proxy
+                )
+            )
+    elif token is not None:
+        keep_invitation(directory, given_invitation(token, directory))
+    if proxy_url is not None:
+        keep_proxy(directory, proxy_url)
+    configure_logging(level="info", output_format="auto", node="follower")
+    follower = Follower(directory, proxy=proxy)
+    if not serves:
+        asyncio.run(follower.run())
+    from shoal.serving.checkpoint_watcher import CheckpointWatcher
+    from shoal.serving.llama_engine import EngineSettings
+    from shoal.serving.open_files import FileOpener
+    from shoal.serving.serve import Serving, run
+
+    settings = EngineSettings(precision=quantize, texts=requests, threads=threads)
+    watcher = CheckpointWatcher(
+        directory,
+        trust=None,
+        open_text=FileOpener(base=base, engine=settings),
+        clock=time.time,
+    )
+
+    async def answer() -> None:
+        await follower.begun.wait()
+        first = await asyncio.to_thread(watcher.first)
+        await run(
+            Serving(watcher, first),
+            listen,
+            key=key,
+            requests_max=requests,
+            unchecked_s=lambda: follower.age_s,
+        )
+
+    async def work() -> None:
+        tasks = [asyncio.create_task(each) for each in (answer(), follower.run())]
+        done, others = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in others:
+            task.cancel()
+        await asyncio.gather(*done)
+
+    asyncio.run(work())
+    raise typer.Exit(OK)
+
+
+def register(app: typer.Typer) -> None:
+    """Add this command to the command line."""
+    app.command()(follow)

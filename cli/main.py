@@ -1,0 +1,450 @@
+"""The `shoal` command.
+
+Heavy modules are imported inside the commands that need them, so that `shoal status` responds at
+once and never loads torch.
+"""
+
+import asyncio
+import json
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+import shoal
+from shoal.cli import (
+    chat,
+    compress,
+    dashboard,
+    data,
+    evaluate,
+    export,
+    follow,
+    identity,
+    joining,
+    membership,
+    peers,
+    proofs,
+    run,
+    runs,
+    serve,
+    simulate,
+)
+from shoal.cli.demo import command as demo
+from shoal.cli.doctor import command as doctor
+from shoal.cli.exit_codes import exit_code_of
+from shoal.cli.help import Commands
+from shoal.cli.options import (
+    AsJson,
+    Device,
+    Overrides,
+    PresetFile,
+    Target,
+    answer,
+    parse_overrides,
+)
+from shoal.node.common import errors
+from shoal.node.common.addresses import DEFAULT_INSPECT
+from shoal.node.common.grpc_environment import configure_grpc
+from shoal.node.common.progress import progress_bar
+from shoal.training.process import avoid_spinning
+
+app = typer.Typer(
+    name="shoal",
+    cls=Commands,
+    help="Peer-to-peer federated learning for PyTorch. Train one model on many "
+    "machines without a central server.",
+    pretty_exceptions_enable=False,
+    rich_markup_mode=None,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
+
+
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        print(f"shoal {shoal.__version__}")
+        raise typer.Exit(errors.OK)
+
+
+@app.callback()
+def options(
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", is_eager=True, callback=_print_version, help="Print the version."
+        ),
+    ] = False,
+) -> None:
+    """Handle the options that come before a command."""
+
+
+@app.command()
+def init(
+    directory: Annotated[
+        Path, typer.Argument(help="Directory in which the node directories are created.")
+    ],
+    nodes: Annotated[int, typer.Option(min=1, max=31, help="Number of initial members.")] = 4,
+    host: Annotated[
+        str | None,
+        typer.Option(
+            help="Host name or IP address of the nodes; {index} stands for the node number. "
+            "Default: this machine's address for one node, and 127.0.0.1 for several."
+        ),
+    ] = None,
+    port: Annotated[int, typer.Option(min=1, max=65535, help="Port of the first node.")] = 7400,
+    data: Annotated[
+        str,
+        typer.Option(
+            help="Training data: a file, a folder, hub:NAME, or builtin for sample text. "
+            "{index} in a path stands for the node number."
+        ),
+    ] = "builtin",
+    partition: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SCHEME",
+            help="Split --data among the nodes: iid, dirichlet:ALPHA (label skew, such as "
+            "dirichlet:0.1), label (disjoint labels) or column:NAME (by the values of a column).",
+        ),
+    ] = None,
+    model: Annotated[
+        Path | None,
+        typer.Option(
+            help="A pretrained model (a directory or hub:NAME), or a transformers config.json "
+            "to train from scratch."
+        ),
+    ] = None,
+    task: Annotated[
+        str | None,
+        typer.Option(
+            help="A built-in task such as text-classification, needed only if it cannot be "
+            "detected from the data. For a custom task, give its installed name or "
+            "module:Class, and pass its config file as --model."
+        ),
+    ] = None,
+    labels: Annotated[
+        str,
+        typer.Option(
+            metavar="A,B,C",
+            help="The labels of a classifier. Default: the labels found in the data.",
+        ),
+    ] = "",
+    layers: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            help="Number of top layers to fine-tune, for a built-in task or with --lora. "
+            "0 fine-tunes all layers.",
+        ),
+    ] = None,
+    language: Annotated[
+        str,
+        typer.Option(
+            help="Language code of the audio, such as de (default: auto-detect), or SOURCE:TARGET "
+            "for a multilingual translation model."
+        ),
+    ] = "",
+    lora: Annotated[
+        bool, typer.Option("--lora", help="Train LoRA adapters instead of the full model.")
+    ] = False,
+    epochs: Annotated[
+        float | None,
+        typer.Option(
+            min=0,
+            help="Number of passes over all members' data before the run ends. 0 trains until "
+            "you stop the nodes. Default: chosen from the data size for a pretrained "
+            "model, and 0 when training from scratch.",
+        ),
+    ] = None,
+    seed: Annotated[
+        int,
+        typer.Option(
+            min=0, help="Random seed for the initial weights, the batches and --partition."
+        ),
+    ] = 0,
+    budget: Annotated[
+        str | None,
+        typer.Option(
+            help="Bandwidth budget of each member: bytes per parameter per round, or a link "
+            "speed such as 20Mbit."
+        ),
+    ] = None,
+    preset: PresetFile = None,
+    settings: Overrides = [],  # noqa: B006 - typer reads the default, nobody changes it
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Print the plan without creating the mesh.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Create a mesh, with one directory for each node.
+
+    Each node gets its own key, a node.toml with its settings, and a copy of the genesis file that
+    defines the mesh. Start each node with `shoal run`. To add nodes later, use `shoal invite`.
+
+    Example: shoal init runs/mesh --nodes 4
+    """
+    flags = parse_overrides(settings)
+    if epochs is not None:
+        flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
+    avoid_spinning()
+    with progress_bar("loading"), ExitStack() as undo_on_error:
+        from shoal.node.creation.create import create_mesh
+        from shoal.node.creation.partition_data import Share, partitioned
+        from shoal.node.creation.request import MeshRequest
+        from shoal.node.creation.summary import summary_facts, summary_lines
+        from shoal.node.settings.presets import load_preset
+
+        shares: list[Share] = []
+        whole_data = "" if partition is None else data
+        if partition is not None:
+            data, shares = undo_on_error.enter_context(
+                partitioned(
+                    data, directory, nodes=nodes, scheme=partition, seed=seed, keep=not dry_run
+                )
+            )
+        request = MeshRequest(
+            directory,
+            nodes=nodes,
+            host=host,
+            port=port,
+            data=data,
+            whole_data=whole_data,
+            model=model,
+            seed=seed,
+            preset=load_preset(preset),
+            origin=str(preset or "--set"),
+            flags=flags,
+            budget=budget,
+            task=task,
+            lora=lora,
+            labels=[*filter(None, map(str.strip, labels.split(",")))],
+            layers=layers,
+            language=language,
+        )
+        created = create_mesh(request, dry_run=dry_run)
+    facts, lines = summary_facts(created), summary_lines(created)
+    if shares:
+        facts["partition"] = [share.as_plain() for share in shares]
+        at = next(
+            (n for n, line in enumerate(lines) if line.startswith(("start:", "mesh:"))), len(lines)
+        )
+        lines[at:at] = [f"split:  {share.line()}" for share in shares]
+    answer(facts, lines, as_json=as_json)
+
+
+app.command()(run.run)
+
+
+@app.command()
+def status(
+    address: Target = DEFAULT_INSPECT,
+    watch: Annotated[bool, typer.Option("--watch", help="Keep refreshing until Ctrl-C.")] = False,
+    as_json: AsJson = False,
+    member: Annotated[
+        Path | None,
+        typer.Option(
+            "--as",
+            help="Query another member, using the key of the node in this directory. Give the "
+            "address as ID@host:port.",
+        ),
+    ] = None,
+) -> None:
+    """Show the status of a running node.
+
+    The output covers training progress, the mesh's validation metrics, checkpoints, peers, traffic,
+    the consensus state and rejected messages.
+
+    Example: shoal status runs/mesh/node0 --watch
+    """
+    from shoal.cli.status_view import status_view
+    from shoal.node.common.terminal import make_console
+    from shoal.node.telemetry.mesh_state import status_facts
+    from shoal.node.telemetry.status_client import fetch_status
+
+    if watch:
+        asyncio.run(_watch(address, member, as_json=as_json))
+        return
+    reply = asyncio.run(fetch_status(address, member=member))
+    if as_json:
+        print(json.dumps(status_facts(reply), indent=2, allow_nan=False))
+    else:
+        make_console().print(status_view(reply))
+
+
+@app.command()
+def checkpoints(address: Target = DEFAULT_INSPECT, as_json: AsJson = False) -> None:
+    """List the checkpoints that the mesh has committed.
+
+    Example: shoal checkpoints runs/mesh/node0 --json
+    """
+    from shoal.cli.status_view import checkpoints_table
+    from shoal.node.common.terminal import make_console
+    from shoal.node.telemetry.status_client import as_plain, fetch_status
+    from shoal.node.telemetry.validation_text import unit_of
+
+    reply = asyncio.run(fetch_status(address))
+    if as_json:
+        print(json.dumps([as_plain(each) for each in reply.checkpoints], indent=2))
+    else:
+        total, best, unit = len(reply.checkpoints), reply.best_height, unit_of(reply)
+        make_console().print(
+            checkpoints_table(reply.checkpoints, total=total, best=best, unit=unit)
+        )
+
+
+@app.command()
+def health(
+    address: Target = DEFAULT_INSPECT,
+    service: Annotated[
+        str, typer.Option(help="The gRPC service to check. Default: the whole node.")
+    ] = "",
+    as_json: AsJson = False,
+) -> None:
+    """Check whether a node is healthy.
+
+    Exits with code 0 if the node reports SERVING. Nodes implement the standard gRPC health service,
+    so other health probes work too.
+
+    Example: shoal health 127.0.0.1:7600
+    """
+    from shoal.node.telemetry.mesh_state import mesh_state
+    from shoal.node.telemetry.status_client import check_health, fetch_status
+
+    state = asyncio.run(check_health(address, service=service))
+    facts: dict[str, object] = {"service": service, "status": state}
+    if as_json:
+        # Any gRPC server may answer the health check, but only a node has a status.
+        with suppress(errors.UnreachableError):
+            facts["mesh_state"] = mesh_state(asyncio.run(fetch_status(address)))._asdict()
+    answer(facts, [state], as_json=as_json)
+    raise typer.Exit(errors.OK if state == "SERVING" else errors.UNREACHABLE)
+
+
+@app.command()
+def generate(
+    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
+    prompt: Annotated[str, typer.Option(help="The question to answer or the text to continue.")],
+    base: Annotated[
+        Path | None,
+        typer.Option(help="Base model directory for a checkpoint of LoRA adapters."),
+    ] = None,
+    tokens: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=4096,
+            help="Maximum number of tokens to generate. Default: 200, or fewer if the context "
+            "is full.",
+        ),
+    ] = None,
+    temperature: Annotated[
+        float | None,
+        typer.Option(
+            min=0.0,
+            max=10.0,
+            help="Sampling temperature; 0 is greedy decoding. Default: the model's own "
+            "setting, or else 0.3 for chat and 0.8 for plain text.",
+        ),
+    ] = None,
+    seed: Annotated[int, typer.Option(min=0, help="Random seed for sampling.")] = 0,
+    plain: Annotated[
+        bool,
+        typer.Option("--plain", help="Continue the prompt without applying the chat template."),
+    ] = False,
+    device: Device = "auto",
+    as_json: AsJson = False,
+) -> None:
+    """Generate text from a checkpoint.
+
+    A chat model answers the prompt, and any other model continues it. For a conversation, use
+    `shoal chat`.
+
+    Example: shoal generate runs/mesh/node0 --prompt "The import statement"
+    """
+    from shoal.node.storage.checkpoint_dirs import reading
+
+    with reading(directory) as checkpoint, progress_bar("generating"):
+        from shoal.node.storage.base_model import own_base
+        from shoal.serving.generate import continue_text
+        from shoal.training.device import pick_device
+
+        named = own_base(directory, base)
+        text = continue_text(
+            checkpoint,
+            prompt,
+            base=named,
+            tokens=tokens,
+            temperature=temperature,
+            seed=seed,
+            chat=not plain,
+            device=pick_device(device or "auto"),
+        )
+    answer({"checkpoint": str(checkpoint), "text": text}, [text], as_json=as_json)
+
+
+app.command()(proofs.verify)
+app.command()(proofs.audit)
+app.command()(proofs.average)
+app.command()(proofs.own)
+app.command()(demo.demo)
+
+
+@app.command(hidden=True)
+def version(as_json: AsJson = False) -> None:
+    """Print the version.
+
+    Example: shoal version
+    """
+    answer({"version": shoal.__version__}, [f"shoal {shoal.__version__}"], as_json=as_json)
+
+
+joining.register(app)
+membership.register(app)
+identity.register(app)
+peers.register(app)
+dashboard.register(app)
+doctor.register(app)
+simulate.register(app)
+chat.register(app)
+serve.register(app)
+runs.register(app)
+data.register(app)
+evaluate.register(app)
+export.register(app)
+follow.register(app)
+compress.register(app)
+
+
+async def _watch(address: str, member: Path | None, *, as_json: bool) -> None:
+    """Refresh the full view; with --json print one object per line."""
+    from rich.live import Live
+
+    from shoal.cli.status_view import status_view
+    from shoal.node.common.terminal import fitted, make_console
+    from shoal.node.telemetry.mesh_state import status_facts
+    from shoal.node.telemetry.status_client import watch_status
+
+    console = make_console()
+    if as_json or not console.is_terminal:
+        async for reply in watch_status(address, member=member):
+            if as_json:
+                print(json.dumps(status_facts(reply), allow_nan=False), flush=True)
+            else:
+                console.print(status_view(reply))
+        return
+    with Live(console=console, screen=True, auto_refresh=False) as live:
+        async for reply in watch_status(address, member=member):
+            live.update(fitted(status_view(reply), console), refresh=True)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line; returns the exit code and never prints a traceback."""
+    configure_grpc()
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    # `shoal join` needs the arguments to suggest a corrected command.
+    return exit_code_of(
+        lambda: app(args=words or ["--help"], prog_name="shoal", standalone_mode=False, obj=words)
+    )

@@ -1,0 +1,228 @@
+"""Commands that change the mesh: leave, admit, promote, demote, expel, replace, parameters."""
+
+import json
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from shoal.cli.options import AsJson, answer
+from shoal.node.common.terminal import printable
+
+if TYPE_CHECKING:
+    from shoal.consensus.ledger.invitations import Invitation
+
+Directory = Annotated[Path, typer.Argument(help="The directory of your running node.")]
+MemberArgument = Annotated[
+    str, typer.Argument(help="The other member's id, or its first four or more digits.")
+]
+Force = Annotated[
+    bool,
+    typer.Option(
+        "--force", help="Proceed even if the mesh can then no longer tolerate a faulty validator."
+    ),
+]
+
+
+def leave(
+    directory: Directory,
+    force: Force = False,
+    handover: Annotated[
+        bool,
+        typer.Option(
+            help="Before leaving, let other members copy the checkpoint data that they need "
+            "from this node."
+        ),
+    ] = True,
+    limit: Annotated[
+        float,
+        typer.Option(min=1, max=86_400, help="Maximum number of seconds to wait for the handover."),
+    ] = 600.0,
+    as_json: AsJson = False,
+) -> None:
+    """Leave the mesh permanently.
+
+    Other members first copy this node's share of the archived checkpoints. The node then announces
+    its departure, and stops. A validator keeps running until the remaining validators have taken
+    over.
+
+    Example: shoal leave runs/fifth
+    """
+    from shoal.node.membership import governance
+    from shoal.node.replication.handover import Outstanding
+
+    reported = 0
+
+    def report(left: Outstanding) -> None:
+        nonlocal reported
+        if left.pieces not in (0, reported):
+            print(f"handing over: {left.pieces} chunks left", file=sys.stderr, flush=True)
+        reported = left.pieces
+
+    limit_s = limit if handover else 0.0
+    _print_result(governance.leave(directory, force=force, limit_s=limit_s, report=report), as_json)
+
+
+def admit(
+    directory: Directory,
+    node: Annotated[
+        str | None,
+        typer.Argument(
+            help="The new node's id, or its first four or more digits. Default: list the nodes "
+            "that are waiting."
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Vote to admit a new member, or list the nodes that are waiting for approval.
+
+    A mesh with access.require_approval needs this for every new member. With secure aggregation, it
+    is needed once a member has invited so many nodes that they could unmask an update. A quorum of
+    the validators must run the command. Confirm the id with the new node's operator first.
+
+    Example: shoal admit runs/mesh/node0 3f2a
+    """
+    from shoal.consensus.ledger.changes import ChangeKind
+    from shoal.node.membership import governance
+
+    if node is not None:
+        _print_result(governance.approve(directory, ChangeKind.ADMIT, node), as_json)
+        return
+    waiting = governance.applicants(directory)
+    lines = [
+        printable(f"{each['node_id']} at {each['address']}, invited by {each['inviter'][:8]}")
+        for each in waiting
+    ]
+    answer({"waiting": waiting}, lines or ["no node is waiting for approval"], as_json=as_json)
+
+
+def promote(
+    directory: Directory,
+    member: Annotated[
+        str | None,
+        typer.Argument(
+            help="The member's id, or its first four or more digits. Default: enough eligible "
+            "members to reach 3, 4 or 7 validators."
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Vote to promote a member to validator.
+
+    Only validators can vote, and the change requires a quorum of them. With up to three validators,
+    run the command on one of them; the others add their votes automatically if the member is
+    connected and up to date. With four or more, run it on a quorum of them.
+
+    Without MEMBER, the command votes for enough eligible members to reach 3, 4 or 7 validators,
+    whichever is the largest number possible. Three validators tolerate one crash, four tolerate one
+    Byzantine node, and seven tolerate two.
+
+    Example: shoal promote runs/mesh/node0
+    """
+    from shoal.consensus.ledger.changes import ChangeKind
+    from shoal.node.membership import governance
+    from shoal.node.membership.change_voters import promote_enough
+
+    if member is None:
+        _print_result(promote_enough(directory, report=_report), as_json)
+    else:
+        _print_result(governance.approve(directory, ChangeKind.PROMOTE, member), as_json)
+
+
+def demote(
+    directory: Directory, member: MemberArgument, force: Force = False, as_json: AsJson = False
+) -> None:
+    """Vote to revoke a validator's voting rights.
+
+    Only validators can vote, and the change requires a quorum of them. The demoted member continues
+    to train.
+
+    Example: shoal demote runs/mesh/node0 3f2a
+    """
+    from shoal.consensus.ledger.changes import ChangeKind
+    from shoal.node.membership import governance
+
+    _print_result(governance.approve(directory, ChangeKind.DEMOTE, member, force=force), as_json)
+
+
+def expel(
+    directory: Directory, member: MemberArgument, force: Force = False, as_json: AsJson = False
+) -> None:
+    """Vote to expel a member from the mesh.
+
+    Only validators can vote, and the change requires a quorum of them. It cannot be undone.
+
+    Example: shoal expel runs/mesh/node0 3f2a
+    """
+    from shoal.consensus.ledger.changes import ChangeKind
+    from shoal.node.membership import governance
+
+    _print_result(governance.approve(directory, ChangeKind.EXPEL, member, force=force), as_json)
+
+
+def replace(directory: Directory, member: MemberArgument, as_json: AsJson = False) -> None:
+    """Replace a member that is permanently lost.
+
+    Use this after a disk failure, for example. The command votes to expel the member and to promote
+    another one in its place. If no other member is available, it prints an invitation and waits for
+    a new node to join. A quorum of the validators must run the same command.
+
+    Example: shoal replace runs/mesh/node0 7c1e
+    """
+    from shoal.node.membership import change_voters, issue_invitation
+    from shoal.node.membership.invitations import as_line
+
+    def invited(made: "Invitation") -> None:
+        if as_json:
+            print(json.dumps(issue_invitation.as_plain(made)), flush=True)
+            return
+        print(as_line(made), flush=True)
+        _report("\n".join(issue_invitation.explanation(made)))
+
+    _print_result(
+        change_voters.replace(directory, member, invited=invited, report=_report), as_json
+    )
+
+
+def parameters(
+    directory: Directory,
+    settings: Annotated[
+        list[str],
+        typer.Option(
+            "--set",
+            metavar="KEY=VALUE",
+            help="Vote for this new value of a parameter. Can be repeated.",
+        ),
+    ] = [],  # noqa: B006 - typer reads the default, nobody changes it
+    as_json: AsJson = False,
+) -> None:
+    """Show the mesh parameters, or vote to change them.
+
+    A change requires a quorum of the validators to vote for the same values. It takes effect with
+    the next validator epoch.
+
+    Example: shoal parameters runs/mesh/node0 --set clip_factor=3 --set rounds_per_checkpoint=16
+    """
+    from shoal.node.membership import governance
+    from shoal.node.settings.parameter_change import answer_lines, as_plain, parse_settings
+
+    if settings:
+        _print_result(governance.approve_parameters(directory, parse_settings(settings)), as_json)
+        return
+    found = governance.mesh_parameters(directory)
+    answer(as_plain(found), answer_lines(found), as_json=as_json)
+
+
+def _report(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)
+
+
+def _print_result(sentence: str, as_json: bool) -> None:
+    answer({"answer": sentence}, [sentence], as_json=as_json)
+
+
+def register(app: typer.Typer) -> None:
+    """Add these commands to the command line."""
+    for command in (leave, admit, promote, demote, expel, replace, parameters):
+        app.command()(command)

@@ -1,0 +1,225 @@
+"""Commands for checkpoints on disk: `shoal verify`, `audit`, `average`, `own`."""
+
+import json
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from shoal.cli.options import AsJson, answer
+from shoal.node.common.errors import DamagedError, UserError
+from shoal.node.common.progress import progress_bar, report_progress
+
+
+def verify(
+    directory: Annotated[
+        Path,
+        typer.Argument(help="A checkpoint, a node directory, a .gguf file or a compressed model."),
+    ],
+    trust: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MESH",
+            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+        ),
+    ] = None,
+    checkpoint: Annotated[
+        Path | None,
+        typer.Option(
+            help="For a .gguf file or a compressed model: the checkpoint that it was made from."
+        ),
+    ] = None,
+    base: Annotated[
+        Path | None,
+        typer.Option(help="For a .gguf file made from LoRA adapters: the base model directory."),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Verify a checkpoint or an exported model offline.
+
+    A checkpoint is verified from its directory alone, without a network or a running node. A GGUF
+    file is verified against its checkpoint. For a model written by `shoal compress`, the command
+    prints the compression steps and verifies the original checkpoint.
+
+    Without --trust, the command accepts the genesis file in the directory and prints the mesh id,
+    which you should compare with the one that you expect.
+
+    The exit code is 0 if verification succeeds, 4 if it fails, and 2 if there is nothing to verify.
+
+    Example: shoal verify runs/mesh/node0/checkpoints/3 --trust runs/mesh/node0/genesis/genesis.json
+    """
+    from shoal.node.storage.checkpoint_dirs import BEST, reading
+    from shoal.node.verify.compressed import FACTS
+    from shoal.node.verify.formats import Refused
+    from shoal.node.verify.verify import trusted_mesh, verify_checkpoint
+
+    mesh_id = trusted_mesh(trust) if trust is not None else None
+    if directory.suffix == ".gguf":
+        _verify_file(directory, checkpoint, base, mesh_id, as_json=as_json)
+        return
+    if (directory / FACTS).is_file():
+        _verify_compressed(directory, checkpoint, mesh_id, as_json=as_json)
+        return
+    _refuse_mesh_directory(directory)
+    is_of_node = (directory / "checkpoints").is_dir() or directory.match(BEST)
+    try:
+        with (
+            reading(directory) if is_of_node else nullcontext(directory) as place,
+            progress_bar("reading"),
+        ):
+            proof = verify_checkpoint(place, mesh_id, tell=report_progress)
+    except Refused as refusal:
+        if as_json:
+            facts = {"proved": False, "reason": refusal.reason, "message": str(refusal)}
+            print(json.dumps(facts, indent=2))
+        raise
+    answer(proof.to_json(), proof.lines(), as_json=as_json)
+
+
+def _verify_file(
+    file: Path, checkpoint: Path | None, base: Path | None, trust: bytes | None, *, as_json: bool
+) -> None:
+    if checkpoint is None:
+        raise UserError(
+            f"{file} cannot be verified on its own; pass the checkpoint that it was made from "
+            "with --checkpoint DIR"
+        )
+    with progress_bar("repeating the export"):
+        from shoal.export.gguf_file import matches
+        from shoal.node.storage.base_model import own_base
+
+        found = matches(file, checkpoint, base=own_base(checkpoint, base), trust=trust)
+    facts = found.as_plain()
+    line = f"proved: {file} is checkpoint {facts['height']} of mesh {facts['mesh_id']}"
+    answer({"proved": True, **facts}, [line], as_json=as_json)
+
+
+def _verify_compressed(
+    directory: Path, checkpoint: Path | None, trust: bytes | None, *, as_json: bool
+) -> None:
+    """Print a compressed model's provenance; raises UserError without a checkpoint to verify."""
+    from shoal.node.verify.compressed import Compressed
+    from shoal.node.verify.verify import verify_checkpoint
+
+    found = Compressed.read(directory)
+    if checkpoint is not None:
+        if found.parent is not None and (checkpoint / "checkpoints").is_dir():
+            checkpoint = checkpoint / "checkpoints" / str(found.parent["height"])
+        with progress_bar("reading the original checkpoint"):
+            proof = verify_checkpoint(checkpoint, trust, deltas=False, tell=report_progress)
+        found.require_parent(
+            mesh=proof.mesh_id, height=proof.record.height, root=proof.record.anchor_root
+        )
+    proved = checkpoint is not None
+    answer(found.to_json(parent_proved=proved), found.lines(parent_proved=proved), as_json=as_json)
+    if not proved:
+        raise UserError(
+            f"{directory} cannot be verified on its own; pass the checkpoint that it was made from "
+            "with --checkpoint DIR"
+        )
+
+
+def _refuse_mesh_directory(directory: Path) -> None:
+    # The settings are slow to import, and verifying a checkpoint does not need them.
+    if any(directory.glob("*/*.toml")):
+        from shoal.node.settings.node_settings import require_one_node
+
+        require_one_node(directory)
+
+
+def audit(
+    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")],
+    previous: Annotated[
+        Path | None, typer.Option(help="The previous checkpoint, if it is in another directory.")
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Reproduce checkpoints by replaying their signed deltas.
+
+    The audit starts from the previous checkpoint, or from the initial weights for checkpoint 1. It
+    applies every delta, reports each member's contribution, and compares the resulting Merkle root
+    with the certified one.
+
+    The exit code is 0 if the checkpoints are reproduced, 4 if one is not, and 2 if the required
+    data is no longer stored.
+
+    Example: shoal audit runs/mesh/node0
+    """
+    _refuse_mesh_directory(directory)
+    with progress_bar("loading"):
+        from shoal.node.storage.audit import audit_all
+
+        audits, skipped = audit_all(directory, previous)
+    if as_json:
+        facts = {"audits": [each.to_json() for each in audits], "skipped": skipped}
+        print(json.dumps(facts, indent=2))
+    else:
+        print("\n\n".join("\n".join(each.lines()) for each in audits))
+        for height, why in skipped.items():
+            print(f"\ncheckpoint {height} was not audited: {why}")
+    if wrong := [each for each in audits if not each.reproduced]:
+        first = wrong[0].problems[0]
+        raise DamagedError(
+            f"checkpoint {wrong[0].height} cannot be reproduced from its deltas: "
+            f"{first.reason}: {first.detail}"
+        )
+
+
+def average(
+    directory: Annotated[Path, typer.Argument(help="A node directory.")],
+    target: Annotated[Path, typer.Argument(help="The output directory to create.")],
+    last: Annotated[
+        int, typer.Option(min=2, max=1000, help="Maximum number of checkpoints to average.")
+    ] = 3,
+    trust: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MESH",
+            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Average the weights of the newest checkpoints.
+
+    Averaging reduces noise while the learning rate is high, so the result is often better than any
+    single checkpoint. It can be worse if the model is still improving quickly. Each checkpoint is
+    verified first. The result loads like a checkpoint, but has no certificate. To average more
+    checkpoints than the node keeps, increase the setting retention.keep_whole.
+
+    Example: shoal average runs/mesh/node0 runs/averaged
+    """
+    from shoal.node.verify.verify import trusted_mesh
+
+    mesh_id = trusted_mesh(trust) if trust is not None else None
+    with progress_bar("loading"):
+        from shoal.export.average import average, facts_of
+
+        proofs = average(directory, target, last=last, trust=mesh_id, tell=report_progress)
+    facts = facts_of(proofs)
+    heights = ", ".join(str(proof.record.height) for proof in proofs)
+    line = f"{target} is the mean of the certified checkpoints {heights} of mesh {facts['mesh']}"
+    answer({"directory": str(target), **facts}, [line], as_json=as_json)
+
+
+def own(
+    directory: Annotated[Path, typer.Argument(help="A node directory.")],
+    target: Annotated[Path, typer.Argument(help="The output directory to create.")],
+    as_json: AsJson = False,
+) -> None:
+    """Export this node's local model.
+
+    The local model is the average of the node's own weights over its last rounds (see
+    train.own_mean_rounds in node.toml). It includes updates that the node has not sent yet, so with
+    a small bandwidth budget it is often better than the shared model. It loads like a checkpoint,
+    but has no certificate.
+
+    Example: shoal own runs/mesh/node0 runs/own
+    """
+    with progress_bar("loading"):
+        from shoal.export.export_local_average import own_model
+
+        facts = own_model(directory, target)
+    line = f"{target} is the mean of this node's own weights up to its round {facts['round']}"
+    answer({"directory": str(target), **facts}, [line], as_json=as_json)

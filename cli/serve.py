@@ -1,0 +1,216 @@
+"""The `shoal serve` command; serving/serve.py has the implementation."""
+
+import asyncio
+import time
+from enum import StrEnum
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from shoal.cli.export import Precision
+from shoal.cli.options import Device
+from shoal.node.common.addresses import DEFAULT_SERVE, is_loopback
+from shoal.node.common.errors import OK, UserError
+from shoal.node.common.progress import progress_bar
+
+KEY_BYTES_MAX = 4096
+KEY_CHARACTERS_MIN = 16
+
+
+class Engine(StrEnum):
+    """The inference engine."""
+
+    AUTO = "auto"
+    LLAMA = "llama.cpp"
+    TORCH = "torch"
+
+
+def serve(
+    directory: Annotated[Path, typer.Argument(help="A node directory or a checkpoint.")] = Path(),
+    listen: Annotated[
+        str, typer.Option(help="The host:port on which to serve HTTP.")
+    ] = DEFAULT_SERVE,
+    grpc: Annotated[
+        str, typer.Option(help="Also serve the gRPC service shoal.v1.Text on this host:port.")
+    ] = "",
+    api_key_file: Annotated[
+        Path | None,
+        typer.Option(help="A file whose first line is the API key that clients must send."),
+    ] = None,
+    trust: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MESH",
+            help="Accept only this mesh, given as a mesh id in hex or a genesis.json file.",
+        ),
+    ] = None,
+    base: Annotated[
+        Path | None,
+        typer.Option(help="Base model directory for a checkpoint of LoRA adapters."),
+    ] = None,
+    also: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=DIR",
+            help="Also serve the model in DIR under this name, for comparison. Can be repeated.",
+        ),
+    ] = None,
+    average: Annotated[
+        int,
+        typer.Option(
+            min=1, max=64, help="Serve the average of this many of the newest checkpoints."
+        ),
+    ] = 1,
+    newest: Annotated[
+        bool, typer.Option("--newest", help="Serve the newest checkpoint instead of the best one.")
+    ] = False,
+    threads: Annotated[int, typer.Option(min=1, max=1024, help="Number of CPU threads.")] = 1,
+    requests: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            max=1024,
+            help="Maximum number of concurrent requests. Further requests are queued.",
+        ),
+    ] = 16,
+    engine: Annotated[
+        Engine,
+        typer.Option(
+            help="The inference engine. auto uses llama.cpp on a CPU if it supports the model."
+        ),
+    ] = Engine.AUTO,
+    quantize: Annotated[
+        Precision | None, typer.Option(help="Precision of the weights. Requires llama.cpp.")
+    ] = None,
+    device: Device = "auto",
+) -> None:
+    """Serve a node's best checkpoint over an OpenAI-compatible API.
+
+    The checkpoint is verified before it is served. While the node trains, the server verifies and
+    switches to each better checkpoint. Clients use the model name shoal and the base URL
+    http://HOST:PORT/v1, with the address from --listen.
+
+    Use --also to compare the served model with an older checkpoint, the base model or a compressed
+    model.
+
+    Example: shoal serve runs/mesh/node0
+    """
+    from shoal.node.storage.checkpoint_dirs import newest_checkpoint
+    from shoal.node.verify.verify import trusted_mesh
+    from shoal.training.process import limit_threads
+
+    if quantize and engine is Engine.TORCH:
+        raise UserError("--quantize requires llama.cpp; remove --engine torch")
+    key = read_key(api_key_file, listen)
+    if grpc:
+        read_key(api_key_file, grpc, "--grpc")
+    mesh_id = trusted_mesh(trust) if trust is not None else None
+    if newest_checkpoint(directory) == directory and average > 1:
+        raise UserError(
+            f"{directory} is a single checkpoint, but --average {average} needs a node directory"
+        )
+    limit_threads(threads)
+    # These load torch, which reads the limit on threads.
+    from shoal.node.common.log import configure_logging
+    from shoal.node.storage.base_model import own_base
+    from shoal.serving import serve_task
+    from shoal.serving.beside import open_beside, places
+    from shoal.serving.checkpoint_watcher import CheckpointWatcher, Watcher
+    from shoal.serving.llama_engine import CACHE_BYTES, EngineSettings
+    from shoal.serving.model_files import read_configuration
+    from shoal.serving.open_text import TextOpener
+    from shoal.serving.serve import Serving, run
+    from shoal.training.device import pick_device
+    from shoal.training.workloads import describe
+
+    configure_logging(level="info", output_format="auto", node="serve")
+    place = pick_device(device or "auto")
+    if describe(read_configuration(newest_checkpoint(directory))).predicts:
+        if grpc or also or quantize or average > 1 or engine is Engine.LLAMA:
+            raise UserError(
+                "this checkpoint is not a language model, so --grpc, --also, --quantize, "
+                "--average and --engine llama.cpp do not apply"
+            )
+        opens = partial(serve_task.open_predictor, own_base(directory, base), place)
+        watcher = Watcher(directory, trust=mesh_id, opener=opens, newest=newest)
+        asyncio.run(
+            serve_task.run(watcher, watcher.first(), listen, key=key, requests_max=requests)
+        )
+        raise typer.Exit(OK)
+    beside = places(also or [])
+    llama = EngineSettings(
+        precision=quantize or Precision.F32,
+        texts=requests,
+        threads=threads,
+        cache_bytes=CACHE_BYTES // (1 + len(beside)),
+    )
+    node_base = own_base(directory, base)
+
+    def opener(base: Path | None, *, required: bool) -> TextOpener:
+        settings = None if engine is Engine.TORCH else llama
+        return TextOpener(base=base, device=place, engine=settings, engine_required=required)
+
+    follower = CheckpointWatcher(
+        directory,
+        trust=mesh_id,
+        open_text=opener(node_base, required=engine is Engine.LLAMA or quantize is not None),
+        clock=time.time,
+        average=average,
+        newest=newest,
+    )
+    with progress_bar("verifying the checkpoint"):
+        first = follower.first()
+    others = {}
+    for name, where in beside.items():
+        opened_by = opener(own_base(where, None) or node_base, required=engine is Engine.LLAMA)
+        with progress_bar(f"opening {name}"):
+            others[name] = open_beside(where, opened_by, time.time)
+    service = run(
+        Serving(follower, first),
+        listen,
+        key=key,
+        requests_max=requests,
+        grpc=grpc,
+        others=others,
+    )
+    asyncio.run(service)
+    raise typer.Exit(OK)
+
+
+def read_key(path: Path | None, listen: str, option: str = "--listen") -> str:
+    """Return the API key: the first line of a file, "" for none.
+
+    Raises UserError if it is too short, or missing although other machines can connect.
+    """
+    try:
+        loopback = is_loopback(listen)
+    except ValueError as error:
+        raise UserError(f"{option}: {error}") from None
+    if path is None:
+        if not loopback:
+            raise UserError(
+                f"anyone who can reach {listen} could use the model; listen on 127.0.0.1, or add "
+                "--api-key-file FILE with a key from `openssl rand -hex 32`"
+            )
+        return ""
+    try:
+        with path.open("rb") as file:
+            lines = file.read(KEY_BYTES_MAX).decode().splitlines()
+    except ValueError:
+        lines = []
+    except OSError as error:
+        raise UserError(f"--api-key-file {path}: {error.strerror}") from None
+    key = lines[0].strip() if lines else ""
+    if len(key) < KEY_CHARACTERS_MIN:
+        raise UserError(
+            f"--api-key-file {path}: the key in its first line needs at least {KEY_CHARACTERS_MIN} "
+            "characters; create one with `openssl rand -hex 32`"
+        )
+    return key
+
+
+def register(app: typer.Typer) -> None:
+    """Add this command to the command line."""
+    app.command()(serve)

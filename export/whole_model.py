@@ -1,0 +1,44 @@
+"""`shoal export --transformers`: a checkpoint as a plain model, adapters added to their base."""
+
+import json
+import shutil
+import tempfile
+from itertools import chain
+from pathlib import Path
+
+from safetensors.torch import save_file
+
+from shoal.node.common.errors import UserError
+from shoal.node.common.progress import report_progress
+from shoal.node.storage.checkpoints import MODEL_WEIGHTS
+from shoal.node.verify.verify import Proof
+from shoal.serving.open_model import open_checkpoint
+from shoal.serving.proofs import prove
+from shoal.training.models.adapters import merged_parameters
+
+
+def write_whole(
+    checkpoint: Path, directory: Path, *, base: Path | None, trust: bytes | None
+) -> Proof:
+    """Verify a checkpoint and write a directory for `from_pretrained`; raises UserError."""
+    if directory.exists():
+        raise UserError(f"{directory} already exists; choose a new output directory")
+    (proof,) = prove([checkpoint], trust, report_progress)
+    _, module = open_checkpoint(checkpoint, base, compact=True)
+    saved = module.state_dict().keys()
+    buffers = (each for each in module.named_buffers() if each[0] in saved)
+    tensors = chain(merged_parameters(module), buffers)
+    files = json.loads((checkpoint / "genesis.json").read_bytes())["tokenizer"]
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=directory.parent, prefix=".shoal-") as place:
+        (made := Path(place) / "model").mkdir()
+        save_file(
+            {name: each.detach().clone() for name, each in tensors},
+            made / MODEL_WEIGHTS,
+            {"format": "pt"},
+        )
+        for name in ("config.json", *files):
+            (made / name).parent.mkdir(exist_ok=True)
+            shutil.copyfile(checkpoint / name, made / name)
+        made.rename(directory)
+    return proof

@@ -1,0 +1,128 @@
+"""Open a checkpoint directory: configuration, weights or adapters, tokenizer; or a task."""
+
+import io
+from collections.abc import Mapping
+from contextlib import redirect_stderr
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from shoal.node.common.errors import UserError
+from shoal.node.storage.base_model import adapters_of, own_base, own_settings
+from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS, reading
+from shoal.node.storage.checkpoints import MODEL_WEIGHTS
+from shoal.serving.model_files import read_configuration
+from shoal.training.compress import low_rank
+from shoal.training.lm.generation_settings import GENERATION_CONFIG
+from shoal.training.lm.model import LanguageModel
+from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
+from shoal.training.lora import require_base
+from shoal.training.models.flat_model import shared_tensors
+from shoal.training.models.weights_file import load_weights
+from shoal.training.settings import WorkloadSettings
+from shoal.training.workload import Workload
+from shoal.training.workloads import describe, with_known_loss, workload_of
+
+
+def open_checkpoint(
+    directory: Path,
+    base: Path | None,
+    config: Mapping[str, Any] | None = None,
+    *,
+    compact: bool = False,
+    **options: Any,
+) -> tuple[Workload, Any]:
+    """Return a checkpoint's workload, and its module on the CPU in evaluation mode.
+
+    This also opens what `shoal compress` and `shoal average` wrote, and plain transformers models.
+    Raises DamagedError or TrainingError.
+
+    Args:
+        base: The directory of the base model, for a checkpoint of adapters.
+        config: Replaces the checkpoint's configuration.
+        compact: Whether the frozen weights of a large model may stay in bfloat16.
+        options: Fields of TrainingOptions.
+    """
+    config, lora = config or read_configuration(directory), adapters_of(directory)
+    options |= {"base": str(require_base(lora, base))} if lora else {}
+    settings = WorkloadSettings(model=dict(config), lora=lora, tokenizer=str(directory), **options)
+    workload = workload_of(settings)
+    if (directory / GGUF_WEIGHTS).is_file():
+        module = _read_gguf(directory)
+    elif config.get("model_type") == low_rank.TYPE:
+        module = low_rank.build(config)
+        load_weights(directory / MODEL_WEIGHTS, shared_tensors(module))
+    else:
+        loader = workload
+        if lora is not None:
+            # Only the workload that trained adapters knows which other tensors they come with.
+            stored = {"model": dict(read_configuration(directory))}
+            loader = workload_of(settings.model_copy(update=stored))
+        module = loader.open_compact(directory) if compact else loader.open(directory)
+    return workload, module.eval()
+
+
+def open_model(
+    directory: Path, base: Path | None = None, *, compact: bool = False
+) -> tuple[LanguageModel, Tokenizer]:
+    """Open a language model like `open_checkpoint`; raises UserError for any other model."""
+    config = with_known_loss(read_configuration(directory))
+    if (described := describe(config)).unit != "tokens":
+        task = f'the task "{described.task:.60}"' if described.task else "a user program"
+        serve = "use `shoal serve`, or " * described.predicts
+        raise UserError(
+            f"{directory} is a checkpoint of {task}, which does not generate text; {serve}open it "
+            "with shoal.load(DIR) in Python"
+        )
+    _, module = open_checkpoint(directory, base, config, compact=compact)
+    return LanguageModel(module), load_tokenizer(directory)
+
+
+def _read_gguf(directory: Path) -> torch.nn.Module:
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    try:
+        # It draws progress bars, whatever its settings are.
+        with redirect_stderr(io.StringIO()):
+            module = AutoModelForCausalLM.from_pretrained(
+                directory,
+                gguf_file=GGUF_WEIGHTS,
+                # The GGUF file alone lacks GPT-2's number of positions.
+                config=AutoConfig.from_pretrained(directory, local_files_only=True),
+                local_files_only=True,
+                dtype=torch.float32,
+            )
+    except ImportError:
+        raise UserError(
+            "GGUF support is not installed; run pip install '.[serve]' in a clone of Shoal"
+        ) from None
+    assert isinstance(module, torch.nn.Module)
+    return module
+
+
+def load(directory: str | Path, task: str | None = None) -> torch.nn.Module:
+    """Load a checkpoint as a `torch.nn.Module` on the CPU, in evaluation mode.
+
+    Args:
+        directory: A checkpoint directory, or a node directory for its best checkpoint (the newest
+            if none has been evaluated).
+        task: `module:Class` to import, if the mesh trains a task that no installed package
+            registers. The default is `task` under `[train]` in the node's node.toml.
+
+    Returns:
+        The model with the checkpoint's weights. A language model is a Transformers model whose
+        `name_or_path` is the checkpoint directory, which also contains the tokenizer.
+
+    Raises:
+        UserError, TrainingError: If the directory is not a checkpoint, or the task is missing or
+            has another version.
+    """
+    with reading(Path(directory)) as place:
+        settings = own_settings(place)
+        task = task or (settings.train.task if settings else "")
+        module: Any = open_checkpoint(place, own_base(place, None), task=task)[1]
+        if hasattr(module, "generation_config") and (place / GENERATION_CONFIG).is_file():
+            module.generation_config = module.generation_config.from_pretrained(place)
+    assert isinstance(module, torch.nn.Module)
+    return module
