@@ -48,6 +48,7 @@ COPY proto proto
 COPY compression compression
 COPY gossip gossip
 COPY consensus consensus
+COPY recipe recipe
 COPY training training
 COPY serving serving
 COPY export export

@@ -23,7 +23,7 @@ import torch
 from shoal.training.lm.build import outline
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.plan import plan_adapters, with_tokenizer
-from shoal.training.models.config import BY_EPOCHS, as_trained
+from shoal.training.models.config import as_trained
 from shoal.training.models.inspection import layers_of
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import TrainingSession

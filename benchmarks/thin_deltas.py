@@ -47,7 +47,8 @@ from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.gossip.weighting.sample import DENSE_PARAMETERS
 from shoal.node.identity.identity import Identity, verify
-from shoal.node.settings.run_length import CHECKPOINTS, WARMUP_SHARE
+from shoal.recipe.run_plan import CHECKPOINTS
+from shoal.recipe.next_round import WARMUP_SHARE
 from shoal.training.data.partition import partition
 from shoal.training.optim.local_steps import GRADIENT_NORM_MAX
 from shoal.training.optim.optimiser import BETAS, FINE_TUNING_MOMENTUM_STEPS

@@ -159,6 +159,14 @@ def init(
             "model, and 0 when training from scratch.",
         ),
     ] = None,
+    recipe: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="default, or plain for ordinary fine-tuning without special rules. The command "
+            "prints each choice, and --set overrides it.",
+        ),
+    ] = None,
     seed: Annotated[
         int,
         typer.Option(
@@ -189,6 +197,7 @@ def init(
     flags = parse_overrides(settings)
     if epochs is not None:
         flags |= {"mesh.ends": epochs > 0, "mesh.epochs": epochs}
+    flags |= {} if recipe is None else {"recipe.name": recipe}
     avoid_spinning()
     with progress_bar("loading"), ExitStack() as undo_on_error:
         from shoal.node.creation.create import create_mesh
@@ -228,9 +237,7 @@ def init(
     facts, lines = summary_facts(created), summary_lines(created)
     if shares:
         facts["partition"] = [share.as_plain() for share in shares]
-        at = next(
-            (n for n, line in enumerate(lines) if line.startswith(("start:", "mesh:"))), len(lines)
-        )
+        at = next((n for n, line in enumerate(lines) if line.startswith("recipe:")), len(lines))
         lines[at:at] = [f"split:  {share.line()}" for share in shares]
     answer(facts, lines, as_json=as_json)
 

@@ -197,7 +197,7 @@ def parameters(
     ] = [],  # noqa: B006 - typer reads the default, nobody changes it
     as_json: AsJson = False,
 ) -> None:
-    """Show the mesh parameters, or vote to change them.
+    """Show the recipe and the mesh parameters, or vote to change a parameter.
 
     A change requires a quorum of the validators to vote for the same values. It takes effect with
     the next validator epoch.
@@ -205,13 +205,21 @@ def parameters(
     Example: shoal parameters runs/mesh/node0 --set clip_factor=3 --set rounds_per_checkpoint=16
     """
     from shoal.node.membership import governance
+    from shoal.node.settings.node_settings import load_settings
     from shoal.node.settings.parameter_change import answer_lines, as_plain, parse_settings
+    from shoal.node.storage.genesis import load_document
+    from shoal.recipe.table import rows_of, table_lines
 
     if settings:
         _print_result(governance.approve_parameters(directory, parse_settings(settings)), as_json)
         return
     found = governance.mesh_parameters(directory)
-    answer(as_plain(found), answer_lines(found), as_json=as_json)
+    genesis, _ = load_document(directory / "genesis")
+    recipe, train = genesis.recipe, dict(load_settings(directory).train)
+    rows = rows_of(recipe, genesis.parameters, found.in_force, train)
+    facts = {"recipe": {"name": recipe.name, "rows": [each._asdict() for each in rows]}}
+    lines = [*table_lines(recipe, rows), *answer_lines(found)]
+    answer(as_plain(found) | facts, lines, as_json=as_json)
 
 
 def _report(line: str) -> None:

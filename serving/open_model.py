@@ -8,10 +8,12 @@ from typing import Any
 
 import torch
 
-from shoal.node.common.errors import UserError
+from shoal.node.common.errors import PeerError, UserError
 from shoal.node.storage.base_model import adapters_of, own_base, own_settings
 from shoal.node.storage.checkpoint_dirs import GGUF_WEIGHTS, reading
 from shoal.node.storage.checkpoints import MODEL_WEIGHTS
+from shoal.node.storage.genesis import parse_document
+from shoal.recipe.recipe import Recipe
 from shoal.serving.model_files import read_configuration
 from shoal.training.compress import low_rank
 from shoal.training.lm.generation_settings import GENERATION_CONFIG
@@ -46,7 +48,8 @@ def open_checkpoint(
     """
     config, lora = config or read_configuration(directory), adapters_of(directory)
     options |= {"base": str(require_base(lora, base))} if lora else {}
-    settings = WorkloadSettings(model=dict(config), lora=lora, tokenizer=str(directory), **options)
+    options |= {"recipe": _recipe_of(directory), "tokenizer": str(directory)}
+    settings = WorkloadSettings(model=dict(config), lora=lora, **options)
     workload = workload_of(settings)
     if (directory / GGUF_WEIGHTS).is_file():
         module = _read_gguf(directory)
@@ -77,6 +80,15 @@ def open_model(
         )
     _, module = open_checkpoint(directory, base, config, compact=compact)
     return LanguageModel(module), load_tokenizer(directory)
+
+
+def _recipe_of(directory: Path) -> Recipe:
+    """Return the recipe of a checkpoint's mesh, which says how it reads data."""
+    try:
+        return parse_document((directory / "genesis.json").read_bytes()).recipe
+    except (OSError, PeerError):
+        # An exported model, or one from outside a mesh.
+        return Recipe(fine_tunes=True)
 
 
 def _read_gguf(directory: Path) -> torch.nn.Module:

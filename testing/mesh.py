@@ -19,7 +19,7 @@ from shoal.gossip.weighting.density import budget_for
 from shoal.node.common import free_ports as free_ports_module
 from shoal.node.common.free_ports import free_ports
 from shoal.node.creation.create import create_mesh
-from shoal.node.creation.plan import SECURE_PARAMETERS
+from shoal.recipe.choose import SECURE_PARAMETERS
 from shoal.node.creation.request import MeshRequest
 from shoal.node.daemon.daemon import open_node
 from shoal.node.daemon.node import Node

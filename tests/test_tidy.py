@@ -16,13 +16,14 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parent.parent
-CORE = {"proto", "compression", "gossip", "consensus", "training"}
+CORE = {"proto", "compression", "gossip", "consensus", "recipe", "training"}
 ALLOWED = {
     "proto": {"proto"},
     "compression": set(),
     "gossip": {"compression"},
     "consensus": set(),
-    "training": {"compression", "gossip"},
+    "recipe": {"gossip"},
+    "training": {"compression", "gossip", "recipe"},
     "node": CORE,
     "simulator": {*CORE, "node"},
     # These two use each other, because llama.cpp serves what is exported.
@@ -269,7 +270,9 @@ def test_the_second_opinion_is_independent_of_the_first(path: Path) -> None:
             assert module.split(".")[0] in allowed - network, module
 
 
-@for_each(sources("compression", "gossip", "consensus", "node/member", "simulator/strategies"))
+@for_each(
+    sources("compression", "gossip", "consensus", "recipe", "node/member", "simulator/strategies")
+)
 def test_the_cores_have_no_clock_no_chance_and_no_io(path: Path) -> None:
     banned = {"time", "random", "secrets", "asyncio", "socket", "os", "pathlib", "datetime"}
     tree = ast.parse(path.read_text())

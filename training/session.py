@@ -21,7 +21,6 @@ from shoal.training.errors import TrainingError, fall_back
 from shoal.training.lora import require_base
 from shoal.training.models.build import set_attention
 from shoal.training.models.checkpoint_values import read_checkpoint
-from shoal.training.models.config import is_by_epochs
 from shoal.training.models.inspection import layers_of
 from shoal.training.optim.group import Leader, shared_loss
 from shoal.training.optim.local_steps import LocalTrainer
@@ -105,8 +104,7 @@ class TrainingSession:
         if config.processes == 1 and model.device.type == "cpu":
             model.add_gradients_in_place()
         self.trainer = LocalTrainer(model, sampler, schedule, seed=config.seed, **options)
-        if is_by_epochs(config.model):
-            self.trainer.optimiser.use_fine_tuning_momentum()
+        self.trainer.optimiser.set_momentum(config.recipe.momentum)
         self.workload.adjust_optimiser(model, self.trainer.optimiser)
 
     def _private_trainer(

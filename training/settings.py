@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
+from shoal.recipe.recipe import Recipe
 from shoal.training.errors import TrainingError, validated
 from shoal.training.lora import Lora
 from shoal.training.privacy.settings import Privacy
@@ -26,6 +27,10 @@ def _number(value: object) -> object:
 
 def _privacy(value: object) -> Privacy:
     return value if isinstance(value, Privacy) else Privacy.from_json(value)
+
+
+def _recipe(value: Any) -> Recipe:
+    return value if isinstance(value, Recipe) else Recipe.from_json(value)
 
 
 class TrainingOptions(BaseModel):
@@ -84,6 +89,7 @@ class WorkloadSettings(TrainingOptions):
 
     # The model's configuration, as in the genesis.
     model: dict[str, Any]
+    recipe: Annotated[Recipe, BeforeValidator(_recipe)] = Recipe()
     lora: Lora | None = None
     # The directory of the tokenizer or processor; "" for the built-in tokenizer.
     tokenizer: str = ""

@@ -7,12 +7,13 @@ below. Every method may raise TrainingError.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import torch
 
+from shoal.recipe.choose import Choices
 from shoal.training.data.documents import ReadProgress
 from shoal.training.data.report import Report
 from shoal.training.errors import TrainingError
@@ -69,6 +70,8 @@ class ModelRequest:
     privacy_is_planned: bool = False
     # Whether the mesh has differential privacy or secure aggregation.
     has_private_data: bool = False
+    # The fields of the recipe that the user has set.
+    recipe: Mapping[str, Any] = field(default_factory=dict)
     options: TrainingOptions = TrainingOptions()  # noqa: RUF009 - it is immutable
 
     def settings(self, model: Mapping[str, Any], **values: Any) -> WorkloadSettings:
@@ -82,7 +85,7 @@ class Proposal(NamedTuple):
     workload: "Workload"
     # The tokenizer or processor files of every checkpoint.
     files: Mapping[str, bytes]
-    # Default mesh parameters.
+    # Default mesh parameters. The recipe is in the workload's settings.
     mesh: Mapping[str, Any]
     # The size of the flat vector, if it is known before the model is built.
     parameters: int = 0
@@ -158,11 +161,9 @@ class Workload(ABC):
     def check(self, model: Any, data: Sequence[Any]) -> None:  # noqa: B027 - optional
         """Fail before a mesh is created if this model cannot train on this data."""
 
-    def fit_mesh(
-        self, mesh: Mapping[str, Any], model: Any, data: Sequence[Any]
-    ) -> Mapping[str, Any]:
-        """Adapt the proposed mesh parameters to the model and to all members' data."""
-        return mesh
+    def fit_choices(self, choices: Choices, model: Any, data: Sequence[Any]) -> Choices:
+        """Adapt the proposed choices to the model and to all members' data."""
+        return choices
 
     def defaults(self, data: Sequence[Any], machine: Machine, *, ends: bool) -> Defaults:
         """Choose settings. `data` is empty if it is unknown; `ends` is set for a finite run."""

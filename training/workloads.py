@@ -5,20 +5,10 @@ from dataclasses import dataclass, replace
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from shoal.recipe.recipe import Recipe
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import (
-    BATCH,
-    BUILTIN_TASK,
-    BY_PROGRAMS,
-    DATA_RULES,
-    EXACT_SPEEDS,
-    OWN_GAIN,
-    SAMPLED_GAIN,
-    is_by_epochs,
-    is_masked_lm,
-    labels_of,
-)
-from shoal.training.settings import COUNT_MAX, Defaults, Machine, TrainingOptions, WorkloadSettings
+from shoal.training.models.config import BUILTIN_TASK, BY_PROGRAMS, is_masked_lm, labels_of
+from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
 from shoal.training.task_name import TaskName
 from shoal.training.tasks.registry import TASKS, pipeline_of
 
@@ -30,8 +20,6 @@ _LANGUAGE_MODEL = "shoal.training.lm.workload:LanguageWorkload"
 _BUILTIN_TASK = "shoal.training.tasks.workload:BuiltinWorkload"
 _CUSTOM_TASK = "shoal.training.user.task_workload:TaskWorkload"
 _PROGRAM = "shoal.training.user.program_workload:ProgramWorkload"
-# A configuration may come from another member, so its outer learning rate is bounded.
-GAIN_RANGE = 0.1, 4.0
 # The built-in task of a plain transformers model, by the end of its class name.
 _TASKS_BY_CLASS = {
     "ForSequenceClassification": "text-classification",
@@ -68,21 +56,6 @@ class Description:
     generates_text: bool = False
     # Whether `shoal serve` offers the prediction API instead of the text generation API.
     predicts: bool = False
-    # Whether deltas are dense, so that trust can be measured on fewer parameters.
-    has_dense_deltas: bool = False
-    # Whether the members' weights ignore the timing of single dense deltas.
-    ignores_timing: bool = False
-    # The outer learning rate for dense deltas, or None for the usual rule.
-    gain: float | None = None
-    # Whether the usual rule measures only a few rounds of each checkpoint.
-    samples_rounds: bool = False
-
-
-def _gain_of(config: Mapping[str, Any]) -> float | None:
-    gain, (least, most) = config.get(OWN_GAIN), GAIN_RANGE
-    if gain is None or (isinstance(gain, float) and least <= gain <= most):
-        return gain
-    raise TrainingError(f"{OWN_GAIN} must be a decimal number from {least} to {most}")
 
 
 def describe(config: Mapping[str, Any]) -> Description:
@@ -100,9 +73,6 @@ def describe(config: Mapping[str, Any]) -> Description:
             scored_labels=tuple(label.removeprefix(prefix) for label in labels),
             reads_data=True,
             predicts=True,
-            has_dense_deltas=is_by_epochs(config),
-            ignores_timing=config.get(EXACT_SPEEDS) is not True,
-            gain=_gain_of(config),
         )
     if config.get(BY_PROGRAMS) is True:
         return Description(_PROGRAM, needs_program=True)
@@ -113,7 +83,6 @@ def describe(config: Mapping[str, Any]) -> Description:
         pipeline="text-generation" if is_causal else "fill-mask",
         reads_data=True,
         generates_text=is_causal,
-        samples_rounds=config.get(SAMPLED_GAIN) is True,
     )
 
 
@@ -164,7 +133,9 @@ def suggest(request: Mapping[str, Any], progress: Callable[[int, int], None]) ->
     return Suggestion(*defaults, workload.describe(data) if data else ())
 
 
-def suggest_for_program(config: Mapping[str, Any], options: TrainingOptions) -> Suggestion:
+def suggest_for_program(
+    config: Mapping[str, Any], recipe: Recipe, options: TrainingOptions
+) -> Suggestion:
     """Choose the settings of a joining node that a user program trains, from the configuration.
 
     They only determine how the program's steps are counted.
@@ -174,8 +145,8 @@ def suggest_for_program(config: Mapping[str, Any], options: TrainingOptions) -> 
     # The configuration comes from another member, so its values are checked.
     if describe(config).unit == "tokens" and isinstance(context, int) and context >= 2:
         values["sequence"] = min(context, options.sequence)
-    if isinstance(batch := config.get(BATCH), int) and 1 <= batch <= COUNT_MAX:
-        values["batch"] = batch
+    if recipe.batch:
+        values["batch"] = recipe.batch
     return Suggestion(_changes(values, options))
 
 
@@ -248,8 +219,7 @@ def with_known_loss(
 
         usual = detect_task(config, source())
     if task := described.task or task or usual:
-        # A model from outside a mesh has no earlier rules to keep.
-        return {**config, BUILTIN_TASK: task} | ({} if described.task else {DATA_RULES: True})
+        return {**config, BUILTIN_TASK: task}
     if is_language_model:
         return {name: value for name, value in config.items() if name != BY_PROGRAMS}
     return config

@@ -17,7 +17,7 @@ from benchmarks.federated.pretrained import (
     train_top_layers,
     write_lines,
 )
-from shoal.training.tasks.negatives import hard_batches, other_positives, without_false_negatives
+from shoal.training.tasks.negatives import other_positives
 
 # The default of sentence-transformers for in-batch negatives.
 SIMILARITY_SCALE = 20.0

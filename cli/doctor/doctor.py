@@ -46,7 +46,6 @@ from shoal.node.identity.identity import Identity, short
 from shoal.node.network.link_messages import PROTOCOL_VERSION
 from shoal.node.settings.node_settings import CONFIG_NAME, Settings, load_settings
 from shoal.node.storage.genesis import Genesis, load_document
-from shoal.training.models.config import has_legacy_data_rules
 
 # The directory is read first, since other checks need it; the rest runs concurrently.
 PLACE_S_MAX = 3.0
@@ -244,7 +243,7 @@ def _disk_check_names(target: Target) -> tuple[str, ...]:
 
 async def _disk(target: Target) -> list[Finding]:
     home, settings = target.directory, target.settings
-    legacy = target.genesis is not None and has_legacy_data_rules(target.genesis.model_config)
+    legacy = target.genesis is not None and target.genesis.recipe.legacy_data_rules
     text = aside(lambda: directory_checks.text_facts(settings.train.data, legacy=legacy), None)
     place = home or Path.cwd()
     disk = aside(lambda: disk_checks.disk_facts(place, count=home is not None), None)

@@ -24,7 +24,7 @@ import transformers
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
-from shoal.node.settings.run_length import schedule
+from shoal.recipe.next_round import schedule
 from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, newest_checkpoint
 from shoal.node.storage.checkpoints import model_file
 from shoal.node.storage.genesis import load_genesis

@@ -116,7 +116,7 @@ class MeshParameters:
             False, True, since=STAGES_VERSION, fixed="local_steps of 5 or more already turn it off"
         ),
     )
-    """with local_steps below 5, shorten the rounds if labels are skewed or answers are labels"""
+    """with local_steps below 5, shorten the rounds when the recipe calls for it"""
     round_wait_s: float = _declare(
         0.0,
         Declared(0.0, 3600.0, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
@@ -135,7 +135,7 @@ class MeshParameters:
         False,
         Declared(False, True, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
     )
-    """scale a built-in task's batch size to each member's data; new finite runs turn it on"""
+    """scale each member's batch size to the size of its data"""
     min_members: int = _declare(0, Declared(0, 1024, "H", since=MEMBERS_VERSION))
     """training starts only once the mesh has this many members"""
     short_rate_share: float = _declare(

@@ -27,8 +27,7 @@ from shoal.gossip.weighting.weights import (
     without_timing_noise,
 )
 
-# A task's outer learning rate warms up from 1 over this many checkpoints after the first. At the
-# peak learning rate, its full value makes a classifier oscillate between the members' labels.
+# A mesh's own outer learning rate warms up from 1 over this many checkpoints after the first.
 WARMUP_HEIGHTS = 3
 
 

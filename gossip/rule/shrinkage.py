@@ -1,12 +1,13 @@
 """The trained weights shrink towards the initial ones when a new member starts a stage.
 
-The earlier members read their data again in that stage (run_plan.py), which the model may
+The earlier members read their data again in that stage (recipe/run_plan.py), which the model may
 overfit. So its first checkpoint interpolates towards the initial weights. The method is shrink and
 perturb (Ash and Adams, 2020, arXiv:1910.08475), with the pretrained weights instead of random ones.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,13 +18,20 @@ from shoal.gossip.weighting.delta_terms import WHOLE_SHARE, DeltaTerms, Stage
 
 # The precision of the fraction by which a tensor moves.
 FRACTION_BITS = 16
-ADAPTER_MATRICES = (".lora_A.weight", ".lora_B.weight")
-
-# Returns the anchor of the genesis; raises GossipError.
-ReadInitial = Callable[[], Anchor]
 
 
-def no_initial_weights() -> Anchor:
+class Initial(NamedTuple):
+    """The anchor of the genesis, and the tensors that act only as one factor of a product."""
+
+    anchor: Anchor
+    factors: Container[str] = ()
+
+
+# Raises GossipError.
+ReadInitial = Callable[[], Initial]
+
+
+def no_initial_weights() -> Initial:
     """The `ReadInitial` of a node that does not keep the genesis' weights."""
     raise GossipError("no-initial-weights", "a new stage needs the initial weights")
 
@@ -43,15 +51,15 @@ def is_relearning(terms: DeltaTerms, end: int) -> bool:
     return stage.shrunk > 0 and 2 * terms.tokens < stage.start + end
 
 
-def shrink(anchor: Anchor, initial: Anchor, share: float) -> NDArray[np.int32]:
+def shrink(anchor: Anchor, initial: Initial, share: float) -> NDArray[np.int32]:
     """Move the weights towards `initial` by `share`, in place; returns what was subtracted."""
     values, schema = anchor.trainable.array, anchor.schema.trainable
     removed = np.zeros_like(values)
     for tensor, start in zip(schema.tensors, schema.layout.offsets.tolist(), strict=False):
-        # An adapter is the product of two matrices, so each keeps the square root.
-        moved = 1 - math.sqrt(1 - share) if tensor.name.endswith(ADAPTER_MATRICES) else share
+        # Each of two factors keeps the square root of what their product keeps.
+        moved = 1 - math.sqrt(1 - share) if tensor.name in initial.factors else share
         part = slice(start, start + tensor.size)
-        distance = values[part].astype(np.int64) - initial.trainable.array[part]
+        distance = values[part].astype(np.int64) - initial.anchor.trainable.array[part]
         removed[part] = (distance * round(moved * 2**FRACTION_BITS)) >> FRACTION_BITS
     values -= removed
     return removed

@@ -39,18 +39,13 @@ def applied_factors(
     """Estimate from the members' batch sizes how much of its factor each one applies.
 
     A member whose batch size is fixed must not make up for that with more or fewer rounds, because
-    the model forgets the labels of a member that rarely sends a delta.
+    the model forgets the data of a member that rarely sends a delta.
     """
     applied = {member: float(factor) for member, factor in factors.items()}
     if known := batches.keys() & factors.keys():
         usual = sum(batches[each] for each in known) / sum(applied[each] for each in known)
         applied |= {each: median([1.0, applied[each], batches[each] / usual]) for each in known}
     return applied
-
-
-def scaled_batch(batch: int, factor: Fraction | int, least: int) -> int:
-    """Return a member's batch size, which may fall to half of a task's smallest usual one."""
-    return max(round(batch * factor), min(batch, least // 2))
 
 
 def effective_sizes(

@@ -11,7 +11,7 @@ root; it does not fix a long sum).
     weights = |D_i| / (S_i C_i) * trust_i, normalised, at most 3/n     weights.py
     steps   = mean of the members' steps of a delta, or 0              weights.py
 
-Classifiers with dense deltas warm up to a constant instead of 1.6 kappa (rule/next_terms.py).
+Some stored meshes warm up to a constant instead of 1.6 kappa (rule/next_terms.py).
 
 The clip radius comes from the last cut, not from the round itself, so that each delta can be
 clipped on its own and the order of deltas does not matter.
@@ -70,7 +70,7 @@ WHOLE_SHARE = 1000
 
 
 class Stage(NamedTuple):
-    """The part of a finite run that began when data was added (rule/run_plan.py).
+    """The part of a finite run that began when data was added (recipe/run_plan.py).
 
     start: the tokens that had been trained on; old_size, size: all members' data before it, and
     now; changed_after: the last checkpoint before an existing member's data changed, or 0;

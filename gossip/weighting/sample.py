@@ -16,7 +16,7 @@ from shoal.gossip.schema import ModelSchema, TensorSchema
 
 # The approximate number of parameters in a sample. Smaller models are measured in full.
 PARAMETERS = 1 << 23
-# The same for built-in tasks. Their deltas are dense, so fewer parameters give as many values.
+# The same for dense deltas, of which fewer parameters give as many values.
 DENSE_PARAMETERS = 1 << 17
 DOMAIN = b"SHOAL-SAMPLE\x01"
 _DRAWS = 1 << 16

@@ -18,6 +18,7 @@ from shoal.node.storage.genesis import (
     parse_document,
     write_genesis,
 )
+from shoal.recipe.recipe import RecipeError
 from shoal.training.errors import TrainingError
 
 
@@ -35,7 +36,7 @@ def create_mesh(request: MeshRequest, *, dry_run: bool = False) -> CreatedMesh:
         measured, anchor = measure(request)
         require_disjoint(measured)
         plan = with_earlier_spending(plan_mesh(request, measured), request.settings.policy)
-    except TrainingError as error:
+    except (TrainingError, RecipeError) as error:
         raise UserError(str(error)) from None
     return CreatedMesh(plan, None if dry_run else write_mesh(plan, anchor))
 
@@ -68,6 +69,7 @@ def write_mesh(plan: MeshPlan, anchor: Anchor) -> Genesis:
         privacy=plan.privacy,
         builtin_text=is_builtin if measured.sources else None,
         access=plan.access,
+        recipe=plan.recipe,
     )
     content = json.loads(document)
     plan.disclosed.require("genesis", content)

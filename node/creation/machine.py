@@ -25,6 +25,7 @@ def workload_values(genesis: Genesis, train: TrainSettings, directory: Path) -> 
     """Return the fields of WorkloadSettings that come from a node's mesh and its directory."""
     return {
         "model": genesis.model_config,
+        "recipe": genesis.recipe.to_json(),
         "lora": genesis.lora and genesis.lora.to_json(),
         "privacy": genesis.budget and genesis.budget.to_json(),
         "public_size": genesis.initial_members[0].shard_tokens if genesis.privacy else 0,

@@ -17,10 +17,11 @@ from shoal.node.common.progress import report_progress
 from shoal.node.creation.link_budget import link_speed
 from shoal.node.creation.machine import node_defaults, read_source
 from shoal.node.creation.model_source import model_request
-from shoal.node.creation.plan import Measurements, announced_sizes, mesh_parameters
+from shoal.node.creation.plan import Measurements, announced_sizes, with_request
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.hub import local_data
+from shoal.recipe.choose import Choices
 from shoal.training.errors import TrainingError
 from shoal.training.lm.generation_settings import read_generation_settings
 from shoal.training.models.config import PARAMETERS_MAX
@@ -41,7 +42,8 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     workload_class, chosen = for_new_mesh(model_request(request))
     workload, files, mesh, size, layers = workload_class.plan(chosen)
     config, is_pretrained = workload.settings.model, chosen.base is not None
-    parameters = mesh_parameters(request, config, mesh, is_pretrained)
+    choices = Choices(workload.settings.recipe, mesh)
+    _, parameters = with_request(request, choices, is_pretrained)
     require_memory(size)
     by_source = {source: read_source(workload, source) for source in dict.fromkeys(chosen.sources)}
     data = [by_source[source] for source in chosen.sources]
@@ -66,12 +68,14 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
         workload.settings = workload.settings.model_copy(update={"public_size": public})
     train = node_defaults(workload, [*by_source.values()], request.nodes, ends=parameters.ends)
     workload.settings = workload.settings.model_copy(update=train.settings)
+    choices = workload.fit_choices(choices, model, [*by_source.values()])
     measured = Measurements(
         config=config,
         schema=anchor.schema,
         files=files,
         lora=workload.settings.lora,
-        mesh=workload.fit_mesh(mesh, model, [*by_source.values()]),
+        mesh=choices.mesh,
+        recipe=choices.recipe,
         train=train,
         is_pretrained=is_pretrained,
         sources=chosen.sources,

@@ -59,6 +59,7 @@ def model_request(request: MeshRequest) -> ModelRequest:
         privacy=request.dp,
         privacy_is_planned=is_planned(request.privacy_table),
         has_private_data=request.privacy is not None,
+        recipe=request.recipe,
         options=request.train.model_copy(update={"token_cache": str(cache)}),
     )
 

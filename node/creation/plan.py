@@ -1,13 +1,11 @@
 """Plan a mesh: a pure function from a request and measurements. Functions raise UserError."""
 
-import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
-from shoal.gossip.rule.warmup_rounds import WARMUP_ALPHA
+from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.schema import ModelSchema
 from shoal.node.common.addresses import bracketed, everywhere
 from shoal.node.common.errors import UserError
@@ -17,25 +15,15 @@ from shoal.node.settings.access import Access
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.policy import require_policy
 from shoal.node.settings.presets import check_names, with_preset
+from shoal.recipe.choose import BY_USER, Choices, with_settings
+from shoal.recipe.recipe import Recipe, RecipeError
 from shoal.training.lora import Lora
-from shoal.training.models.config import is_by_epochs
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.plan import FULL_BATCH_MESH, plan_spending, with_full_batch
 from shoal.training.privacy.settings import NEEDS_PROBE, SHARD_TOKENS, Privacy, public_mean
 from shoal.training.settings import Defaults
 
-# With secure aggregation, each checkpoint reveals one sum, and the features that inspect individual
-# deltas are off. Rounds are longer because each one needs consensus.
-SECURE_PARAMETERS = {"trust": False, "normalise_steps": False, "round_wait_s": 0.0}
-SECURE_STEPS, SECURE_STALENESS = 10, 2
-ROUND_LENGTH = (
-    "local_steps",
-    "rounds_per_checkpoint",
-    "round_wait_s",
-    "short_rounds",
-    "short_rate_share",
-    "warmup_local_steps",
-)
+BY_PRIVACY_PLAN = "planned with the privacy budget"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +38,7 @@ class Measurements:
     # The workload's default mesh parameters and [train] settings, and whether it fine-tunes.
     mesh: Mapping[str, Any]
     train: Defaults
+    recipe: Recipe = field(default_factory=Recipe)
     is_pretrained: bool = False
     # Each member's data source and its size; empty if programs have the data.
     sources: Sequence[str] = ()
@@ -94,11 +83,13 @@ class MeshPlan(NamedTuple):
     spending: tuple[str, ...]
     access: Access
     disclosed: Disclosed
+    recipe: Recipe
 
 
 def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
     """Decide the mesh parameters and each node's settings. May also raise TrainingError."""
-    parameters = mesh_parameters(request, measured.config, measured.mesh, measured.is_pretrained)
+    proposed = Choices(measured.recipe, measured.mesh)
+    choices, parameters = with_request(request, proposed, measured.is_pretrained)
     if request.budget is not None:
         values = measured.schema.trainable.layout.total
         parameters = with_budget(
@@ -106,7 +97,10 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
         )
     privacy, spending = request.privacy, tuple[str, ...]()
     if request.dp is not None:
+        before = asdict(parameters)
         privacy, parameters, spending = _with_dp(request, request.dp, parameters, measured)
+        planned = (name for name, each in asdict(parameters).items() if each != before[name])
+        choices = choices.with_reasons({f"mesh.{name}": BY_PRIVACY_PLAN for name in planned})
     if privacy is not None:
         if parameters.ends and "weighted" not in request.privacy_table:
             privacy = replace(privacy, weighted=not privacy.has_budget)
@@ -124,7 +118,15 @@ def plan_mesh(request: MeshRequest, measured: Measurements) -> MeshPlan:
     sizes = announced_sizes(measured.sizes or [SHARD_TOKENS] * request.nodes, disclosed, parameters)
     nodes = [_plan_node(request, measured, index, size) for index, size in enumerate(sizes)]
     return MeshPlan(
-        request.directory, nodes, parameters, privacy, measured, spending, access, disclosed
+        request.directory,
+        nodes,
+        parameters,
+        privacy,
+        measured,
+        spending,
+        access,
+        disclosed,
+        choices.recipe,
     )
 
 
@@ -136,45 +138,38 @@ def announced_sizes(sizes: Sequence[int], disclosed: Disclosed, mesh: MeshParame
     return [public_mean(sizes) if has_mean else SHARD_TOKENS] * len(sizes)
 
 
-def mesh_parameters(
-    request: MeshRequest,
-    config: Mapping[str, Any],
-    defaults: Mapping[str, Any],
-    is_pretrained: bool,
-) -> MeshParameters:
-    """Return the user's parameters on top of the workload's defaults."""
-    defaults = _with_round_length(defaults, request)
-    if "learning_rate" in request.mesh:
-        defaults = {**defaults, "min_rate_share": 1.0, "short_rate_share": 0.0}
-    values, privacy = {**defaults, **request.mesh}, request.privacy
+def with_request(
+    request: MeshRequest, choices: Choices, is_pretrained: bool
+) -> tuple[Choices, MeshParameters]:
+    """Return the workload's choices with the user's settings, and their mesh parameters."""
+    values, privacy = {**choices.mesh, **request.mesh}, request.privacy
     check_names(f"{request.origin}: [mesh] ", values, [it.name for it in fields(MeshParameters)])
     # A built-in task has a default for epochs, so its run ends. So does fine-tuning a language
     # model, unless the user set a round limit or a schedule. With DP-SGD the budget ends a run
     # instead, and with secure aggregation only training in shuffled epochs can end.
     is_open_ended = "schedule_tokens" in values or request.train.max_rounds
-    has_epochs = "epochs" in defaults or values.get("epochs")
-    ends = bool(has_epochs or (is_pretrained and not is_open_ended))
-    may_end = privacy is None or (not privacy.has_budget and is_by_epochs(config))
-    values.setdefault("ends", ends and may_end)
-    if values["ends"] and not may_end:
+    has_epochs = "epochs" in choices.mesh or values.get("epochs")
+    may_end = privacy is None or (not privacy.has_budget and choices.recipe.fine_tunes)
+    ends = values.get("ends", bool(has_epochs or (is_pretrained and not is_open_ended)) and may_end)
+    if ends and not may_end:
         raise UserError(f"--epochs (mesh.ends) cannot be used {_why_no_epochs(request)}")
-    # A delta's header shows its batch size, which would disclose the size of a private dataset.
-    if privacy is not None or not values["ends"]:
-        for name in ("proportional_batches", "warmup_local_steps"):
-            values.pop(name, None)
-            if request.mesh.get(name):
-                raise UserError(
-                    f"{request.origin}: [mesh] {name} needs a run of fixed length "
-                    "without differential privacy or secure aggregation"
-                )
-    if values.get("warmup_local_steps") and request.nodes > 1:
-        values.setdefault("alpha", WARMUP_ALPHA)
-    if privacy is not None and privacy.masked_sums:
-        values = _with_secure_aggregation(values, request.mesh, request.origin)
-    parameters = MeshParameters(**values)
-    if problems := parameters.problems():
+    if problems := MeshParameters(**values).problems():
         raise UserError(f"{request.origin}: [mesh] {problems[0]}")
-    return parameters
+    try:
+        choices = with_settings(
+            choices,
+            request.mesh,
+            ends=ends,
+            has_link_budget=request.budget is not None,
+            has_budget=request.dp is not None,
+            is_secure=privacy is not None and privacy.masked_sums,
+        )
+    except RecipeError as error:
+        raise UserError(f"{request.origin}: {error}") from None
+    if "batch" in request.train.model_fields_set:
+        turns_off = "; this turns off batches that follow the data" * choices.recipe.fine_tunes
+        choices = choices.with_reasons({"train.batch": BY_USER + turns_off})
+    return choices, MeshParameters(**choices.mesh)
 
 
 def _why_no_epochs(request: MeshRequest) -> str:
@@ -187,42 +182,6 @@ def _why_no_epochs(request: MeshRequest) -> str:
     if request.dp.masked_sums and "mode" not in request.privacy_table:
         why += ". For secure aggregation without differential privacy, set privacy.mode=none"
     return why
-
-
-def _with_round_length(defaults: Mapping[str, Any], request: MeshRequest) -> Mapping[str, Any]:
-    """Remove the workload's length of a round if the user's budget or privacy mode decides it."""
-    others = {name: value for name, value in defaults.items() if name not in ROUND_LENGTH}
-    if request.budget or request.dp or {"budget", "local_steps"} & request.mesh.keys():
-        return others
-    if request.privacy and "short_rounds" in defaults:
-        # A length that follows from the initial members' labels would disclose them.
-        return others | {
-            "short_rounds": True,
-            "short_rate_share": defaults.get("short_rate_share", 0.0),
-        }
-    return others if request.privacy else defaults
-
-
-def _with_secure_aggregation(
-    values: Mapping[str, Any], explicit: Mapping[str, Any], origin: str
-) -> dict[str, Any]:
-    for name, value in SECURE_PARAMETERS.items():
-        if explicit.get(name, value) != value:
-            raise UserError(
-                f"{origin}: [mesh] {name} must be {json.dumps(value)} with secure aggregation, "
-                "which hides individual deltas"
-            )
-    if values.get("staleness", SECURE_STALENESS) < SECURE_STALENESS:
-        raise UserError(
-            f"{origin}: [mesh] staleness must be {SECURE_STALENESS} or more with secure "
-            "aggregation, so that updates do not expire before their sum is revealed"
-        )
-    # A finite run waits for each sum, so longer rounds would only cost accuracy.
-    steps = USUAL_STEPS if values["ends"] else SECURE_STEPS
-    if values["ends"] and values.get("short_rounds"):
-        # Only the automatic length can be shortened.
-        steps = 0
-    return {"local_steps": steps, **values, "rounds_per_checkpoint": 1, **SECURE_PARAMETERS}
 
 
 def _with_dp(

@@ -11,6 +11,7 @@ from shoal.node.settings.access import Access
 from shoal.node.settings.node_settings import Settings, TrainSettings, load_settings, setting_names
 from shoal.node.settings.policy import privacy_table
 from shoal.node.settings.presets import Preset, check_names, with_preset
+from shoal.recipe.recipe import Recipe
 from shoal.training.errors import TrainingError
 from shoal.training.privacy.settings import Privacy
 
@@ -56,6 +57,13 @@ class MeshRequest:
         return {**self.preset.mesh, **self._flags_of("mesh")}
 
     @property
+    def recipe(self) -> dict[str, Any]:
+        """The fields of the recipe that the user set."""
+        table = {**self.preset.recipe, **self._flags_of("recipe")}
+        check_names(f"{self.origin}: [recipe] ", table, asdict(Recipe()))
+        return table
+
+    @property
     def privacy_table(self) -> dict[str, Any]:
         """The privacy settings that the user set."""
         return privacy_table(self.preset, self.flags, self.origin)
@@ -93,7 +101,7 @@ class MeshRequest:
     @cached_property
     def node_flags(self) -> dict[str, object]:
         """The flags that belong in node.toml."""
-        shared = ("mesh.", "privacy.", "access.")
+        shared = ("mesh.", "privacy.", "access.", "recipe.")
         flags = {name: value for name, value in self.flags.items() if not name.startswith(shared)}
         check_names("--set ", flags, setting_names())
         return flags

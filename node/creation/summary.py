@@ -9,9 +9,12 @@ from shoal.node.common.memory import gib, needed_bytes
 from shoal.node.creation.create import CreatedMesh
 from shoal.node.creation.link_budget import describe_dense, describe_sparse
 from shoal.node.creation.plan import MeshPlan
+from shoal.node.settings.node_settings import TrainSettings
 from shoal.node.settings.policy import access_text
 from shoal.node.settings.toml_file import toml_value
-from shoal.node.storage.genesis import run_plan
+from shoal.recipe.run_plan import run_plan
+from shoal.recipe.table import Row, rows_of, table_lines
+from shoal.training.workloads import describe as describe_workload
 
 
 def summary_facts(created: CreatedMesh) -> dict[str, Any]:
@@ -41,6 +44,7 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
         "end": _end(plan),
         "layers": measured.layers,
         "spending": plan.spending,
+        "recipe": {"name": plan.recipe.name, "rows": [each._asdict() for each in _rows(plan)]},
         "parameters": asdict(plan.parameters),
     }
 
@@ -67,10 +71,13 @@ def summary_lines(created: CreatedMesh) -> list[str]:
         *(("data", line) for line in facts["data"]),
     ]
     lines = [f"{label + ':':7} {text}" for label, text in labelled if text]
+    lines += table_lines(plan.recipe, _rows(plan))
     if created.genesis is None:
-        train = {n[6:]: each for n, each in first.settings.items() if n.startswith("train.")}
-        tables = f"mesh:   {_assignments(facts['parameters'])}", f"train:  {_assignments(train)}"
-        return [*lines, *tables, "This was a dry run, so nothing was written."]
+        return [
+            *lines,
+            f"train:  {_assignments(_train(plan))}",
+            "This was a dry run, so nothing was written.",
+        ]
     return [
         f"mesh {facts['mesh_id']}",
         *(f"{node['name']} {node['node_id']}" for node in facts["nodes"]),
@@ -82,6 +89,15 @@ def summary_lines(created: CreatedMesh) -> list[str]:
         f"backup: shoal identity export {first.directory} FILE saves its key; do this for each "
         "node",
     ]
+
+
+def _train(plan: MeshPlan) -> dict[str, Any]:
+    return {n[6:]: each for n, each in plan.nodes[0].settings.items() if n.startswith("train.")}
+
+
+def _rows(plan: MeshPlan) -> list[Row]:
+    train = dict(TrainSettings()) | _train(plan)
+    return rows_of(plan.recipe, plan.parameters, plan.parameters, train)
 
 
 def _assignments(values: Mapping[str, object]) -> str:
@@ -103,6 +119,9 @@ def _end(plan: MeshPlan) -> str:
     if not plan.parameters.ends:
         return ""
     sizes = [node.size for node in plan.nodes]
-    epochs = run_plan(plan.measured.config, sizes).epochs(plan.parameters, sum(sizes))
+    in_examples = describe_workload(plan.measured.config).unit == "examples"
+    epochs = run_plan(plan.recipe, sizes, counts_examples=in_examples).epochs(
+        plan.parameters, sum(sizes)
+    )
     amount = "1 epoch" if epochs == 1 else f"{epochs:.3g} epochs"
     return f"after {amount} over all members' data; --epochs changes that, and 0 means no end"

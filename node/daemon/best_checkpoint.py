@@ -3,7 +3,6 @@
 Each member scores checkpoints on the same sample of its own data (evaluation.py), and shares the
 losses unless the mesh uses privacy. A model soon overfits a small dataset, so the newest checkpoint
 is not always the best. But a small sample is noisy, so an earlier one must be significantly better.
-A classifier's loss also rises when it merely grows overconfident, so its accuracy must fall too.
 """
 
 import asyncio
@@ -11,7 +10,7 @@ import json
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from math import inf, sqrt
 from pathlib import Path
-from statistics import fmean, median_low
+from statistics import fmean
 
 import structlog
 
@@ -26,37 +25,23 @@ NEAR = 0.01
 # So do losses within two standard errors. Members report only means, so this assumes that the loss
 # of one token or example differs between two checkpoints with this standard deviation.
 STANDARD_ERRORS, DEVIATION = 2, 1.0
-# The assumed standard deviation for accuracies. It holds if two checkpoints disagree on about a
-# tenth of the examples.
-ACCURACY_DEVIATION = 0.3
 # The difference between two losses of one member is clipped to this, to limit its influence.
 DIFFERENCE_MAX = 1.0
-# Dataset sizes are self-reported, so a member counts at most this many times as much as the median.
-WEIGHT_MAX = 3
 # With fewer validation tokens or examples, the newest checkpoint is used. Such a sample may be just
 # two conversations, whose loss says little about the others.
 SAMPLE_MIN = 100
 HEIGHTS_MAX = 64
-# The database keys of the losses, the accuracies, and the sizes of the members' samples.
-FOUND, ACCURACIES, SIZES = "held-out losses", "held-out accuracies", "held-out sizes"
+# The database keys of the losses, and of the sizes of the members' samples.
+FOUND, SIZES = "held-out losses", "held-out sizes"
 
-# Losses or accuracies by height, and then by member.
+# Losses by height, and then by member.
 Losses = dict[int, dict[str, float]]
 
 
-def difference(
-    one: Mapping[str, float], other: Mapping[str, float], shards: Mapping[str, int] = {}
-) -> float:
-    """Return how much worse `one` is than `other`, averaged over the members in both.
-
-    `shards` weights the members by the sizes of their datasets. An unknown size is the median.
-    """
-    if not (members := one.keys() & other.keys()):
-        return 0.0
-    usual = median_low([*filter(None, shards.values())] or [1])
-    weights = [min((shards.get(member) or usual) / usual, WEIGHT_MAX) for member in members]
-    each = (one[member] - other[member] for member in members)
-    return fmean([max(-DIFFERENCE_MAX, min(value, DIFFERENCE_MAX)) for value in each], weights)
+def difference(one: Mapping[str, float], other: Mapping[str, float]) -> float:
+    """Return how much worse `one` is than `other`, averaged over the members in both."""
+    each = (one[member] - other[member] for member in one.keys() & other.keys())
+    return fmean([max(-DIFFERENCE_MAX, min(value, DIFFERENCE_MAX)) for value in each] or [0.0])
 
 
 def tolerance(sizes: Collection[int]) -> float:
@@ -78,31 +63,20 @@ def _completed(losses: Losses) -> Losses:
     return {height: (known := known | losses[height]) for height in sorted(losses)}
 
 
-def best_of(
-    losses: Losses,
-    candidates: Collection[int],
-    near: float = NEAR,
-    shards: Mapping[str, int] = {},
-    accuracies: Losses | None = None,
-) -> int | None:
+def best_of(losses: Losses, candidates: Collection[int], near: float = NEAR) -> int | None:
     """Return the newest candidate within `near` of the lowest loss, or else the nearest one.
 
-    A later checkpoint that is about as accurate as that of the lowest loss also counts as near.
     The order of two candidates does not depend on the others, so members that have different
     checkpoints on disk still agree.
     """
-    losses, accuracies = _completed(losses), _completed(accuracies or {})
+    losses = _completed(losses)
     lowest = min(losses, default=0)
     for height, each in losses.items():
-        if difference(each, losses[lowest], shards) <= 0:
+        if difference(each, losses[lowest]) <= 0:
             lowest = height
-    margin = near * ACCURACY_DEVIATION / DEVIATION
 
     def gap(height: int) -> float:
-        is_known = height > lowest and {height, lowest} <= accuracies.keys()
-        if is_known and difference(accuracies[lowest], accuracies[height], shards) <= margin:
-            return near
-        return max(near, difference(losses[height], losses[lowest], shards))
+        return max(near, difference(losses[height], losses[lowest]))
 
     return min(losses.keys() & candidates, key=lambda height: (gap(height), -height), default=None)
 
@@ -120,8 +94,6 @@ class BestCheckpoint:
         changed_after: Callable[[], int] = int,
         takes_newest: Callable[[], bool] = bool,
         is_relearning: Callable[[], bool] = bool,
-        shards: Callable[[], Mapping[bytes, int]] = dict,
-        uses_accuracy: bool = False,
     ) -> None:
         """Create it.
 
@@ -130,18 +102,14 @@ class BestCheckpoint:
             changed_after: Returns the last checkpoint before a member's data changed, or 0.
             takes_newest: Returns whether to use the newest checkpoint, whatever its loss.
             is_relearning: Returns whether the weights have shrunk and may not have recovered yet.
-            shards: Returns the members' dataset sizes, or none if all members count equally.
-            uses_accuracy: Whether a classifier's accuracy counts besides its loss.
         """
         self._me = me.hex()
         self._directory = directory
-        self._remember, self._shards = remember, shards
+        self._remember = remember
         self._measures_all, self._changed_after = measures_all, changed_after
         self._takes_newest, self._is_relearning = takes_newest, is_relearning
         self._lock = asyncio.Lock()
         self.losses: Losses = {}
-        self._uses_accuracy = uses_accuracy
-        self._accuracies: Losses = {}
         self._sizes: dict[str, int] = {}
         self.height = best_height(directory)
         self._before_shrinking = self.height
@@ -152,7 +120,6 @@ class BestCheckpoint:
     async def restore(self, database: Database) -> None:
         """Load what was stored before this start."""
         self.losses = _parsed(await database.get_meta(FOUND))
-        self._accuracies = _parsed(await database.get_meta(ACCURACIES))
         self._sizes = json.loads(await database.get_meta(SIZES) or b"{}")
         self.stored = await asyncio.to_thread(self._on_disk)
 
@@ -172,12 +139,9 @@ class BestCheckpoint:
             return None
         return best, [peer for peer, heights in held.items() if best in heights]
 
-    async def found(
-        self, height: int, loss: float, size: int = 0, accuracy: float | None = None
-    ) -> None:
-        """Record this node's score for a checkpoint, on `size` tokens or examples if known."""
-        accuracies = {} if accuracy is None else {height: {self._me: accuracy}}
-        await self._note({height: {self._me: loss}}, accuracies, {self._me: size})
+    async def found(self, height: int, loss: float, size: int = 0) -> None:
+        """Record this node's loss for a checkpoint, on `size` tokens or examples if known."""
+        await self._note({height: {self._me: loss}}, {self._me: size})
 
     async def add_reported(self, replies: Mapping[bytes, StatusReply], newest: int) -> None:
         """Record the scores in the status of peers, up to this node's newest checkpoint."""
@@ -187,25 +151,18 @@ class BestCheckpoint:
             for each in reply.checkpoints
             if 0 < each.held_out_loss < inf and 0 < each.height <= newest
         )
-        accuracies = _merged(
-            {each.height: {peer.hex(): metric.value}}
-            for peer, reply in replies.items()
-            for each in reply.scores
-            for metric in each.metrics
-            if metric.name == "accuracy" and 0 <= metric.value <= 1 and not each.full
-        )
         sizes: dict[str, int] = {}
         for peer, reply in replies.items():
             self._elsewhere[peer] = {each.height for each in reply.checkpoints if each.stored}
             sizes |= {peer.hex(): each.count for each in reply.scores if not each.full}
-        await self._note(news, accuracies, sizes)
+        await self._note(news, sizes)
 
     async def choose(self) -> None:
         """Point the link at the best checkpoint on disk."""
         async with self._lock:
             await asyncio.to_thread(self._choose)
 
-    async def _note(self, news: Losses, accuracies: Losses, sizes: dict[str, int]) -> None:
+    async def _note(self, news: Losses, sizes: dict[str, int]) -> None:
         async with self._lock:
             if (sizes := self._sizes | sizes) != self._sizes:
                 self._sizes = sizes
@@ -216,11 +173,6 @@ class BestCheckpoint:
             if losses != self.losses:
                 self.losses = losses
                 await self._remember(FOUND, json.dumps(losses).encode())
-            accuracies = _merged((self._accuracies, accuracies))
-            accuracies = {height: each for height, each in accuracies.items() if height in losses}
-            if self._uses_accuracy and accuracies != self._accuracies:
-                self._accuracies = accuracies
-                await self._remember(ACCURACIES, json.dumps(accuracies).encode())
             if losses:
                 await asyncio.to_thread(self._choose)
 
@@ -241,9 +193,7 @@ class BestCheckpoint:
             and self._is_relearning()
         ):
             return self._before_shrinking
-        shards = {member.hex(): size for member, size in self._shards().items()}
-        accuracies = {height: each for height, each in self._accuracies.items() if height in losses}
-        return best_of(losses, candidates, near, shards, accuracies)
+        return best_of(losses, candidates, near)
 
     def _choose(self) -> None:
         self.stored = self._on_disk()

@@ -65,7 +65,6 @@ from shoal.node.telemetry.prometheus import MetricsServer, serve_metrics
 from shoal.node.telemetry.run_events import Tracker
 from shoal.node.telemetry.trackers import open_trackers
 from shoal.training.client.command import INTERRUPTED
-from shoal.training.models.config import is_by_epochs
 from shoal.training.process import release_memory, return_large_blocks
 from shoal.training.settings import TrainingOptions
 from shoal.training.worker.program_session import serve_program
@@ -73,8 +72,6 @@ from shoal.training.workloads import suggest_for_program
 
 log = structlog.get_logger()
 
-# The default of `train.rehearsal` in meshes that do not train in shuffled epochs.
-EARLIER_REHEARSAL = 0.2
 BUDGET_IN_NODE = (
     "the home directory is not writable, so other nodes will not know the privacy budget that this "
     "one spends; set policy.budget_directory to a directory that they share"
@@ -182,13 +179,6 @@ async def open_node(settings: Settings) -> Opened:
     return Opened(node, genesis, model, database, spent)
 
 
-def _replay_share(train: TrainSettings, genesis: Genesis) -> float:
-    """Return `train.rehearsal`, whose default depends on when the mesh was created."""
-    if "rehearsal" in train.model_fields_set or is_by_epochs(genesis.model_config):
-        return train.rehearsal
-    return EARLIER_REHEARSAL
-
-
 def _first_ledger(genesis: Genesis) -> Ledger:
     initial_members = [
         (f.node_id, MemberRecord(f.address, f.shard_tokens, f.share_permille))
@@ -286,7 +276,7 @@ def worker_configuration(
     Args:
         spent: The steps that count against the privacy budget (training/privacy/budget.py).
     """
-    train, mesh = settings.train, genesis.parameters
+    train, mesh, chosen = settings.train, genesis.parameters, settings.train.model_fields_set
     if train.program:
         return {"program": _program(settings, genesis)}
     sizes = [member.shard_tokens for member in genesis.initial_members]
@@ -295,9 +285,10 @@ def worker_configuration(
         **workload_values(genesis, train, settings.node.directory),
         "data": local_data(train.data) if genesis.workload.reads_data else train.data,
         "sentence_encoder": train.sentence_encoder and base_setting(Path(train.sentence_encoder)),
-        "fit_batch": mesh.ends and "batch" not in train.model_fields_set,
+        "fit_batch": mesh.ends and "batch" not in chosen,
         "run_tokens": genesis.run_plan.span(mesh, sizes).end // len(sizes),
-        "rehearsal": _replay_share(train, genesis),
+        "rehearsal": train.rehearsal if "rehearsal" in chosen else genesis.recipe.replay,
+        "augment": train.augment if "augment" in chosen else genesis.recipe.augment,
         "learning_rate": mesh.learning_rate,
         "muon_scale": mesh.muon_scale,
         "warmup_tokens": mesh.warmup_tokens,
@@ -328,7 +319,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
             "budget. Set program = false under [train]"
         )
     train = settings.train
-    defaults = suggest_for_program(genesis.model_config, train).settings
+    defaults = suggest_for_program(genesis.model_config, genesis.recipe, train).settings
     return {
         "directory": str(settings.node.directory),
         "tensors": [[each.name, each.shape] for each in genesis.schema.tensors],

@@ -185,7 +185,7 @@ class MeshValidation:
     async def _sampled(self, height: int, score: Score) -> None:
         if height:
             self.scores.add_own(ScoreKey(height, False), score)
-        await self._state.best.found(height, score["loss"], score.count, score.get("accuracy"))
+        await self._state.best.found(height, score["loss"], score.count)
         self.news()
 
     async def run(self) -> None:

@@ -34,7 +34,6 @@ from shoal.node.daemon.disclosed_status import disclosed_status
 from shoal.node.daemon.driver import Driver
 from shoal.node.daemon.explain_reply import ExplainReply, explain_reply
 from shoal.node.daemon.lockstep import limit_s
-from shoal.node.daemon.lockstep_rounds import LockstepRounds
 from shoal.node.daemon.mesh_validation import STORED, MeshValidation
 from shoal.node.daemon.message_capture import open_capture
 from shoal.node.daemon.model_card import keep_model_card
@@ -73,7 +72,6 @@ from shoal.node.storage.database import Database
 from shoal.node.storage.genesis import Genesis
 from shoal.node.storage.served_genesis import ServedGenesis
 from shoal.node.telemetry.run_events import Rows
-from shoal.training.models.config import is_by_epochs
 from shoal.training.privacy.settings import SHARED_DATA_CONFLICT, coarse
 
 log = structlog.get_logger()
@@ -194,7 +192,6 @@ class Node:
     def _make_state(self, stored: Stored) -> NodeState:
         settings, me = self._settings, self._identity.node_id
         is_private = stored.genesis.privacy is not None
-        is_proportional = stored.genesis.parameters.proportional_batches
         has_labels, has_budget = bool(stored.genesis.workload.labels), bool(stored.genesis.budget)
 
         def stage() -> Stage:
@@ -210,8 +207,6 @@ class Node:
             # other members' data. Epsilon does not cover a choice that depends on them.
             takes_newest=lambda: has_budget or (is_private and (has_labels or stage().start > 0)),
             is_relearning=lambda: is_relearning(self._model.terms, self.state.run_tokens()),
-            shards=lambda: self.state.shards() if is_proportional else {},
-            uses_accuracy=has_labels and is_by_epochs(stored.genesis.model_config),
         )
         return NodeState(
             settings=settings,
@@ -376,13 +371,15 @@ class Node:
         if self._genesis.parameters.short_rounds and is_disclosed:
             label = str(trainer.ready.get("dominant_label", ""))
             self.state.dominant_labels[self.state.node_id] = label
-        rounds = (LockstepRounds if self._genesis.is_full_batch else RoundLoop)(
+        rounds = RoundLoop(
             publisher=self.publisher,
             trainer=trainer,
             train=self._settings.train,
             directory=self._settings.node.directory,
             tell=self.rows.tell,
             privacy=self._genesis.budget,
+            recipe=self._genesis.recipe,
+            labels=len(self._genesis.workload.labels),
             remember=self._database.put_meta,
             span=self.state.run_span,
             begun=partial(self._evaluate_initial_model, trainer),

@@ -4,7 +4,7 @@
     pull -> verify -> decompress -> add                              (member/exchange.py)
     every E rounds: cut -> root -> attest -> PBFT -> certificate     (member/checkpointer.py)
 
-Unless rounds are synchronous or other members are slower, the training process never waits: it
+recipe/next_round.py decides each round. Unless it names somebody to wait for, the training process
 trains round r + 1 while the delta of round r is compressed. It switches to new starting weights
 between two steps: after each of its rounds, and soon after deltas from peers arrive.
 """
@@ -13,9 +13,8 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
 
@@ -25,14 +24,11 @@ import structlog
 from shoal.compression.select import NonFiniteError
 from shoal.gossip.delta import DeltaHeader
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS, MeshParameters
+from shoal.gossip.masking.groups import MEMBERS_MIN
 from shoal.gossip.rule.rule import Change, Expired, Summed
-from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.rule.senders import KEYS_TOKENS
-from shoal.gossip.rule.short_rounds import short_steps
-from shoal.gossip.rule.warmup_rounds import warmup_batch
 from shoal.gossip.weighting.barrier import Barrier
-from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors, scaled_batch
+from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors
 from shoal.gossip.weighting.pace import Pace
 from shoal.node.daemon.local_weights import LocalWeights
 from shoal.node.daemon.privacy_spent import PrivacySpent
@@ -41,9 +37,11 @@ from shoal.node.daemon.residuals import InNode, InTrainer
 from shoal.node.daemon.slow_members import Presence, SlowMembers
 from shoal.node.daemon.trainer import RoundResult, TrainerProcess
 from shoal.node.settings.node_settings import TrainSettings
-from shoal.node.settings.run_length import schedule, warmup_cycle, warmup_end
 from shoal.node.telemetry.learning_state import AWAITING_MEMBERS
 from shoal.node.telemetry.run_events import RoundDone, Row, Stages, loss_or_none, other_metrics
+from shoal.recipe.next_round import MeshView, RoundOrder, Wait, next_round
+from shoal.recipe.recipe import Recipe
+from shoal.recipe.run_plan import Span
 from shoal.training.privacy.settings import Privacy
 
 log = structlog.get_logger()
@@ -80,8 +78,10 @@ class RoundLoop:
         remember: Callable[[str, bytes], Awaitable[None]],
         span: Callable[[], Span],
         begun: Callable[[], Awaitable[None]],
+        recipe: Recipe = Recipe(),  # noqa: B008 - it is immutable
+        labels: int = 0,
         shards: Callable[[], Mapping[bytes, int]] = dict,
-        dominant_labels: Callable[[], Iterable[str]] = tuple,
+        dominant_labels: Callable[[], Collection[str] | None] = tuple,
         presence: Callable[[], Presence] = Presence,
         why_withheld: Callable[[], str] = str,
     ) -> None:
@@ -89,7 +89,7 @@ class RoundLoop:
 
         `remember` writes a named value durably. `span` returns the current stage of the run.
         `begun` is called before the first round, once the training process has the mesh's weights.
-        `shards` returns the size of each member's data. For `dominant_labels`, see short_rounds.py.
+        `shards` returns the size of each member's data. For the labels, see MeshView.
         `why_withheld` returns why the site policy allows no update at the moment, or "".
         """
         self._publisher, self._sender = publisher, publisher.sender
@@ -99,7 +99,8 @@ class RoundLoop:
         self._train, self._max_rounds = train, train.max_rounds
         self._local = LocalWeights(self._sender, model, trainer, train, directory)
         self._tell = tell
-        self._privacy = privacy
+        self._privacy, self._is_full_batch = privacy, privacy is not None and privacy.full_batch
+        self._recipe, self._labels = recipe, labels
         self._spent = PrivacySpent(publisher, remember)
         self._span = span
         self._begun, self._why_withheld = begun, why_withheld
@@ -177,7 +178,8 @@ class RoundLoop:
 
     @property
     def _min_members(self) -> int:
-        return self._model.mesh_now.min_members
+        needs_sum = self._is_full_batch and not self._sender.starts_each_round
+        return max(self._model.mesh_now.min_members, MEMBERS_MIN if needs_sum else 0)
 
     async def _wait_for_min_members(self) -> None:
         model = self._model
@@ -250,12 +252,8 @@ class RoundLoop:
             self._loop.call_soon_threadsafe(self._peer_updates.set)
 
     def _on_sum(self, missing: frozenset[bytes]) -> None:
-        if self._waits_for_sums:
+        if Wait.SUM in self._next_order().waits:
             self._slow.summed(missing)
-
-    def _length(self) -> int:
-        """Return the run's length in tokens of the whole mesh, or 0 if it is open-ended."""
-        return self._span().end
 
     @property
     def _rounds_published(self) -> int:
@@ -279,7 +277,7 @@ class RoundLoop:
         facts.began_at += asyncio.get_running_loop().time() - facts.ended_at
         facts.ended_at = 0.0
         self._restart_speed_measurement()
-        log.info("training.resumed", tokens=self._model.tokens, of=self._length())
+        log.info("training.resumed", tokens=self._model.tokens, of=self._span().end)
         await self._start_from_anchor()
         self._order_rounds()
 
@@ -288,19 +286,27 @@ class RoundLoop:
         self._slow.lead.restart(self._loop.time())
 
     async def _wait_for_turn(self) -> None:
-        """Wait for secure aggregation or for slower members, then start from the new weights."""
-        while not (self._may_train or self._run_is_complete or self._why_withheld()):
-            await self._publisher.wait_for_change(self._wait_for_others_s() or math.inf)
+        """Wait for those whom the next order names, then start from the new weights."""
+        while not (self._run_is_complete or self._why_withheld()):
+            order = self._next_order()
+            is_lockstep = Wait.BEHIND in order.waits
+            wait_s = await self._wait_for_behind_s(order) if is_lockstep else 0.0
+            if not wait_s and self._may_train(order):
+                await self._start_from_anchor()
+                return self._send(self._next_order()) if is_lockstep else self._order_rounds()
+            await self._publisher.wait_for_change(
+                wait_s or self._wait_for_slower_s(order) or math.inf
+            )
+        # A user program ends with these weights.
         await self._start_from_anchor()
-        self._order_rounds()
 
     async def _wait_for_deltas(self) -> None:
         """After a synchronous round, wait until the live anchor has the other members' deltas."""
         began_s = self._loop.time()
-        while limit_s := self._model.mesh_now.round_wait_s:
-            if self._in_flight or self._run_is_complete:
+        while not self._in_flight and Wait.DELTAS in (order := self._next_order()).waits:
+            if order.is_over:
                 return
-            shards = self._shards()
+            shards, limit_s = self._shards(), self._model.mesh_now.round_wait_s
             pending = await self._model.pending_counts(filter(shards.get, shards))
             now_s = self._loop.time()
             wait_s = self._barrier.wait_s(pending, limit_s=limit_s, began_s=began_s, now_s=now_s)
@@ -308,29 +314,32 @@ class RoundLoop:
                 return
             await self._publisher.wait_for_change(wait_s)
 
-    @property
-    def _waits_for_sums(self) -> bool:
-        """Whether each round waits for the sum of the previous one.
+    def _may_train(self, order: RoundOrder) -> bool:
+        if self._why_withheld():
+            return False
+        if order.waits & (Wait.SUM | Wait.BEHIND):
+            # A full-batch step is taken only if its delta can be sent at once.
+            is_held = Wait.BEHIND in order.waits and self._is_held_back(is_quiet=True)
+            return not (self._in_flight or is_held) and self._sender.can_send(self._model.terms)
+        limit = 1 if Wait.DELTAS in order.waits else ROUNDS_IN_FLIGHT
+        return self._in_flight < limit and not self._wait_for_slower_s(order)
 
-        A finite run with secure aggregation does. Otherwise the number of local steps in an update,
-        and with it the final accuracy, would depend on how long checkpoints take.
-        """
-        return not self._sender.starts_each_round and self._length() > 0
-
-    @property
-    def _may_train(self) -> bool:
-        if self._waits_for_sums:
-            return not self._in_flight and self._sender.can_send(self._model.terms)
-        limit = 1 if self._model.mesh_now.round_wait_s else ROUNDS_IN_FLIGHT
-        return self._in_flight < limit and not self._wait_for_others_s()
-
-    def _wait_for_others_s(self) -> float:
-        # Only a finite run has a fixed number of steps that members compete for.
-        if not self._length() or self._waits_for_sums or self._run_is_complete:
+    def _wait_for_slower_s(self, order: RoundOrder) -> float:
+        if Wait.SLOWER not in order.waits or order.is_over:
             return 0.0
         factors = applied_factors(self._factors, self._batches)
         shards, now_s = self._shards(), self._loop.time()
         return self._slow.wait_s(shards, now_s, is_idle=not self._in_flight, factors=factors)
+
+    async def _wait_for_behind_s(self, order: RoundOrder) -> float:
+        others = self._shards().keys() - {self._me}
+        if Wait.SUM in order.waits:
+            # A secure sum waits for the members that are online.
+            return self._slow.lockstep_s(others, self._loop.time(), only_offline=True)
+        newest = await self._model.newest_sequences()
+        # Not `facts.sequence`, which also counts refused deltas that no other member has seen.
+        behind = {each for each in others if newest.get(each, 0) < newest.get(self._me, 0)}
+        return self._slow.lockstep_s(behind, self._loop.time())
 
     @property
     def _factors(self) -> Mapping[bytes, Fraction]:
@@ -340,8 +349,14 @@ class RoundLoop:
     @property
     def _run_is_complete(self) -> bool:
         """Whether the run has reached its end, counting the rounds that are in progress."""
-        length = self._length()
-        return 0 < length <= self._tokens_soon
+        if self._privacy is None or not self._is_full_batch:
+            return self._next_order().is_over
+        model, steps = self._model, self._model.mesh_now.local_steps
+        share = self._train.reserved_share if len(model.terms.members) == 1 else 0.0
+        reserved = int(share * self._privacy.steps / steps) * steps
+        # A member that has missed a secure sum has steps left when the others finish.
+        is_left_over = model.terms.tokens > 0 and model.tally.lacks_senders()
+        return is_left_over or self.facts.steps_left - reserved < steps
 
     async def _next_result(self) -> RoundResult | None:
         """Wait for the next finished round, passing peers' deltas to the trainer meanwhile."""
@@ -371,12 +386,13 @@ class RoundLoop:
             return FOLD_REST * fold_s
         return max(FOLD_REST * fold_s, (self.facts.round_seconds or FIRST_ROUND_S) / PROGRAM_FOLDS)
 
-    def _is_held_back(self) -> bool:
+    def _is_held_back(self, *, is_quiet: bool = False) -> bool:
         if not self._publisher.certain.is_set() or self._why_withheld():
             return True
         if self._model.index.pending_of(self._me) < OWN_PENDING_MAX:
             return False
-        log.warning("round.held-back", why="too many deltas are waiting for a checkpoint")
+        if not is_quiet:
+            log.warning("round.held-back", why="too many deltas are waiting for a checkpoint")
         return True
 
     async def _start_from_anchor(self, used: int | None = None) -> float:
@@ -404,93 +420,60 @@ class RoundLoop:
         self._trainer.rebase(self._accounted, keep=self._local.needs_starts)
         return took_s
 
-    @property
-    def _members(self) -> int:
-        return max(1, len(self._model.terms.members))
-
-    @property
-    def _step_tokens_of_all(self) -> int:
-        return self.facts.step_tokens * self._members
-
-    @property
-    def _tokens_soon(self) -> int:
-        """The mesh's total tokens after the rounds in flight, if all members are equally fast."""
-        if self._waits_for_sums:
-            return self._model.terms.tokens
-        steps = self._in_flight * self._model.mesh_now.local_steps
-        return self._model.tokens + steps * self._step_tokens_of_all
+    def _next_order(self) -> RoundOrder:
+        model, ready = self._model, self._trainer.ready
+        view = MeshView(
+            me=self._me,
+            mesh=model.mesh(),
+            members=len(model.terms.members),
+            shards=self._shards(),
+            initial_size=model.run_plan.initial_size,
+            span=self._span(),
+            committed_tokens=model.terms.tokens,
+            tokens=model.tokens,
+            in_flight=self._in_flight,
+            outer_rate=model.terms.alpha,
+            is_secure=not self._sender.starts_each_round,
+            is_full_batch=self._is_full_batch,
+            labels=self._labels,
+            dominant_labels=self._dominant_labels(),
+            step_tokens=int(ready["step_tokens"]),
+            batch_bounds=ready.get("batch_bounds", ()),
+            is_program=bool(ready.get("is_program")),
+            paced=self._pace.steps,
+        )
+        return next_round(self._recipe, view)
 
     def _order_rounds(self) -> None:
         """Keep the training process busy: one round runs while the next is queued."""
-        while self._may_train and not (self._run_is_complete or self._why_withheld()):
-            if self._max_rounds and self._rounds_published + self._in_flight >= self._max_rounds:
+        while self._rounds_published + self._in_flight < (self._max_rounds or math.inf):
+            order = self._next_order()
+            # Only `_wait_for_turn` can tell whether a member is behind.
+            if Wait.BEHIND in order.waits or order.is_over or not self._may_train(order):
                 return
-            self._order_round()
+            self._send(order)
 
-    def _adapt_round_length(self, tokens: int) -> None:
-        """Shorten the rounds, or restore them, for a stage of this many tokens."""
-        mesh, steps = self._model.mesh(), 0
-        if tokens and mesh.short_rounds and mesh.local_steps < USUAL_STEPS:
-            per_step = self.facts.full_step_tokens * self._members
-            steps = short_steps(self._dominant_labels(), tokens // per_step)
-            # A wide encoder's rounds are already short, and must not get longer.
-            steps = min(steps, mesh.local_steps or steps)
-        if steps and not self._model.short_steps:
+    def _send(self, order: RoundOrder) -> None:
+        facts, model = self.facts, self._model
+        if order.short_steps and not model.short_steps:
             why = "in longer rounds, the model would swing between labels"
-            log.info("rounds.shortened", steps=steps, why=why)
-        self._model.short_steps = steps
-
-    def _adapt_batch(self) -> int | None:
-        """Take the batch size that suits the mesh's data; returns None if the size is fixed."""
-        ready = self._trainer.ready
-        if not (bounds := ready.get("batch_bounds")):
-            return None
-        later = self._model.run_plan.later_batch([*self._shards().values()], bounds)
-        # The progress of the run is estimated from an average member's batch.
-        self.facts.full_step_tokens = usual = later or int(ready["step_tokens"])
-        if self._model.is_warming_up:
-            usual = warmup_batch(self._model.mesh(), usual, bounds[0])
-        self.facts.step_tokens = usual
-        batch = scaled_batch(usual, self._factors.get(self._me, 1), bounds[0])
-        if batch != self._batch:
-            log.info("training.batch", examples=batch)
-        self._batch = batch
-        return batch
-
-    def _rate_and_steps(self, mesh: MeshParameters) -> tuple[float, int]:
-        """Return the peak learning rate, and the number of steps in the next round."""
-        model, size = self._model, sum(self._shards().values())
-        rate = model.run_plan.learning_rate(mesh, size, in_short_rounds=bool(model.short_steps))
-        return rate, self._pace.steps(mesh.local_steps)
-
-    def _order_round(self) -> None:
-        batch = self._adapt_batch()
-        span = self._span()
-        tokens_done = self._tokens_soon
+            log.info("rounds.shortened", steps=order.short_steps, why=why)
+        if order.batch != self._batch:
+            log.info("training.batch", examples=order.batch)
+        model.short_steps, self._batch = order.short_steps, order.batch
+        facts.step_tokens, facts.full_step_tokens = order.step_tokens, order.full_step_tokens
+        facts.ordered_at = self._loop.time()
         self._ordered += 1
-        self.facts.ordered_at = self._loop.time()
         self._in_flight += 1
-        self._adapt_round_length(span.length)
-        mesh, is_short = self._model.mesh_now, bool(self._model.short_steps)
-        rate, steps = self._rate_and_steps(mesh)
-        if span.end and not (self._waits_for_sums or self._trainer.ready.get("is_program")):
-            # Steps after the end of the run would have a learning rate of 0.
-            left = math.ceil((span.end - tokens_done) / self._step_tokens_of_all)
-            steps = min(steps, max(1, left))
-        rates = schedule(replace(mesh, learning_rate=rate), span.length, in_short_rounds=is_short)
-        if batch and batch != self.facts.step_tokens:
-            rates["batch_factor"] = batch / self.facts.step_tokens
-        if self._model.is_warming_up:
-            end = warmup_end(span.length, mesh.local_steps * self._step_tokens_of_all)
-            rates |= warmup_cycle(end, tokens_done)
+        if order.is_warmup:
             self._last_warmup_round = self._ordered
         self._trainer.order_round(
             self._ordered,
-            steps=steps,
-            tokens_done=max(0, tokens_done - span.start),
-            step_tokens=self._step_tokens_of_all,
-            schedule=rates,
-            batch=batch,
+            steps=order.steps,
+            tokens_done=order.tokens_done,
+            step_tokens=order.step_tokens * max(1, len(model.terms.members)),
+            schedule=order.schedule,
+            batch=order.batch,
         )
 
     def _record_round(self, result: RoundResult, frame_bytes: int, stages: Stages) -> None:

@@ -25,9 +25,6 @@ from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.relay.topology import is_large
 from shoal.gossip.rule.mesh_parameters import MeshParameters, most_kept_per_chunk
 from shoal.gossip.rule.rule import Change, Cut, Earlier, Outcome, Roster, Rule
-from shoal.gossip.rule.run_plan import RunPlan
-from shoal.gossip.rule.short_rounds import shortened
-from shoal.gossip.rule.warmup_rounds import is_warming_up, warmup_parameters
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import (
     DeltaTerms,
@@ -38,6 +35,8 @@ from shoal.node.member.jobs import MissingDeltas
 from shoal.node.storage.certified_checkpoint import cut_of
 from shoal.node.storage.database import Database
 from shoal.node.storage.delta_store import DeltaStore
+from shoal.recipe.next_round import is_warming_up, round_parameters
+from shoal.recipe.run_plan import RunPlan
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -92,7 +91,7 @@ class SharedModel:
         self.mesh = mesh
         self.rule = rule
         self.run_plan = run_plan
-        # The length of this node's rounds if it has shortened them (gossip/rule/short_rounds.py).
+        # As in this node's newest RoundOrder, because shorter rounds change when a cut is due.
         self.short_steps = 0
         self.index = DeltaIndex(mesh_id, settled)
         self.tally = rule.tally(me, self.index, committed)
@@ -158,19 +157,19 @@ class SharedModel:
     @property
     def is_warming_up(self) -> bool:
         """Whether rounds are shorter and batches smaller, until the first checkpoint."""
-        tokens, members = self.terms.tokens, len(self.terms.members)
-        return not self.short_steps and is_warming_up(self.mesh(), tokens=tokens, members=members)
+        terms = self.terms
+        return is_warming_up(self.mesh(), len(terms.members), terms.tokens, self.short_steps)
 
     @property
     def mesh_now(self) -> MeshParameters:
-        """The mesh parameters for the current members."""
-        mesh = self.mesh().worked_out(len(self.terms.members))
-        if not self.short_steps:
-            return warmup_parameters(mesh) if self.is_warming_up else mesh
-        if self.tally.cuts_freely:
-            return shortened(mesh, self.short_steps)
-        # With secure aggregation, each round already has a checkpoint and waits for its sum.
-        return replace(mesh, local_steps=self.short_steps)
+        """The mesh parameters of this node's current rounds."""
+        return round_parameters(
+            self.mesh(),
+            len(self.terms.members),
+            self.short_steps,
+            self.is_warming_up,
+            is_secure=not self.tally.cuts_freely,
+        )
 
     @property
     def frame_bytes_max(self) -> int:

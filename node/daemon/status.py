@@ -20,8 +20,6 @@ from shoal.consensus.quorum import quorum
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.liveness.messages import Opinion, State
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.run_plan import Span
-from shoal.gossip.rule.short_rounds import assumed_labels
 from shoal.gossip.weighting.spot_check import Strikes
 from shoal.node.common.counters import LoopLag, Meters
 from shoal.node.common.signals import Signal, scaled
@@ -43,13 +41,15 @@ from shoal.node.replication.archive import retention_of
 from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.node_settings import Settings
 from shoal.node.settings.parameters_in_force import ParametersInForce
-from shoal.node.settings.run_length import CHECKPOINTS, seconds_to_checkpoint, warmup_end
+from shoal.node.settings.run_length import seconds_to_checkpoint
 from shoal.node.storage.certified_checkpoint import CertifiedCheckpoint
 from shoal.node.storage.genesis import Genesis
 from shoal.node.telemetry.learning_state import AWAITING_MEMBERS, BY_POLICY
 from shoal.node.telemetry.run_events import other_metrics
 from shoal.proto import inspect_pb2
 from shoal.proto.inspect_pb2 import StatusReply
+from shoal.recipe.next_round import warmup_end
+from shoal.recipe.run_plan import CHECKPOINTS, Span
 
 __all__ = ["CheckpointFacts", "NodeState", "StatusReply", "status_reply"]
 
@@ -119,7 +119,7 @@ class NodeState:
     warnings: list[str] = field(default_factory=list)
     # The names of the members that have been neighbours.
     names: dict[bytes, str] = field(default_factory=dict)
-    # What this node and the peers that it has asked report (gossip/rule/short_rounds.py).
+    # What this node and the peers that it has asked report (recipe/next_round.py).
     dominant_labels: dict[bytes, str] = field(default_factory=dict)
     # Whether a peer's last status said that it does not train.
     has_stopped: dict[bytes, bool] = field(default_factory=dict)
@@ -216,14 +216,11 @@ class NodeState:
             map(self.has_stopped.get, self.neighbours)
         )
 
-    def labels_of_members(self) -> list[str]:
-        """Return the known or assumed dominant labels of the current members."""
+    def labels_of_members(self) -> list[str] | None:
+        """Return the dominant labels that the current members have reported; None if private."""
+        if "status.training.dominant_label" not in self.disclosed:
+            return None
         members = self.member.replica.ledger.members
-        if not self.genesis.workload.labels:
-            # A chat model needs short rounds on any split, as if each member had its own label.
-            return [member.hex() for member, size in self.shards().items() if size]
-        if self.genesis.privacy is not None:
-            return [*assumed_labels(self.genesis.workload.labels, len(members))]
         return [label for member, label in self.dominant_labels.items() if member in members]
 
     @property

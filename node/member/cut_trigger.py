@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from shoal.consensus.pbft.effects import CutDue
 from shoal.consensus.replica import Replica
 from shoal.gossip.relay.topology import is_large
-from shoal.gossip.rule.run_plan import Span
 from shoal.gossip.weighting.lead import SLOWDOWN_MAX
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.liveness import Liveness
@@ -18,6 +17,7 @@ from shoal.node.member.resumption import Resumption
 from shoal.node.member.stragglers import Stragglers
 from shoal.node.member.views import Model, Training
 from shoal.node.settings import run_length
+from shoal.recipe.run_plan import Span
 
 # The pause after a change, in which more deltas may arrive, and the longest pause without one.
 LOOK_S, IDLE_S = 0.1, 1.0

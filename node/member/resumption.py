@@ -6,7 +6,7 @@ learning rate schedule. They would clip away nearly all progress until the next 
 
 from collections.abc import Iterable
 
-from shoal.gossip.rule.run_plan import Span
+from shoal.recipe.run_plan import Span
 
 # The pending deltas of each member that are enough to measure new radii.
 DELTAS = 2

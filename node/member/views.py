@@ -6,9 +6,9 @@ from typing import Protocol
 from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Rule, Tally
-from shoal.gossip.rule.run_plan import RunPlan
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.recipe.run_plan import RunPlan
 
 
 class Model(Protocol):

@@ -22,7 +22,14 @@ from shoal.node.settings.policy import (
     statement,
     with_minimum,
 )
-from shoal.node.settings.presets import Preset, apply_preset, flatten, load_preset, with_preset
+from shoal.node.settings.presets import (
+    SHARED,
+    Preset,
+    apply_preset,
+    flatten,
+    load_preset,
+    with_preset,
+)
 from shoal.node.settings.toml_file import read_toml
 from shoal.node.storage.genesis import Genesis, load_genesis
 from shoal.training.workloads import suggest
@@ -95,7 +102,7 @@ def join_and_configure(
 
 
 def _unused(preset: Preset) -> list[str]:
-    tables = [f"[{name}]" for name in ("mesh", "lora", "access") if getattr(preset, name)]
+    tables = [f"[{name}]" for name in SHARED if getattr(preset, name)]
     note = f"note: the mesh has its own settings in place of the preset's {' and '.join(tables)}"
     return [note] if tables else []
 

@@ -189,7 +189,7 @@ def training_settings(
         return {}, ()
     has_data = with_data and genesis.workload.reads_data and not train.data.startswith("builtin")
     if train.program or genesis.workload.needs_program:
-        found = suggest_for_program(genesis.model_config, train)
+        found = suggest_for_program(genesis.model_config, genesis.recipe, train)
     else:
         options = train.model_dump(include={*TrainingOptions.model_fields}, exclude_unset=True)
         request = {

@@ -113,17 +113,15 @@ DISCLOSURES = (
     ),
     Disclosure(
         "the model",
-        "task, tokenizer, hyperparameters and checkpoints",
+        "task, tokenizer, recipe and checkpoints",
         ALWAYS,
         {
             "genesis": "format name schema model parameters founders anchor_root tokenizer lora "
-            "privacy access builtin_text frozen_tensors",
+            "privacy access recipe builtin_text frozen_tensors",
             # Unless another entry says otherwise, this is a constant.
             "genesis.founders": "shard_tokens",
             "config": "shoal_kind shoal_task shoal_by_programs shoal_submodels "
-            "shoal_adapter_scales shoal_untied shoal_data_rules shoal_by_epochs shoal_gain "
-            "shoal_sampled_gain shoal_counts_prompt_start shoal_relative_rates "
-            "shoal_balanced_labels shoal_exact_speeds",
+            "shoal_adapter_scales shoal_untied",
         },
     ),
     Disclosure(
@@ -163,7 +161,7 @@ DISCLOSURES = (
         "rounded",
         WITHOUT_DP,
         {
-            "config": "shoal_batch shoal_output_factor shoal_language shoal_languages "
+            "config": "shoal_language shoal_languages "
             "shoal_whole_words shoal_label_density shoal_score_mean shoal_score_deviation"
         },
     ),

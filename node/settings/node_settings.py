@@ -455,6 +455,8 @@ def _no_such(where: str, section: str, key: str) -> str:
             f"{where}: mesh parameters are shared by all members and cannot be set for one node; "
             f"propose a change with {change}"
         )
+    if section == "recipe":
+        return f"{where}: the recipe is fixed when a mesh is created; pass this to `shoal init`"
     if section in ("privacy", "access"):
         return (
             f"{where}: [{section}] is fixed when a mesh is created; to require a protection for "

@@ -1,6 +1,6 @@
 """Presets: TOML files with the settings that differ from the defaults, applied once to a new node.
 
-Four tables go into the genesis: [mesh] has the parameters that all members share, [lora] the
+Five tables go into the genesis: [mesh] and [recipe] say how all members train, [lora] has the
 adapters to train, [privacy] the privacy guarantees, and [access] who may download and join. The
 rest is written to node.toml, where the operator can change it.
 """
@@ -26,6 +26,8 @@ from shoal.node.settings.toml_file import read_toml
 from shoal.training.privacy.settings import CLEAR, MASKED
 
 SECURE_AGGREGATION = "secure_aggregation"
+# The tables that apply only when a mesh is created.
+SHARED = ("mesh", "recipe", "lora", "access")
 OWN = Path(shoal.__file__).parent / "configs"
 
 
@@ -39,6 +41,7 @@ class Preset:
     lora: Mapping[str, Any] = field(default_factory=dict)
     privacy: Mapping[str, Any] = field(default_factory=dict)
     access: Mapping[str, Any] = field(default_factory=dict)
+    recipe: Mapping[str, Any] = field(default_factory=dict)
 
 
 def load_preset(path: Path | None) -> Preset:
@@ -57,12 +60,12 @@ def load_preset(path: Path | None) -> Preset:
             )
         path = OWN / f"{path}.toml"
     content = read_toml(path)
-    for name in ("mesh", "lora", "privacy", "access"):
+    for name in (*SHARED, "privacy"):
         if not isinstance(content.get(name, {}), dict):
             raise UserError(
                 f"{path}: {name} must be a table; write [{name}] with its keys below it"
             )
-    mesh, lora, access = (content.pop(name, {}) for name in ("mesh", "lora", "access"))
+    shared = {name: content.pop(name, {}) for name in SHARED}
     privacy = stored_privacy(content.pop("privacy", {}), str(path))
     settings = flatten(content)
     check_names(f"{path}: ", settings, setting_names())
@@ -72,7 +75,7 @@ def load_preset(path: Path | None) -> Preset:
         first = error.errors(include_url=False)[0]
         name = ".".join(map(str, first["loc"][:2]))
         raise UserError(f"{path}: {name}: {first['msg']}, not {first['input']!r}") from None
-    return Preset(mesh=mesh, settings=settings, lora=lora, privacy=privacy, access=access)
+    return Preset(settings=settings, privacy=privacy, **shared)
 
 
 def stored_privacy(table: Mapping[str, Any], where: str) -> dict[str, Any]:

@@ -25,7 +25,6 @@ from shoal.gossip.relay.delta_index import DeltaIndex
 from shoal.gossip.relay.settled import SettledState
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Deltas, Outcome, Roster, Rule
-from shoal.gossip.rule.run_plan import max_shrunk
 from shoal.gossip.rule.shrinkage import removed_share
 from shoal.gossip.weighting.delta_terms import WHOLE_SHARE, DeltaTerms
 from shoal.node.common.errors import DamagedError, PeerError, UserError
@@ -38,6 +37,7 @@ from shoal.node.storage.checkpoints import read_checkpoint, read_list
 from shoal.node.storage.cut_deltas import read_delta_log
 from shoal.node.storage.genesis import Genesis, anchor_from_bytes, parse_document
 from shoal.node.verify.verify import verify_checkpoint
+from shoal.recipe.run_plan import max_shrunk
 
 
 @dataclass(frozen=True, slots=True)

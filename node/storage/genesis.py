@@ -9,7 +9,7 @@ import hashlib
 import json
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -22,14 +22,10 @@ from shoal.gossip.errors import GossipError
 from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import (
-    DECLARED,
-    FIRST_VERSION,
-    STAGES_VERSION,
     MeshParameters,
 )
 from shoal.gossip.rule.rule import Roster, Rule
-from shoal.gossip.rule.run_plan import RunPlan
-from shoal.gossip.rule.shrinkage import ReadInitial, no_initial_weights
+from shoal.gossip.rule.shrinkage import Initial, ReadInitial, no_initial_weights
 from shoal.gossip.schema import ModelSchema
 from shoal.gossip.weighting import sample
 from shoal.gossip.weighting.delta_terms import DeltaTerms
@@ -39,13 +35,11 @@ from shoal.node.identity.identity import verify
 from shoal.node.settings.access import Access
 from shoal.node.storage.checkpoints import OWN_NAMES
 from shoal.node.storage.recovery_advice import new_mesh
+from shoal.recipe import older_formats
+from shoal.recipe.recipe import Recipe
+from shoal.recipe.run_plan import RunPlan, run_plan
 from shoal.training.lora import Lora
-from shoal.training.models.config import (
-    MODULE_FILE,
-    PARAMETERS_MAX,
-    has_legacy_data_rules,
-    is_by_epochs,
-)
+from shoal.training.models.config import ADAPTER_MATRICES, MODULE_FILE, PARAMETERS_MAX
 from shoal.training.privacy.settings import Privacy
 from shoal.training.workloads import Description, describe
 
@@ -55,19 +49,16 @@ FORMAT = 2
 FORMAT_SAMPLED = 3
 # Adds differential privacy and secure aggregation.
 FORMAT_PRIVATE = 4
-# Adds runs that end, and adapters on only some layers.
-FORMAT_TUNING = 5
-# Adds built-in tasks other than language modelling.
-FORMAT_KINDS = 6
+# Format 5 adds runs that end and adapters on only some layers, and format 6 built-in tasks.
 # Adds training in shuffled epochs, frozen tensors that are left out of deltas, new data rules,
 # weights and metrics in secure aggregation, stages of a run, weights that shrink in a new stage,
 # and rounds that shorten with label skew.
 FORMAT_EPOCHS = 7
-# Adds the rules of access, by which a mesh is closed by default.
-FORMAT_ACCESS = 8
+# Adds the recipe and the rules of access, by which a mesh is closed by default.
+FORMAT_RECIPE = 8
 # All that a join port of a closed mesh tells a client without an invitation. Older versions of
 # Shoal send none, and on reading this they advise an update.
-CLOSED_DOCUMENT = json.dumps({"format": FORMAT_ACCESS}).encode()
+CLOSED_DOCUMENT = json.dumps({"format": FORMAT_RECIPE}).encode()
 # 2048 tensors with the longest names take 0.7 MiB. Parsed JSON takes forty times its length.
 DOCUMENT_BYTES_MAX = 1024 * 1024
 # The limit on JSON lists and objects; a tensor has one of each. A million empty ones parse slowly.
@@ -108,6 +99,7 @@ class Genesis:
     privacy: Privacy | None
     # Whether all initial members train on the built-in text; None in meshes of older versions.
     builtin_text: bool | None
+    recipe: Recipe
     # None in meshes of older versions, which serve their model to anyone.
     access: Access | None = None
 
@@ -142,9 +134,10 @@ class Genesis:
     def rule_with_weights(self, directory: Path) -> Rule:
         """Return the rule for all checkpoints, given a genesis directory with `anchor.bin`."""
 
-        def read_initial() -> Anchor:
+        def read_initial() -> Initial:
+            factors = {n.name for n in self.schema.tensors if n.name.endswith(ADAPTER_MATRICES)}
             try:
-                return self.read_anchor((directory / "anchor.bin").read_bytes())
+                return Initial(self.read_anchor((directory / "anchor.bin").read_bytes()), factors)
             except (OSError, PeerError) as error:
                 raise GossipError(
                     "no-initial-weights", f"the initial weights cannot be read: {error}"
@@ -153,24 +146,19 @@ class Genesis:
         return self._rule(read_initial)
 
     def _rule(self, read_initial: ReadInitial) -> Rule:
-        schema = self.schema.trainable
+        schema, recipe = self.schema.trainable, self.recipe
         if self.privacy is None or not self.privacy.masked_sums:
-            if self.workload.has_dense_deltas:
-                size = sample.DENSE_PARAMETERS
-                gain = 1.0 if self.is_full_batch else self.workload.gain
-                return ClearRule(
-                    schema,
-                    verify,
-                    True,
-                    size,
-                    gain,
-                    ignores_timing=self.workload.ignores_timing,
-                    ignores_speed=self.is_full_batch,
-                    read_initial=read_initial,
-                )
-            sample_rounds = self.workload.samples_rounds
+            is_dense = recipe.fine_tunes and self.workload.predicts
             return ClearRule(
-                schema, verify, self.sampled, read_initial=read_initial, sample_rounds=sample_rounds
+                schema,
+                verify,
+                is_dense or self.sampled,
+                sample.DENSE_PARAMETERS if is_dense else sample.PARAMETERS,
+                1.0 if self.is_full_batch else recipe.outer_rate or None,
+                ignores_timing=is_dense and recipe.ignores_timing,
+                ignores_speed=self.is_full_batch,
+                read_initial=read_initial,
+                sample_rounds=recipe.samples_rounds,
             )
         if self.parameters.trust or self.parameters.staleness < 2:
             raise PeerError(
@@ -185,7 +173,7 @@ class Genesis:
     def run_plan(self) -> RunPlan:
         """The rule for the length of the run."""
         sizes = [member.shard_tokens for member in self.initial_members]
-        return run_plan(self.model_config, sizes)
+        return run_plan(self.recipe, sizes, counts_examples=self.workload.unit == "examples")
 
     @property
     def adapter_config(self) -> bytes | None:
@@ -236,13 +224,6 @@ class Genesis:
             )
 
 
-def run_plan(model_config: Mapping[str, Any], sizes: Collection[int]) -> RunPlan:
-    """Return the rule for the length of a run, given the sizes of the initial members' data."""
-    if not is_by_epochs(model_config):
-        return RunPlan()
-    return RunPlan(sum(sizes), counts_examples=describe(model_config).unit == "examples")
-
-
 def anchor_from_bytes(schema: ModelSchema, data: bytes | bytearray | memoryview) -> Anchor:
     """Return the anchor whose int32 little-endian values are `data`; raises PeerError on size.
 
@@ -271,26 +252,24 @@ def make_document(
     lora: Lora | None = None,
     privacy: Privacy | None = None,
     builtin_text: bool | None = None,
-    access: Access | None = None,
+    access: Access = Access(),  # noqa: B008 - it is immutable
+    recipe: Recipe = Recipe(),  # noqa: B008 - it is immutable
 ) -> bytes:
     """Return the bytes of `genesis.json`."""
     if not parameters.ends:
         parameters = replace(parameters, epochs=0.0)
-    # Older versions refuse names that they do not know.
-    known = (name for name, each in DECLARED.items() if each.since <= parameters.version)
-    shared = {name: getattr(parameters, name) for name in known}
-    version = FORMAT_ACCESS if access else _format(schema, model_config, parameters, lora, privacy)
     content = {
         **({} if lora is None else {"lora": lora.to_json()}),
         **({} if privacy is None else {"privacy": privacy.to_json()}),
         **({} if builtin_text is None else {"builtin_text": builtin_text}),
-        **({} if access is None else {"access": access.to_json()}),
-        **({"frozen_tensors": schema.frozen} if version >= FORMAT_EPOCHS else {}),
-        "format": version,
+        "format": FORMAT_RECIPE,
+        "access": access.to_json(),
+        "recipe": recipe.to_json(),
+        "frozen_tensors": schema.frozen,
         "name": name,
         "schema": schema.to_json(),
         "model": dict(model_config),
-        "parameters": shared,
+        "parameters": asdict(parameters),
         "founders": [
             {
                 "id": initial_member.node_id.hex(),
@@ -308,28 +287,6 @@ def make_document(
     return (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
 
 
-def _format(
-    schema: ModelSchema,
-    model: Mapping[str, Any],
-    parameters: MeshParameters,
-    lora: Lora | None,
-    privacy: Privacy | None,
-) -> int:
-    """The oldest format that can represent the mesh, so that older versions can join if
-    possible."""
-    sums_more = privacy is not None and (privacy.weighted or privacy.sum_metrics)
-    has_new_setting = sums_more or parameters.version >= STAGES_VERSION
-    if schema.frozen or is_by_epochs(model) or not has_legacy_data_rules(model) or has_new_setting:
-        return FORMAT_EPOCHS
-    if describe(model).predicts:
-        return FORMAT_KINDS
-    if parameters.version > FIRST_VERSION or (lora is not None and lora.layers is not None):
-        return FORMAT_TUNING
-    if privacy is not None:
-        return FORMAT_PRIVATE
-    return FORMAT_SAMPLED if schema.layout.total > sample.PARAMETERS else FORMAT
-
-
 def parse_document(document: bytes) -> Genesis:
     """Parse and check a genesis document of any origin; raises PeerError with the cause."""
     if len(document) > DOCUMENT_BYTES_MAX:
@@ -341,18 +298,23 @@ def parse_document(document: bytes) -> Genesis:
         raise PeerError("genesis-size", "genesis.json has too many lists and objects")
     try:
         content = json.loads(document)
-        if content["format"] not in range(FORMAT, FORMAT_ACCESS + 1):
+        if content["format"] not in range(FORMAT, FORMAT_RECIPE + 1):
             raise PeerError(
                 "genesis-format",
                 f"the mesh uses genesis format {content['format']}, but this Shoal reads up "
-                f"to {FORMAT_ACCESS}; update Shoal",
+                f"to {FORMAT_RECIPE}; update Shoal",
             )
         is_recent = content["format"] >= FORMAT_PRIVATE
         is_private = content["format"] == FORMAT_PRIVATE or (is_recent and "privacy" in content)
         schema = ModelSchema.from_json(content["schema"])
         if content["format"] >= FORMAT_EPOCHS:
             schema = replace(schema, frozen=content["frozen_tensors"])
-        has_access = content["format"] >= FORMAT_ACCESS
+        is_current, workload = content["format"] == FORMAT_RECIPE, describe(content["model"])
+        if is_current:
+            recipe = Recipe.from_json(content["recipe"])
+        else:
+            kind = {"is_task": workload.predicts, "has_labels": bool(workload.labels)}
+            recipe = older_formats.recipe_of(content["model"], **kind)
         is_large = schema.layout.total > sample.PARAMETERS
         genesis = Genesis(
             document=document,
@@ -369,10 +331,11 @@ def parse_document(document: bytes) -> Genesis:
             name=str(content["name"]),
             lora=Lora.from_json(content["lora"]) if "lora" in content else None,
             sampled=is_large if is_recent else content["format"] == FORMAT_SAMPLED,
-            workload=describe(content["model"]),
+            workload=workload,
+            recipe=recipe,
             privacy=Privacy.from_json(content["privacy"]) if is_private else None,
             builtin_text=content.get("builtin_text"),
-            access=Access.from_json(content["access"]) if has_access else None,
+            access=Access.from_json(content["access"]) if is_current else None,
         )
     except PeerError:
         raise
@@ -441,7 +404,7 @@ def _check_genesis(genesis: Genesis) -> None:
             "evict_harmful cannot be combined with [privacy], because the votes to expel a member "
             "would reveal information about private data",
         )
-    keeps_sizes = genesis.budget is not None or not is_by_epochs(genesis.model_config)
+    keeps_sizes = genesis.budget is not None or not genesis.recipe.fine_tunes
     if genesis.privacy is not None and genesis.parameters.ends and keeps_sizes:
         raise PeerError(
             "genesis-privacy",

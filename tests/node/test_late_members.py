@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from shoal.gossip.rule.run_plan import STAGE_SHRINK
+from shoal.recipe.run_plan import STAGE_SHRINK
 from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.until_done import is_settled

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shoal.node.daemon.trainer import Evaluated
-from shoal.node.settings.run_length import CHECKPOINTS
+from shoal.recipe.run_plan import CHECKPOINTS
 from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories
 from shoal.training.scores import Score
 from testing.mesh import MadeUpTraining, RunningNode, found_mesh, running, until

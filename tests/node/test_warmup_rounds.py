@@ -8,7 +8,7 @@ import pytest
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.warmup_rounds import warmup_batch, warmup_steps
-from shoal.node.settings.run_length import schedule, warmup_cycle, warmup_end
+from shoal.recipe.next_round import schedule, warmup_end
 from shoal.node.storage.audit import audit_checkpoint
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.optim.schedule import Schedule
@@ -32,7 +32,7 @@ def test_several_members_warm_up_until_the_first_checkpoint(tmp_path, monkeypatc
 
     monkeypatch.setattr(MadeUpTraining, "shard_tokens", shard_tokens)
     monkeypatch.setattr(MadeUpTraining, "order_round", record)
-    monkeypatch.setattr("shoal.gossip.rule.run_plan.RunPlan.later_batch", lambda *_: 32)
+    monkeypatch.setattr("shoal.recipe.run_plan.RunPlan.later_batch", lambda *_: 32)
     options = (f"--nodes={members}", "--epochs=2", "--set=mesh.warmup_local_steps=4")
     homes = create(tmp_path, *options)[:members]
 

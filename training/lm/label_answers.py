@@ -2,7 +2,7 @@
 
 Such a model has no fixed output layer, so a few local steps mostly make it prefer the answers of
 the last batches. With late deltas it swings between answers, even if all members have the same
-ones. These tasks therefore get short rounds (gossip/rule/short_rounds.py).
+ones. These tasks therefore get short rounds (recipe/next_round.py).
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Configure a language model for a new mesh: its tokenizer, adapters and hyperparameters."""
+"""Configure a language model for a new mesh: its tokenizer and adapters."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -6,11 +6,9 @@ from typing import Any
 
 import torch
 
-from shoal.gossip.rule import run_plan
 from shoal.training.errors import TrainingError
 from shoal.training.lm.document_tokens import KEY as DOCUMENT_TOKENS
 from shoal.training.lm.document_tokens import DocumentTokens
-from shoal.training.lm.shuffled_epochs import LARGE_MODEL_PARAMETERS
 from shoal.training.lm.tokenizer import (
     TOKENIZER_FILE,
     ByteTokenizer,
@@ -24,24 +22,6 @@ from shoal.training.models.config import as_trained, default_config, is_masked_l
 from shoal.training.models.inspection import bypassed_layers, layers_of, output_layer
 from shoal.training.privacy.plan import ADAPTERS, LAST_SHARE
 from shoal.training.workload import ModelRequest
-
-# Defaults for a pretrained model. A model pretrained with AdamW is best fine-tuned with AdamW (Liu
-# et al. 2025, 3.5), at a lower learning rate than a new model.
-TUNING = {"muon_scale": 0.0, "learning_rate": 1e-4, "warmup_tokens": 10_000}
-# Adapters start untrained, and they are small enough to be sent without sparsification.
-TUNING_ADAPTERS = {**TUNING, "learning_rate": 1e-3, "budget": 8.0}
-# A factor on that learning rate, except for adapters on all layers of a masked language model.
-# It fades as the data grows (gossip/rule/run_plan.py).
-ADAPTERS_TIMES = 3
-# These learning rates suit models up to this size. For larger models they fall with the square root
-# of the parameter count.
-TUNED_PARAMETERS = 135_000_000
-# Large models forget more at that rate, so their adapters get a smaller factor. This gives 2e-4 for
-# 7B and 1e-4 for 33B, as in Dettmers et al. (2023).
-LARGE_ADAPTERS_TIMES = 1.5
-# AdamW's steps have the same length whatever the size of the weights, which differs tenfold between
-# model families. A causal model's rate for adapters is at most this share of that size.
-WEIGHT_SHARE = 0.02
 
 
 def with_tokenizer(
@@ -108,24 +88,3 @@ def plan_adapters(request: ModelRequest, module: torch.nn.Module, *, masked: boo
             raise TrainingError(f"{source} already determines the adapted layers; remove --layers")
         table["layers"] = [*range(total - top, total)] if 0 < top < total else None
     return Lora.for_base(request.base, {**table, **(request.lora or {})})
-
-
-def tuning_defaults(parameters: int, lora: Lora | None, *, masked: bool) -> dict[str, float]:
-    """Return the mesh parameters for fine-tuning a pretrained model of this size."""
-    defaults = TUNING if lora is None else TUNING_ADAPTERS
-    share = min(1.0, (TUNED_PARAMETERS / parameters) ** 0.5)
-    rate = float(f"{defaults['learning_rate'] * share:.2g}")
-    if lora is not None and (lora.layers or not masked):
-        if parameters >= LARGE_MODEL_PARAMETERS:
-            rate = float(f"{rate * LARGE_ADAPTERS_TIMES:.1g}")
-        else:
-            rate = float(f"{rate * ADAPTERS_TIMES:.3g}")
-    # The updates of a short run are so noisy that trust scores would mute honest members.
-    return {**defaults, "learning_rate": rate, "trust": masked}
-
-
-def rate_share(parameters: int, tokens: int) -> float:
-    """Return the share of a causal model's rate for adapters that suits a dataset of this size."""
-    if parameters >= LARGE_MODEL_PARAMETERS:
-        return 1.0
-    return run_plan.rate_share(tokens, 1 / ADAPTERS_TIMES)

@@ -3,9 +3,6 @@
 Each epoch visits every document once, in a new random order. A step packs the next documents into
 its sequences without cutting them, so no answer is separated from its question. Only a document
 that is longer than a sequence is split, into windows of that length.
-
-Documents with the same answer are spread evenly over an epoch. Otherwise much of a small batch's
-gradient would only reflect which answers it happens to contain.
 """
 
 import math
@@ -15,12 +12,10 @@ from statistics import fmean
 
 import numpy as np
 
-from shoal.training.data.stratified import stratified_order
+from shoal.recipe.next_round import language_step
 from shoal.training.errors import TrainingError
 from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.label_answers import answer_in
 from shoal.training.lm.packing import (
-    Indices,
     Window,
     Windows,
     has_targets,
@@ -32,19 +27,6 @@ from shoal.training.optim.local_steps import Sampler, in_sequence
 
 # The index of a larger corpus takes too much memory, so it is sampled with replacement.
 CORPUS_TOKENS_MAX = 1 << 28
-# A larger corpus has large batches, whose answers are balanced enough by chance.
-STRATIFIED_TOKENS_MAX = 1 << 20
-# By default a step has this many tokens times the square root of the corpus size, so that both the
-# batch size and the number of steps grow with the data.
-STEP_FACTOR = 3
-# With fewer tokens, the fixed cost of a step dominates its time.
-STEP_TOKENS_MIN = 128
-# Members train in parallel, so each takes fewer steps than pooled training would. In a short run,
-# steps shrink until a member takes this many, even below that minimum and down to one document.
-# More and smaller steps would be slower, and overfit sooner.
-MEMBER_STEPS = 120
-# A short step of a large model mostly waits for the weights to come from memory.
-LARGE_MODEL_PARAMETERS, LARGE_MODEL_TOKENS_MIN = 10**9, 384
 # Steps from which the mean number of tokens per step is estimated.
 SAMPLED_STEPS = 256
 
@@ -65,13 +47,10 @@ def default_step_tokens(
     `run_tokens` is a member's share of the whole run, or 0 if that is unknown. It has only the
     tokens that count, whereas `corpus_tokens` and the result include repeated prompts.
     """
-    suitable = STEP_FACTOR * math.isqrt(repetition.counted(corpus_tokens))
+    size = repetition.counted(corpus_tokens)
     # On a CPU, a repeated prompt is computed once per step, and so adds to its fixed cost.
-    suitable = max(suitable, STEP_TOKENS_MIN, repetition.tokens)
-    if run_tokens:
-        suitable = min(suitable, math.ceil(run_tokens / MEMBER_STEPS))
-    if parameters >= LARGE_MODEL_PARAMETERS:
-        suitable = max(suitable, LARGE_MODEL_TOKENS_MIN)
+    least = repetition.tokens
+    suitable = language_step(size, run_tokens=run_tokens, parameters=parameters, least=least)
     return min(round(suitable / repetition.counted_share), batch * sequence)
 
 
@@ -87,7 +66,6 @@ class ShuffledEpochs:
         self._corpus, self._marks = corpus, corpus.marks[0]
         self._tokens, self._sequence = tokens, sequence
         self._windows = Windows(corpus.train, self._marks, sequence)
-        self._strata = self._answer_numbers()
         self.sequences = math.ceil(tokens / sequence)
         sample = islice(self._steps_from((0, 0)), SAMPLED_STEPS)
         # The mean, without padding.
@@ -127,11 +105,7 @@ class ShuffledEpochs:
     def _shuffled(self, seed: tuple[int, int]) -> Iterator[Window]:
         """Yield the windows that have a token to predict, epoch after epoch."""
         for epoch in count():
-            random = np.random.default_rng((*seed, epoch))
-            if self._strata is None:
-                order = random.permutation(len(self._windows.begins))
-            else:
-                order = stratified_order(self._strata, random)
+            order = np.random.default_rng((*seed, epoch)).permutation(len(self._windows.begins))
             windows = (each for each in map(self._window, order) if has_targets(self._marks, each))
             if (first := next(windows, None)) is None:
                 raise TrainingError(
@@ -140,16 +114,6 @@ class ShuffledEpochs:
                 )
             yield first
             yield from windows
-
-    def _answer_numbers(self) -> Indices | None:
-        """Number the windows by their answers; returns None if a plain shuffle is enough."""
-        corpus, numbers = self._corpus, dict[bytes, int]()
-        if not corpus.summary.conversations or len(corpus.train) > STRATIFIED_TOKENS_MAX:
-            return None
-        bounds = zip(self._windows.begins, self._windows.ends, strict=True)
-        answers = (answer_in(corpus.train, self._marks, *each) for each in bounds)
-        found = [numbers.setdefault(each, len(numbers)) for each in answers]
-        return np.array(found) if len(numbers) < len(found) else None
 
     def _window(self, index: int) -> Window:
         window = Window(int(self._windows.begins[index]), int(self._windows.ends[index]))

@@ -12,7 +12,6 @@ from shoal.training.lm.shuffled_epochs import default_step_tokens
 from shoal.training.lm.step_memory import is_float32_cpu, prefers_float32_base, step_bytes
 from shoal.training.lm.summary import Summary
 from shoal.training.models import int8_products
-from shoal.training.models.config import is_by_epochs
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
 
 USUAL = TrainingOptions().sequence
@@ -51,7 +50,7 @@ def fitting_sequence(
     if "sequence" in settings.model_fields_set:
         require_context(settings.sequence, context)
         return settings.sequence
-    length, share = USUAL, EPOCHS_SHARE if is_by_epochs(settings.model) else SHARE
+    length, share = USUAL, EPOCHS_SHARE if settings.recipe.fine_tunes else SHARE
     while data and data.conversations and length < min(LONGEST, data.length_at(share)):
         length *= 2
     return min(length, context or length)
@@ -172,7 +171,7 @@ def int8_obstacle(settings: WorkloadSettings) -> str:
 
 def _has_default_batch(settings: WorkloadSettings, corpus_tokens: int) -> bool:
     """Whether the size of a step follows from the size of the corpus."""
-    is_fitted = corpus_tokens > 0 and is_by_epochs(settings.model)
+    is_fitted = corpus_tokens > 0 and settings.recipe.fine_tunes
     return is_fitted and not settings.model_fields_set & {"batch", "processes", "rehearsal"}
 
 

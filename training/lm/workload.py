@@ -1,8 +1,7 @@
 """The workload of causal and masked language models."""
 
 import math
-import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import chain
@@ -12,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from shoal.gossip.rule.run_plan import STAGE_SHRINK
+from shoal.recipe.choose import Choices, LanguageFacts, for_language_model, for_own_code
 from shoal.training.data.conversations import Document, Question
 from shoal.training.data.documents import FileDocuments, ReadProgress
 from shoal.training.data.records import Leniency
@@ -54,16 +53,7 @@ from shoal.training.lm.trial import require_learning
 from shoal.training.models.activation_cache import ActivationCache
 from shoal.training.models.adapters import adapted_scale
 from shoal.training.models.build import count
-from shoal.training.models.config import (
-    BY_EPOCHS,
-    COUNTS_PROMPT_START,
-    DATA_RULES,
-    KEPT_TENSORS,
-    SAMPLED_GAIN,
-    has_legacy_data_rules,
-    is_by_epochs,
-    is_masked_lm,
-)
+from shoal.training.models.config import KEPT_TENSORS, is_masked_lm
 from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
 from shoal.training.models.frozen import convert_to_float32
 from shoal.training.models.fused_adapters import fuse_adapters
@@ -74,7 +64,6 @@ from shoal.training.models.sharded_base import shard_base
 from shoal.training.models.weights_file import load_weights
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
-from shoal.training.privacy.settings import public_mean
 from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSettings
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
 
@@ -85,8 +74,6 @@ EPOCH_STEPS = 16
 LARGE_PARAMETERS = 50_000_000
 # The context for evaluating a model that belongs to no node on this machine.
 EVALUATION_SEQUENCE = 512
-# The configuration of a new mesh that fine-tunes in epochs.
-FINE_TUNING_MARKS = {BY_EPOCHS: True, SAMPLED_GAIN: True, COUNTS_PROMPT_START: True}
 
 
 class LanguageWorkload(Workload):
@@ -98,6 +85,7 @@ class LanguageWorkload(Workload):
         # Set only while a mesh is being created: the initial weights, and trained adapters.
         self._pretrained: Path | None = None
         self._adapters: Path | None = None
+        self._choose: Callable[..., Choices] | None = None
         # Sequences per step, which `prepare` may reduce.
         self._batch = settings.batch
         # The untrained model's own answers, which the first `prepare` generates.
@@ -112,20 +100,33 @@ class LanguageWorkload(Workload):
 
     @classmethod
     def plan(cls, request: ModelRequest) -> Proposal:
-        config, tokenizer, files = _configured(request)
+        config, tokenizer, files = plan.with_tokenizer(
+            request.config, request.base or request.tokenizer
+        )
         module, masked = outline(config), is_masked_lm(config)
         lora = plan.plan_adapters(request, module, masked=masked)
         if lora is None:
             config.pop(KEPT_TENSORS, None)
             config |= {KEPT_TENSORS: kept} if (kept := tensors_to_keep(module)) else {}
-        self = cls(request.settings(config, lora=lora, base=str(request.base) if lora else ""))
+        facts = LanguageFacts(
+            parameters=count(module),
+            is_masked=masked,
+            has_adapters=lora is not None,
+            has_budget=request.privacy is not None,
+        )
+        given = request.recipe
+        choices = for_language_model(facts, given) if request.base else Choices(for_own_code(given))
+        base = str(request.base) if lora else ""
+        self = cls(request.settings(config, lora=lora, base=base, recipe=choices.recipe))
         self.tokenizer, self._pretrained, self._adapters = tokenizer, request.base, request.adapters
-        mesh = plan.tuning_defaults(count(module), lora, masked=masked) if request.base else {}
-        return Proposal(self, files, mesh, 0 if lora else count(module))
+        self._choose = lambda **more: for_language_model(replace(facts, **more), given)
+        return Proposal(self, files, choices.mesh, 0 if lora else count(module))
 
     @classmethod
     def preview(cls, request: ModelRequest, examples: int) -> Preview:
-        config, tokenizer, _ = _configured(request)
+        config, tokenizer, _ = plan.with_tokenizer(
+            request.config, request.base or request.tokenizer
+        )
         source = request.locate(request.sources[0])
         return preview(request.settings(config), tokenizer, source, examples)
 
@@ -135,32 +136,16 @@ class LanguageWorkload(Workload):
         for corpus in data:
             corpus.require(sequence=sequence, vocabulary_size=model.vocabulary_size)
 
-    def fit_mesh(
-        self, mesh: Mapping[str, Any], model: LanguageModel, data: Sequence[Corpus]
-    ) -> Mapping[str, Any]:
-        settings = self.settings
-        if settings.lora is None or settings.privacy is not None or self._masked:
-            return mesh
-        size, limit = (
-            count(outline(settings.model)),
-            plan.WEIGHT_SHARE * adapted_scale(model.module),
+    def fit_choices(
+        self, choices: Choices, model: LanguageModel, data: Sequence[Corpus]
+    ) -> Choices:
+        if self._choose is None or not (self.settings.lora and self.settings.recipe.fine_tunes):
+            return choices
+        return self._choose(
+            weight_scale=adapted_scale(model.module),
+            answers_are_labels=label_answers.are_labels(map(label_answers.answers_of, data)),
+            shares_data=any(each.is_shared for each in data),
         )
-        # The rate is public, and must not reveal the exact size of the data.
-        rate, least = (
-            min(plan.rate_share(size, tokens) * mesh["learning_rate"], limit)
-            for tokens in (public_mean([*map(self.size, data)]) * len(data), sys.maxsize)
-        )
-        fitted = {**mesh, "learning_rate": float(f"{rate:.3g}")}
-        if not is_by_epochs(settings.model):
-            return fitted
-        # A shared dataset does not grow when a member joins.
-        if not any(each.is_shared for each in data):
-            fitted["stage_shrink"] = STAGE_SHRINK
-        if label_answers.are_labels(map(label_answers.answers_of, data)):
-            # The members' steps largely cancel out, so the rate need not fall as the data grows.
-            short_rate = min(mesh["learning_rate"], limit)
-            fitted |= {"short_rounds": True, "short_rate_share": round(short_rate / rate, 3)}
-        return {**fitted, "min_rate_share": round(least / rate, 3)}
 
     def defaults(self, data: Sequence[Corpus], machine: Machine, *, ends: bool) -> Defaults:
         settings, module = self.settings, outline(self.settings.model)
@@ -183,7 +168,7 @@ class LanguageWorkload(Workload):
         return self._repetition(data).counted(len(data.train))
 
     def _repetition(self, data: Corpus) -> Repetition:
-        is_marked = self.settings.model.get(COUNTS_PROMPT_START)
+        is_marked = self.settings.recipe.discounts_prompts
         is_measured = is_marked and len(data.train) <= CORPUS_TOKENS_MAX
         return repetition_in(data) if is_measured else NO_REPETITION
 
@@ -198,7 +183,7 @@ class LanguageWorkload(Workload):
                 self.tokenizer,
                 cache=self.settings.cache,
                 progress=progress,
-                legacy=has_legacy_data_rules(self.settings.model),
+                legacy=self.settings.recipe.legacy_data_rules,
                 one_stream=self._masked,
                 by_record=self.settings.privacy is not None,
                 leniency=leniency,
@@ -263,7 +248,7 @@ class LanguageWorkload(Workload):
         if lower_layers and own.windows is None:
             fall_back(lower_layers)
         # Replay is mixed in by chance, at a fixed rate.
-        in_epochs = is_by_epochs(settings.model) and own.marks is not None and replay is None
+        in_epochs = settings.recipe.fine_tunes and own.marks is not None and replay is None
         own_share = 1.0
         if in_epochs and len(data.train) <= CORPUS_TOKENS_MAX:
             # New tokens in each epoch would make an activation cache useless.
@@ -389,7 +374,7 @@ class LanguageWorkload(Workload):
     def is_sample_complete(self, data: Corpus) -> bool:
         sampled = self.settings.eval_batches * self._batch * self.settings.sequence
         # Older meshes keep their sample, so that their stored losses remain comparable.
-        return is_by_epochs(self.settings.model) and len(data.held_out) <= sampled
+        return self.settings.recipe.fine_tunes and len(data.held_out) <= sampled
 
     def _questions(self, data: Corpus) -> list[Question]:
         if self._masked or self.settings.shard_base:
@@ -416,7 +401,7 @@ class LanguageWorkload(Workload):
         if source.startswith("builtin"):
             return None
         # The grouping does not matter here, and `read` has checked it.
-        legacy = has_legacy_data_rules(self.settings.model)
+        legacy = self.settings.recipe.legacy_data_rules
         documents = FileDocuments.of(source, legacy=legacy)
         documents.leniency = Leniency.NO_FOLDERS
         return Fingerprint.of(source, chain.from_iterable(map(_texts_of, documents)))
@@ -434,7 +419,7 @@ class LanguageWorkload(Workload):
         return load_checkpoint(self.settings, directory, compact=True)
 
     def evaluate_source(self, module: Any, source: str, device: torch.device) -> Evaluation:
-        legacy = has_legacy_data_rules(self.settings.model)
+        legacy = self.settings.recipe.legacy_data_rules
         documents = documents_of(source, legacy=legacy, for_test=True)
         model = LanguageModel(module, device)
         model.chunks_loss, sequence = True, self.settings.sequence
@@ -461,19 +446,3 @@ def _texts_of(document: Document) -> list[str]:
     if isinstance(document, str):
         return [document]
     return [str(message["content"]) for message in document.messages]
-
-
-def _configured(request: ModelRequest) -> tuple[dict[str, Any], Tokenizer, dict[str, bytes]]:
-    """Like `plan.with_tokenizer`, and mark the rules of a new mesh."""
-    config, tokenizer, files = plan.with_tokenizer(
-        request.config, request.base or request.tokenizer
-    )
-    # A checkpoint of another mesh may bring these marks along.
-    config = {key: each for key, each in config.items() if key not in FINE_TUNING_MARKS}
-    # A new model on the built-in text needs no mark, so older versions can still join.
-    if request.base or not all(each.startswith("builtin") for each in request.sources):
-        config[DATA_RULES] = True
-    # DP-SGD needs its own sampling.
-    if request.base is not None and request.privacy is None and not is_masked_lm(config):
-        config |= FINE_TUNING_MARKS
-    return config, tokenizer, files

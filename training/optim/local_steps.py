@@ -8,11 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-import torch.distributed as dist
 
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.loss_scaling import LossScaler
-from shoal.training.optim.one_label import damping
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.optim.schedule import Schedule
 from shoal.training.task import Cursor
@@ -28,12 +26,8 @@ class Sampler(NamedTuple):
     draw: Callable[[Cursor], Any]
     step_tokens: int
     parts: int = 1
-    # Whether a batch's learning rate is scaled by its loss; see one_label.py.
-    is_damped: Callable[[Any], bool] = lambda batch: False
     # Returns a sampler with another batch size, if that can change during training.
     resized: Callable[[int], "Sampler"] | None = None
-    # The learning rate factor of a damped batch, from its loss and `Schedule.batch_factor`.
-    rate_factor: Callable[[float, float], float] = damping
 
 
 def in_sequence(start: Callable[[tuple[int, int]], Iterator[Any]]) -> Callable[[Cursor], Any]:
@@ -75,7 +69,7 @@ class LocalTrainer:
         self.loss = model.loss
         self.scaler = LossScaler(model)
         self._steps_done = 0
-        self._late = self._is_damped = False
+        self._late = False
 
     def step(self, *, round: int, step: int, tokens: int) -> torch.Tensor:
         """Run step `step` of round `round`, after the whole mesh has trained on `tokens` tokens.
@@ -86,10 +80,7 @@ class LocalTrainer:
         if self._steps_done == 0:
             self._late = tokens > 0
         loss = self._add_gradient(round=round, step=step)
-        factor = 1.0
-        if self._is_damped:
-            factor = self.sampler.rate_factor(_mean_of_ranks(loss), self.schedule.batch_factor)
-        self.optimiser.step(factor * self._learning_rate(tokens), whiten=self.schedule.whiten)
+        self.optimiser.step(self._learning_rate(tokens), whiten=self.schedule.whiten)
         self._model.gradient.zero_()
         self._steps_done += 1
         return loss
@@ -97,7 +88,6 @@ class LocalTrainer:
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Accumulate one step's gradient in the model and return the batch's loss."""
         batch, parts = self.sampler.draw(Cursor(self._seed, round, step)), self.sampler.parts
-        self._is_damped = self.sampler.is_damped(batch)
 
         def backward(scale: float) -> torch.Tensor:
             total = torch.zeros((), device=self._model.device)
@@ -117,11 +107,3 @@ class LocalTrainer:
         late_steps = self.schedule.late_warmup_steps
         share = (self._steps_done + 1) / late_steps if self._late else 1.0
         return self.schedule.at(tokens) * min(1.0, share)
-
-
-def _mean_of_ranks(loss: torch.Tensor) -> float:
-    """Return the loss of the whole batch, of which each of a node's processes has a share."""
-    if not (dist.is_available() and dist.is_initialized()):
-        return float(loss)
-    dist.all_reduce(total := loss.clone())
-    return float(total) / dist.get_world_size()

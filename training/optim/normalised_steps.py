@@ -11,11 +11,7 @@ convolutions below the layer have such inputs too, so the gradients of their fil
 Sources: Ginsburg et al., 2019, arXiv:1905.11286; Yong et al., 2020, arXiv:2004.01461.
 """
 
-from collections.abc import Sequence
-
 import torch
-
-from shoal.training.optim.drift_correction import DriftCorrection
 
 # The decay of the mean squared norm of the gradient.
 DECAY = 0.95
@@ -25,17 +21,16 @@ EPSILON = 1e-8
 class NormalisedSteps:
     """Takes steps whose typical norm is `factor` times the learning rate."""
 
-    def __init__(
-        self,
-        layer: torch.nn.Module,
-        factor: float,
-        *,
-        corrects_drift: bool,
-        filters: Sequence[torch.Tensor] = (),
-    ) -> None:
+    def __init__(self, module: torch.nn.Module, layer: torch.nn.Module, factor: float) -> None:
+        """`layer` is the output layer of `module`. It must step before the other weights."""
         self._parameters, self._factor = [*layer.parameters()], factor
         self._squares, self._steps = self._parameters[0].new_zeros(()), 0
-        self._drift = DriftCorrection(self._parameters) if corrects_drift else None
+        # A depthwise filter has too few weights to give up their mean.
+        filters = [
+            each.weight
+            for each in module.modules()
+            if isinstance(each, torch.nn.Conv2d) and each.groups == 1 and each.weight.requires_grad
+        ]
         self._centred = [each for each in (*self._parameters, *filters) if each.dim() > 1]
 
     @torch.no_grad()
@@ -45,8 +40,6 @@ class NormalisedSteps:
         for each in self._centred:
             if each.grad is not None:
                 each.grad.sub_(each.grad.mean([*range(1, each.dim())], keepdim=True))
-        if self._drift is not None:
-            self._drift.correct([gradient for _, gradient in pairs])
         squares = torch.stack([gradient.square().sum() for _, gradient in pairs]).sum()
         self._squares.lerp_(squares, 1 - DECAY)
         self._steps += 1

@@ -29,8 +29,6 @@ class Schedule:
     stable_share: float = 0.0
     # Whether adapters take shorter steps in their dominant directions (whitening.py).
     whiten: bool = False
-    # This node's batch size relative to the mesh's usual one (one_label.py).
-    batch_factor: float = 1.0
 
     def at(self, tokens: int) -> float:
         """Return the learning rate after `tokens` tokens."""

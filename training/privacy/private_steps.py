@@ -11,6 +11,7 @@ import torch
 from shoal.training.device import to_device
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import LocalTrainer, Sampler
+from shoal.training.optim.optimiser import BETAS
 from shoal.training.optim.schedule import Schedule
 from shoal.training.privacy.budget import Budget, Spent, Steps
 from shoal.training.privacy.record_gradients import RecordGradients
@@ -107,7 +108,7 @@ class PrivateTrainer(BudgetedTrainer):
             muon_scale=muon_scale,
         )
         self._gradients = gradients
-        self.optimiser.shorten_momentum(max(2, MOMENTUM_SHARE * privacy.steps))
+        self.optimiser.set_momentum(min(BETAS[0], 1 - 1 / max(2, MOMENTUM_SHARE * privacy.steps)))
 
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Store the noisy mean gradient in the model and return the records' mean loss."""

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 import numpy as np
 import torch
 
+from shoal.recipe.recipe import Recipe
 from shoal.training.data.conversations import as_seen
 from shoal.training.data.examples import Columns, Example
 from shoal.training.models.config import labels_of
@@ -42,9 +43,6 @@ class BuiltinTask(ABC):
     predicted_max: ClassVar[int | None] = None
     # Whether each token has a label, so that the loss is a mean over tokens instead of examples.
     has_token_labels: ClassVar[bool] = False
-    # Whether members with shorter texts are faster on the same hardware. An extra delta in a
-    # checkpoint then indicates a faster member, not timing noise.
-    has_uneven_speeds: ClassVar[bool] = False
     # Whether the model overfits if a later stage trains on earlier data again, so that its weights
     # should shrink first (gossip/rule/shrinkage.py). Classifiers do not gain reliably from that.
     overfits_easily: ClassVar[bool] = False
@@ -54,13 +52,14 @@ class BuiltinTask(ABC):
     suits_linear_probe: ClassVar[bool] = False
     # Whether a new output layer is aligned with the labels' names (fixed_head.py).
     aligns_output: ClassVar[bool] = False
-    # Whether each label's examples are spread evenly over an epoch.
-    is_stratified: ClassVar[bool] = False
     # Whether a new output layer on the top layers is trained instead of fixed.
     learns_output: ClassVar[bool] = False
     # Whether a batch mixes short and long texts, and the task reads only `last_hidden_state`. A CPU
     # then runs all layers on groups of similar length.
     splits_batches: ClassVar[bool] = False
+
+    # `task_of` sets the mesh's.
+    recipe = Recipe(fine_tunes=True)
 
     def __init__(self, config: Mapping[str, Any], files: Path) -> None:
         """`files` is the directory that contains the processor's files."""
@@ -138,8 +137,7 @@ class BuiltinTask(ABC):
             text = examples[index].inputs
             return len(self.processor.tokenize(text)) if isinstance(text, str) else 0
 
-        labels = [each.target for each in examples] if self.is_stratified else []
-        return shuffled_batches(len(examples), size, length, random, labels)
+        return shuffled_batches(len(examples), size, length, random)
 
     @abstractmethod
     def encode(self, inputs: Sequence[Any], targets: Sequence[Any]) -> Tensors:

@@ -73,7 +73,7 @@ class TextClassifier(Classifier):
     auto_model = "AutoModelForSequenceClassification"
     columns = Columns(NAMES[TEXT], NAMES[LABEL])
     takes_pairs: ClassVar[bool] = False
-    aligns_output = is_stratified = True
+    aligns_output = True
 
     def features(self, inputs: Sequence[str]) -> Tensors:
         return dict(self.tokenized(inputs))
@@ -94,7 +94,7 @@ class TextClassifier(Classifier):
 class TableClassifier(TextClassifier):
     """The base of the tasks whose inputs or targets may span several columns (text_table.py)."""
 
-    suits_linear_probe = aligns_output = is_stratified = False
+    suits_linear_probe = aligns_output = False
 
     target: ClassVar[str] = CLASS
     # Selects the loss in transformers, and `function` in its pipeline.

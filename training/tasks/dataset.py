@@ -15,7 +15,6 @@ from shoal.training.data.report import Report
 from shoal.training.data.spellings import Spellings
 from shoal.training.data.split import EXAMPLES_SHARE, content_hash, is_held_out
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import has_legacy_data_rules
 from shoal.training.tasks.base import BuiltinTask
 from shoal.training.tasks.negatives import ListedNegatives
 from shoal.training.workload import Preview
@@ -69,7 +68,7 @@ def read_examples(
 
     Raises TrainingError if the source is unreadable or has fewer than two usable examples.
     """
-    legacy = has_legacy_data_rules(task.config)
+    legacy = task.recipe.legacy_data_rules
     reader = ExampleReader(
         source, task.columns, has_task=True, leniency=leniency, legacy=legacy, for_test=for_test
     )

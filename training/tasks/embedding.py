@@ -16,17 +16,12 @@ from torch.nn import functional
 from shoal.training.data.column_names import COMPLETION, NAMES, PASSAGES, PROMPT
 from shoal.training.data.examples import Columns, Example
 from shoal.training.device import to_device
-from shoal.training.models.config import is_by_epochs
 from shoal.training.models.sentence_modules import SentenceModules
 from shoal.training.scores import Score
 from shoal.training.tasks.base import BuiltinTask, Tensors
-from shoal.training.tasks.negatives import (
-    TokenPair,
-    hard_batches,
-    other_positives,
-    without_false_negatives,
-)
+from shoal.training.tasks.negatives import other_positives
 from shoal.training.tasks.ranking_metrics import Embedded, Pair, ranking_metrics
+from shoal.training.tasks.shuffled_examples import shuffled_batches
 
 TEMPERATURE = 0.05
 # These models embed a text with their encoder alone, as Sentence-T5 and GTR do.
@@ -64,12 +59,8 @@ class Embedder(BuiltinTask):
     def batches(
         self, examples: Sequence[Example], size: int, random: np.random.Generator
     ) -> Iterator[list[int]]:
-        def tokens(index: int) -> TokenPair:
-            example = examples[index]
-            query, passage = _unpadded(self.encode([example.inputs], [example.target]))
-            return query, passage
-
-        return hard_batches(len(examples), size, tokens, random)
+        # The rest of a batch are the negatives, so it must not be grouped by length.
+        return shuffled_batches(len(examples), size, lambda index: 0, random)
 
     def encode(self, inputs: Sequence[str], targets: Sequence[str]) -> Tensors:
         return dict(self.tokenized(self._prompted(inputs, targets)))
@@ -100,12 +91,8 @@ class Embedder(BuiltinTask):
     def training_loss(
         self, output: Any, tensors: Tensors, batch: Sequence[Example]
     ) -> torch.Tensor:
-        owners = [row for row, each in enumerate(batch) if each.negatives]
-        cosines = _cosines(self._vectors(output, tensors), tensors, len(owners))
-        # Older meshes sample random batches, which have few false negatives.
-        if is_by_epochs(self.config):
-            cosines = without_false_negatives(cosines, owners)
-        return _cross_entropy(cosines)
+        negatives = sum(bool(each.negatives) for each in batch)
+        return _cross_entropy(_cosines(self._vectors(output, tensors), tensors, negatives))
 
     def predictions_of(self, module: Any, output: Any, tensors: Tensors) -> list[tuple[bool, Pair]]:
         """Return whether each query's positive is the nearest of the batch, and both embeddings."""

@@ -19,10 +19,7 @@ from shoal.training.tasks.base import Tensors
 ROW_NORM = 2.0
 # Directions that fit the features need to move them less, and suit a longer vector.
 ALIGNED_ROW_NORM = 4.0
-# In simulations, wide encoders such as BERT validate slightly better with a short vector, except on
-# small datasets. The threshold lies between the measured sizes (benchmarks/ABLATIONS.md).
-SHORT_ROW_NORM, SHORT_ROW_EXAMPLES = 1.0, 2000
-POOLER_DEVIATION = 0.02
+USUAL_DEVIATION = 0.02
 NAME_CHARACTERS = 100
 # The number of dominant directions of a decoder's features that its output layer avoids.
 COMMON_DIRECTIONS = 8
@@ -60,14 +57,15 @@ def reset_pooler(module: Any) -> None:
     pooler = getattr(module.base_model, "pooler", None)
     for layer in () if pooler is None else pooler.modules():
         if isinstance(layer, torch.nn.Linear):
-            layer.weight.normal_(std=POOLER_DEVIATION)
-            if layer.bias is not None:
-                layer.bias.zero_()
+            reset(layer)
 
 
-def wide_row_norm(examples: int) -> float:
-    """Return the length of a wide encoder's aligned rows, for this many training examples."""
-    return SHORT_ROW_NORM if examples >= SHORT_ROW_EXAMPLES else ROW_NORM
+@torch.no_grad()
+def reset(layer: torch.nn.Linear) -> None:
+    """Initialise a layer as transformers does."""
+    layer.weight.normal_(std=USUAL_DEVIATION)
+    if layer.bias is not None:
+        layer.bias.zero_()
 
 
 def as_words(label: str) -> str:

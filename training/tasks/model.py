@@ -16,7 +16,7 @@ from shoal.training.data.examples import Example
 from shoal.training.device import to_device
 from shoal.training.errors import fall_back, task_errors
 from shoal.training.models.activation_cache import ActivationCache
-from shoal.training.models.config import ADAPTER_PREFIX, IGNORE_INDEX, KEPT_TENSORS, is_by_epochs
+from shoal.training.models.config import ADAPTER_PREFIX, IGNORE_INDEX, KEPT_TENSORS
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.models.inspection import assuming_padding, evaluating, is_frozen, layers_of
 from shoal.training.scores import SIZE, Score, finite
@@ -42,7 +42,7 @@ class BuiltinModel(FlatModel):
             kept=task.config.get(KEPT_TENSORS, ()),
             # peft saves the head under the same prefix as the adapters.
             prefix=ADAPTER_PREFIX if has_adapters else "",
-            sends_kept=not is_by_epochs(task.config),
+            sends_kept=not task.recipe.fine_tunes,
         )
         self.task = task
         for each in module.modules():
@@ -56,7 +56,7 @@ class BuiltinModel(FlatModel):
 
     @property
     def suits_bfloat16(self) -> bool:
-        return is_by_epochs(self.task.config)
+        return self.task.recipe.fine_tunes
 
     def use_bfloat16_if_faster(self) -> None:
         super().use_bfloat16_if_faster()

@@ -14,7 +14,7 @@ from shoal.training.errors import TrainingError
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
 from shoal.training.models.build import ModelFactory
-from shoal.training.models.config import GENERATION_CONFIG, is_by_epochs
+from shoal.training.models.config import GENERATION_CONFIG
 from shoal.training.models.inspection import layers_of
 from shoal.training.tasks.base import BuiltinTask
 
@@ -41,8 +41,7 @@ def module_of(
     if task.config.get(UNTIED) and is_tied(module):
         output = module.get_output_embeddings()
         output.weight = torch.nn.Parameter(output.weight.detach().clone())
-    if task.labels and is_by_epochs(task.config):
-        # Dropout is slow on a CPU, and a few epochs with a fixed output layer do not need it.
+    if not task.recipe.dropout:
         for layer in module.modules():
             if isinstance(layer, torch.nn.Dropout):
                 layer.p = 0.0

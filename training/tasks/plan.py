@@ -3,42 +3,44 @@
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from shoal.recipe.choose import TaskFacts
+from shoal.recipe.next_round import dominant_label
+from shoal.recipe.recipe import ALIGNED, FIXED, PROBE, SEPARATE, STOCK
+from shoal.training.data.examples import Example
 from shoal.training.errors import TrainingError
 from shoal.training.lora import USUAL_ADAPTERS, Lora
 from shoal.training.models.config import (
-    BALANCED_LABELS,
-    BATCH,
     BUILTIN_TASK,
-    BY_EPOCHS,
     BY_PROGRAMS,
-    COUNTS_PROMPT_START,
-    DATA_RULES,
-    EXACT_SPEEDS,
     GENERATION_CONFIG,
     KEPT_TENSORS,
-    OUTPUT_FACTOR,
-    OWN_GAIN,
-    RELATIVE_RATES,
-    SAMPLED_GAIN,
     as_trained,
 )
 from shoal.training.models.flat_model import tensors_to_keep
 from shoal.training.privacy.plan import ADAPTERS
 from shoal.training.scores import RARE_BELOW
 from shoal.training.tasks.base import BuiltinTask
-from shoal.training.tasks.modules import head_of, last_layers, linear_layers
-from shoal.training.tasks.pretrained_head import in_declared_order
+from shoal.training.tasks.classification import TextClassifier
+from shoal.training.tasks.fixed_head import output_layer_name
+from shoal.training.tasks.modules import head_of, last_layers, linear_layers, width_of
+from shoal.training.tasks.pretrained_head import (
+    has_declared_outputs,
+    has_pretrained_rows,
+    in_declared_order,
+)
 from shoal.training.tasks.registry import task_of
 from shoal.training.workload import ModelRequest
 
 LABELS_MAX = 4096
 # Configuration keys that describe the model's previous task.
 _PREVIOUS = {"id2label", "label2id", "num_labels", "_num_labels", "problem_type"}
-_PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS, BY_EPOCHS, BATCH, OWN_GAIN, RELATIVE_RATES, OUTPUT_FACTOR}
-_PREVIOUS |= {EXACT_SPEEDS, SAMPLED_GAIN, BALANCED_LABELS, COUNTS_PROMPT_START}
+_PREVIOUS |= {KEPT_TENSORS, BY_PROGRAMS}
+# A batch grows beyond the task's usual size only up to this much text, which bounds its memory.
+BATCH_CHARACTERS = 16_000
 
 
 def requested_task(request: ModelRequest) -> BuiltinTask:
@@ -56,7 +58,7 @@ def requested_task(request: ModelRequest) -> BuiltinTask:
     config = {
         name: each for name, each in as_trained(request.config).items() if name not in _PREVIOUS
     }
-    return task_of(config | {BUILTIN_TASK: request.task, DATA_RULES: True}, request.base)
+    return task_of(config | {BUILTIN_TASK: request.task}, request.base)
 
 
 def with_labels(task: BuiltinTask, labels: Sequence[str], *, widen: bool = False) -> BuiltinTask:
@@ -82,6 +84,55 @@ def require_common_labels(members: Sequence[Counter[str]]) -> None:
             f"all members will see the label names, but {rare[0]!r:.60} has fewer than "
             f"{RARE_BELOW} examples; list the labels that may be public with --labels A,B,C"
         )
+
+
+def batch_bounds(task: BuiltinTask, examples: Sequence[Example]) -> tuple[int, int]:
+    """Return the smallest and the largest default batch size for examples of this length."""
+    characters = sum(len(each.inputs) for each in examples if isinstance(each.inputs, str))
+    affordable = max(task.batch, BATCH_CHARACTERS * len(examples) // max(1, characters))
+    least, limit = task.batch_range
+    return least, min(limit, affordable)
+
+
+def task_facts(
+    request: ModelRequest,
+    task: BuiltinTask,
+    module: Any,
+    members: Sequence[Sequence[Example]],
+    top: int,
+) -> TaskFacts:
+    """Return what the recipe depends on. `top` is the number of trained layers, or 0 for all."""
+    examples, output = [*chain(*members)], output_layer_name(module, head_of(module))
+    has_single_labels = task.labels and all(isinstance(each.target, str) for each in examples)
+    labels = [dominant_label([each.target for each in member]) for member in members]
+    # A decoder's output layer has no bias.
+    has_bias = bool(output) and module.get_submodule(output).bias is not None
+    is_encoder = has_bias and not module.config.is_encoder_decoder
+    return TaskFacts(
+        sizes=[*map(len, members)],
+        dominant_labels=labels if has_single_labels else None,
+        batch_bounds=batch_bounds(task, examples),
+        rate_share=task.rate_share,
+        overfits=task.overfits_easily,
+        width=width_of(module) or 0,
+        top_layers=top,
+        has_adapters=request.lora is not None,
+        has_budget=request.privacy is not None,
+        heads=_heads(request, task, top, has_bias=has_bias) if output else (),
+        is_text_encoder=is_encoder and isinstance(task, TextClassifier) and not task.takes_pairs,
+    )
+
+
+def _heads(request: ModelRequest, task: BuiltinTask, top: int, *, has_bias: bool) -> list[str]:
+    if request.privacy is not None:
+        # DP-SGD has too few steps for a fixed output layer, and a pretrained one is worth keeping.
+        is_free = request.lora is None and request.layers is None and not has_declared_outputs(task)
+        return [STOCK, *[PROBE] * (is_free and task.suits_linear_probe)]
+    is_new = request.lora is None and top > 0 and not has_pretrained_rows(task)
+    further = [ALIGNED] * (task.aligns_output and has_bias) + [SEPARATE] * (
+        task.learns_output and is_new
+    )
+    return [STOCK, FIXED, *further]
 
 
 def with_padding(task: BuiltinTask) -> BuiltinTask:

@@ -5,6 +5,7 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
 
+from shoal.recipe.recipe import Recipe
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import BUILTIN_TASK
 
@@ -33,11 +34,12 @@ def pipeline_of(task: str) -> str:
     return "text-classification" if task.startswith(_TEXT_CLASSIFICATION) else task
 
 
-def task_of(config: Mapping[str, Any], files: Path) -> "BuiltinTask":
+def task_of(config: Mapping[str, Any], files: Path, recipe: Recipe | None = None) -> "BuiltinTask":
     """Return the built-in task that a configuration names; raises TrainingError."""
     if (name := str(config[BUILTIN_TASK])) not in TASKS:
         raise TrainingError(
             f"this version of Shoal does not support the mesh's task {name!r:.60}; update Shoal"
         )
     task: BuiltinTask = resolve_name(f"{__package__}.{TASKS[name]}")(config, files)
+    task.recipe = recipe or task.recipe
     return task

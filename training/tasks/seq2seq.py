@@ -11,7 +11,7 @@ from shoal.training.data.column_names import COMPLETION, NAMES, PROMPT, TEXT
 from shoal.training.data.examples import Columns, Example
 from shoal.training.data.media import AUDIO_SUFFIXES, cut_at_pauses, sound
 from shoal.training.device import to_device
-from shoal.training.models.config import GENERATION_CONFIG, IGNORE_INDEX, KEPT_TENSORS, is_by_epochs
+from shoal.training.models.config import GENERATION_CONFIG, IGNORE_INDEX, KEPT_TENSORS
 from shoal.training.scores import SIZE, Score
 from shoal.training.tasks import languages
 from shoal.training.tasks.base import TOKENS_MAX, BuiltinTask, Tensors, text_of
@@ -61,7 +61,6 @@ class TextToText(Seq2SeqTask):
         (*NAMES[COMPLETION], "translation", "summary", "highlight"),
     )
     trained_share = 1.0
-    has_uneven_speeds = True
 
     @property
     def _languages(self) -> Sequence[str]:
@@ -146,7 +145,7 @@ class SpeechToText(Seq2SeqTask):
         self._sound(inputs or b"")
         text = text_of(target)
         limit = self.config["max_target_positions"]
-        if KEPT_TENSORS in self.config and not is_by_epochs(self.config):
+        if KEPT_TENSORS in self.config and not self.recipe.fine_tunes:
             # A mesh before genesis format 7 keeps the examples that it has always had.
             limit //= 2
         if self._labels([text]).shape[1] > limit:

@@ -15,7 +15,7 @@ import torch
 from shoal.training.data.column_names import NAMES, TEXT
 from shoal.training.data.conversations import with_commas
 from shoal.training.data.examples import Columns, Example
-from shoal.training.models.config import IGNORE_INDEX, WHOLE_WORDS, has_legacy_data_rules
+from shoal.training.models.config import IGNORE_INDEX, WHOLE_WORDS
 from shoal.training.scores import Score, count_labels
 from shoal.training.tasks.base import BuiltinTask, Tensors, text_of
 from shoal.training.tasks.whole_words import has_whole_words, is_inside_word, pipeline_class
@@ -37,8 +37,6 @@ class TokenClassifier(BuiltinTask):
     )
     # Each token has a label, so the gradient of a batch is less noisy than a classifier's.
     rate_share = 1.5
-    # For the same reason, more steps help more than larger batches.
-    batch_range = (4, 8)
     has_token_labels = True
 
     def configure(
@@ -49,12 +47,14 @@ class TokenClassifier(BuiltinTask):
 
     def for_test_data(self, examples: Sequence[Example]) -> BuiltinTask:
         """Let the data decide whether to score whole words, unless the model specifies it."""
-        return type(self)({WHOLE_WORDS: has_whole_words(examples), **self.config}, self.files)
+        task = type(self)({WHOLE_WORDS: has_whole_words(examples), **self.config}, self.files)
+        task.recipe = self.recipe
+        return task
 
     def validated(self, inputs: Any, target: Any) -> tuple[str, list[Span]]:
         annotations = self._as_list(target)
         are_numbers = annotations and all(str(each).isdecimal() for each in annotations)
-        if are_numbers and not has_legacy_data_rules(self.config):
+        if are_numbers and not self.recipe.legacy_data_rules:
             raise ValueError(
                 "the tags are numbers; append their names in order to the data path, as in "
                 "?names=O,B-PER,I-PER"
@@ -78,7 +78,7 @@ class TokenClassifier(BuiltinTask):
             return cell
         text = text_of(cell)
         if text.startswith("["):
-            literal = text if has_legacy_data_rules(self.config) else with_commas(text)
+            literal = text if self.recipe.legacy_data_rules else with_commas(text)
             with suppress(SyntaxError, ValueError, TypeError, RecursionError, MemoryError):
                 return list(ast.literal_eval(literal))
         return text.split()

@@ -10,31 +10,20 @@ import numpy as np
 import torch
 from numpy.random import default_rng
 
-from shoal.gossip.rule.run_plan import STAGE_SHRINK
-from shoal.gossip.rule.short_rounds import dominant_label
+from shoal.recipe.choose import for_task, with_head_step
+from shoal.recipe.next_round import dominant_label
+from shoal.recipe.recipe import ALIGNED, FIXED, PROBE, SEPARATE, STOCK
 from shoal.training.data.documents import ReadProgress
 from shoal.training.data.examples import Example
 from shoal.training.data.stored_records import read_at_start
 from shoal.training.errors import TrainingError, fall_back, task_errors
 from shoal.training.models.build import seeded
-from shoal.training.models.config import (
-    ADAPTER_PREFIX,
-    ADAPTER_WEIGHTS,
-    BALANCED_LABELS,
-    BATCH,
-    BY_EPOCHS,
-    EXACT_SPEEDS,
-    KEPT_TENSORS,
-    OUTPUT_FACTOR,
-    OWN_GAIN,
-    RELATIVE_RATES,
-    is_by_epochs,
-)
+from shoal.training.models.config import ADAPTER_PREFIX, ADAPTER_WEIGHTS, KEPT_TENSORS
 from shoal.training.models.flat_model import shared_tensors
 from shoal.training.models.inspection import evaluating, input_of, layers_of
 from shoal.training.models.weights_file import load_weights
 from shoal.training.optim.local_steps import Sampler, in_sequence
-from shoal.training.optim.one_label import balancing, damping, has_one_label
+from shoal.training.optim.normalised_steps import NormalisedSteps
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.full_batch import Probe
@@ -54,15 +43,7 @@ from shoal.training.tasks.dataset import (
     read_examples,
 )
 from shoal.training.tasks.model import BuiltinModel
-from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of, width_of
-from shoal.training.tasks.output_steps import output_steps
-from shoal.training.tasks.recipe import (
-    CLASSIFIER_WIDTH,
-    Trains,
-    batch_bounds,
-    output_factor,
-    task_recipe,
-)
+from shoal.training.tasks.modules import UNTIED, head_of, is_tied, module_of
 from shoal.training.tasks.records import ExampleGradients
 from shoal.training.tasks.registry import task_of
 from shoal.training.workload import Evaluation, Feed, ModelRequest, Preview, Proposal, Workload
@@ -75,16 +56,16 @@ class BuiltinWorkload(Workload):
     """Fine-tunes a pretrained transformers model on examples."""
 
     def __init__(self, settings: WorkloadSettings) -> None:
-        self.task = task_of(settings.model, Path(settings.tokenizer))
-        self._follows_mesh_batch = settings.fit_batch and _has_mesh_batch(settings)
-        if self._follows_mesh_batch:
-            settings = settings.model_copy(update={"batch": self._mesh_batch(settings.processes)})
+        self.task = task_of(settings.model, Path(settings.tokenizer), settings.recipe)
         super().__init__(settings)
+        self._follows_mesh_batch = settings.fit_batch and settings.recipe.batch > 0
+        if self._follows_mesh_batch:
+            batch = self._mesh_batch(settings.processes)
+            self.settings = settings.model_copy(update={"batch": batch})
         # The directory of the initial weights, or None if the mesh supplies them all.
         self._weights = Path(settings.base) if settings.lora else None
         # Set only while a mesh is being created: the output layer to initialise.
         self._new_output: str | None = None
-        self._is_wide, self._aligned_norm = False, fixed_head.ALIGNED_ROW_NORM
         self._kept_rows: pretrained_head.KeptRows | None = None
         self._datasets: dict[str, Dataset] = {}
 
@@ -124,57 +105,30 @@ class BuiltinWorkload(Workload):
         count = (
             max(1, round(task.trained_share * total)) if request.layers is None else request.layers
         )
-        top = count if 0 < count < total else None
-        output = fixed_head.output_layer_name(module, head_of(module))
-        if output and _is_probe(request, task):
-            trains: Trains = "output"
+        top = count if 0 < count < total else 0
+        choices = for_task(plan.task_facts(request, task, module, members, top), request.recipe)
+        head, output = choices.recipe.head, fixed_head.output_layer_name(module, head_of(module))
+        if output and head == PROBE:
             lora, config[KEPT_TENSORS] = None, linear_probe.select_trained(module, output)
-        elif output and top and _learns_output(request, task):
-            trains = "top and output"
-            lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top, None)
         else:
-            # DP-SGD has too few steps to train features for a fixed output layer.
-            output = None if is_private else output
-            trained = top or (total if _freezes_embeddings(request, task) else None)
-            lora, config[KEPT_TENSORS] = plan.select_trained(request, module, trained, output)
-            trains = "adapters" if lora else "top" if top else "all"
-        is_wide = trains == "top" and _is_wide_encoder(task, module, output)
-        recipe = task_recipe(
-            task,
-            members,
-            width=width_of(module),
-            trains=trains,
-            wide_layers=count if is_wide else 0,
-        )
-        if output and trains == "top and output":
-            norm = _feature_norm(task, module, output, examples)
-            config[OUTPUT_FACTOR] = output_factor(norm, recipe.mesh["learning_rate"])
-        # DP-SGD samples its own batches, but the mark also leaves frozen tensors out of the deltas.
-        config |= {} if is_private and lora else {BY_EPOCHS: True}
-        config |= {} if is_private else {BATCH: recipe.batch}
-        config |= {} if is_private or recipe.gain is None else {OWN_GAIN: recipe.gain}
-        config |= {RELATIVE_RATES: True} if recipe.has_relative_rates else {}
-        config |= {BALANCED_LABELS: True} if recipe.balances_labels and not is_private else {}
-        config |= {EXACT_SPEEDS: True} if task.has_uneven_speeds else {}
+            fixed = output if head in (FIXED, ALIGNED) else None
+            lora, config[KEPT_TENSORS] = plan.select_trained(request, module, top or None, fixed)
+        if output and head == SEPARATE:
+            choices = with_head_step(choices, _feature_norm(task, module, output, examples))
         config = {**task.config, **config, "architectures": [type(module).__name__]}
         base = str(task.files)
-        self = cls(request.settings(config, lora=lora, tokenizer=base, base=base if lora else ""))
-        self._weights, self._datasets, self._is_wide = task.files, datasets, is_wide
-        if is_wide:
-            self._aligned_norm = fixed_head.wide_row_norm(sum(map(len, members)))
-        if trains == "output":
+        values = {"recipe": choices.recipe, "tokenizer": base, "base": base if lora else ""}
+        self = cls(request.settings(config, lora=lora, **values))
+        self._weights, self._datasets = task.files, datasets
+        if head == PROBE:
             self._new_output = output
             layers = f"only the output layer, for {task.name}; --lora also adapts the top layers"
-            return Proposal(self, files, recipe.mesh, layers=layers)
-        remark += self._choose_output(module, output, examples)
+            return Proposal(self, files, choices.mesh, layers=layers)
+        remark += self._choose_output(module, None if is_private else output, examples)
         which = f"the top {top} of {total} layers" if top else f"all {total} layers"
-        which += " without the embeddings" * _freezes_embeddings(request, task)
         layers = f"{'LoRA on ' if lora else ''}{which}, for {task.name}{remark}"
         hint = "change the number with --layers (0 for all)"
-        # A run with differential privacy has no stages.
-        shrinks = task.overfits_easily and not is_private
-        mesh = recipe.mesh | ({"stage_shrink": STAGE_SHRINK} if shrinks else {})
-        return Proposal(self, files, mesh, layers=f"{layers}; {hint}")
+        return Proposal(self, files, choices.mesh, layers=f"{layers}; {hint}")
 
     def _choose_output(self, module: Any, output: str | None, examples: list[Example]) -> str:
         """Decide what remains of a pretrained output layer, and return a remark on it."""
@@ -197,16 +151,13 @@ class BuiltinWorkload(Workload):
     def defaults(self, data: Sequence[Dataset], machine: Machine, *, ends: bool) -> Defaults:
         values = {"threads": machine.threads}
         # A batch size in node.toml would not follow the mesh's data.
-        if not (ends and _has_mesh_batch(self.settings) and self.settings.processes == 1):
+        if not (ends and self.settings.recipe.batch and self.settings.processes == 1):
             values["batch"] = self._mesh_batch(self.settings.processes)
         return Defaults(values)
 
     def _mesh_batch(self, processes: int) -> int:
         """Return the initial members' batch size, rounded up so that the processes can share it."""
-        # The configuration may come from another member, so its value is bounded.
-        batch = self.task.config.get(BATCH)
-        if not (isinstance(batch, int) and 1 <= batch <= self.task.batch_range[1]):
-            batch = self.task.batch
+        batch = self.settings.recipe.batch or self.task.batch
         return math.ceil(batch / processes) * processes
 
     def describe(self, data: Sequence[Dataset]) -> tuple[str, ...]:
@@ -233,30 +184,28 @@ class BuiltinWorkload(Workload):
         return BuiltinModel(self.task, module, device, has_adapters=lora is not None)
 
     def _initialise_output(self, module: Any, layer: torch.nn.Linear) -> None:
-        if self._trains_output(module):
+        recipe = self.settings.recipe
+        if recipe.head == SEPARATE:
             for each in layer.parameters():
                 each.zero_()
             return
-        fixed_head.initialise(layer)
+        if recipe.head == STOCK:
+            fixed_head.reset(layer)
+        else:
+            fixed_head.initialise(layer)
         # Kept rows need the pooler that they were trained with.
-        if self._is_wide and not self._kept_rows:
+        if recipe.new_pooler and not self._kept_rows:
             fixed_head.reset_pooler(module)
-        if isinstance(self.task, TextClassifier):
+        if isinstance(self.task, TextClassifier) and recipe.head != STOCK:
             names = self.task.features([*map(fixed_head.as_words, self.task.labels)])
             if layer.bias is None:
                 fixed_head.avoid_common_features(module, layer, names)
-            elif self.task.aligns_output:
-                fixed_head.align(module, layer, names, self._aligned_norm)
+            elif recipe.head == ALIGNED:
+                norm = fixed_head.ROW_NORM if recipe.new_pooler else fixed_head.ALIGNED_ROW_NORM
+                fixed_head.align(module, layer, names, norm)
         self.task.adjust_new_output(layer)
         if self._kept_rows:
             self._kept_rows.copy_to(layer)
-
-    def _trains_output(self, module: Any) -> bool:
-        """Whether the output layer has an optimiser of its own; older meshes use AdamW for it."""
-        config, output = self.task.config, fixed_head.output_layer_name(module, head_of(module))
-        is_plain = self.settings.privacy is None and self.settings.lora is None
-        is_trained = output is not None and f"{output}.weight" not in config.get(KEPT_TENSORS, ())
-        return self.task.learns_output and is_by_epochs(config) and is_plain and is_trained
 
     def prepare(self, model: BuiltinModel, data: Dataset, members: Sequence[str] = ()) -> Feed:
         examples, size = data.train, self.settings.batch
@@ -272,14 +221,9 @@ class BuiltinWorkload(Workload):
         if is_plain and isinstance(self.task, Classifier):
             model.skip_unread_tokens(extremes)
 
-        in_epochs, bounds = is_by_epochs(self.task.config), batch_bounds(self.task, examples)
+        in_epochs, bounds = self.task.recipe.fine_tunes, plan.batch_bounds(self.task, examples)
         # A large member's proportional batch must not need more memory than a usual one.
         micro_batch = max(size, bounds[1])
-
-        def is_damped(batch: list[Example]) -> bool:
-            if not (in_epochs and self.task.labels and isinstance(batch[0].target, str)):
-                return False
-            return has_one_label([each.target for each in batch])
 
         def sampler(size: int) -> Sampler:
             shuffled = in_sequence(
@@ -290,8 +234,7 @@ class BuiltinWorkload(Workload):
                 indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
                 return [examples[index] for index in indices]
 
-            rule = balancing if self.task.config.get(BALANCED_LABELS) else damping
-            return Sampler(draw, size, math.ceil(size / micro_batch), is_damped, sampler, rule)
+            return Sampler(draw, size, math.ceil(size / micro_batch), sampler)
 
         label = dominant_label([each.target for each in examples]) if self.task.labels else ""
         status: dict[str, Any] = {"dominant_label": label}
@@ -300,13 +243,11 @@ class BuiltinWorkload(Workload):
         return Feed(data, sampler(size), status)
 
     def adjust_optimiser(self, model: BuiltinModel, optimiser: Optimiser) -> None:
-        config, module = self.task.config, model.module
-        if config.get(RELATIVE_RATES):
-            optimiser.use_relative_rates()
-        # The configuration may come from another member, so the value's type is checked.
-        if isinstance(factor := config.get(OUTPUT_FACTOR), float) and self._trains_output(module):
-            output = fixed_head.output_layer_name(module, head_of(module))
-            optimiser.output = output_steps(module, module.get_submodule(output), factor)
+        module, recipe = model.module, self.settings.recipe
+        output = fixed_head.output_layer_name(module, head_of(module))
+        if output and recipe.head == SEPARATE:
+            layer = module.get_submodule(output)
+            optimiser.output = NormalisedSteps(module, layer, recipe.head_step)
 
     def validation_batches(self, data: Dataset, *, full: bool = False) -> Iterator[list[Example]]:
         """The examples that get predictions come first."""
@@ -372,40 +313,6 @@ class BuiltinWorkload(Workload):
         with evaluating(module):
             score = model.score(batched(sorted(data.examples, key=_length), self.task.batch))
         return Evaluation(score, data.report.left_out)
-
-
-def _has_mesh_batch(settings: WorkloadSettings) -> bool:
-    """Whether the mesh derives the batch size from its data. Older and private meshes do not."""
-    return BATCH in settings.model
-
-
-def _is_probe(request: ModelRequest, task: BuiltinTask) -> bool:
-    """Whether to train only a new output layer. A pretrained one is worth keeping."""
-    is_default = request.privacy is not None and request.lora is None and request.layers is None
-    return is_default and task.suits_linear_probe and not pretrained_head.has_declared_outputs(task)
-
-
-def _freezes_embeddings(request: ModelRequest, task: BuiltinTask) -> bool:
-    """Whether a task trains all layers by default, but not the embeddings and the output layer.
-
-    These often hold half of the parameters, and so half of the cost of each delta.
-    """
-    return task.trained_share == 1 and request.layers is None and request.lora is None
-
-
-def _learns_output(request: ModelRequest, task: BuiltinTask) -> bool:
-    """Whether to train a new output layer with the top layers. Pretrained rows stay fixed."""
-    is_plain = request.privacy is None and request.lora is None
-    return task.learns_output and is_plain and not pretrained_head.has_pretrained_rows(task)
-
-
-def _is_wide_encoder(task: BuiltinTask, module: Any, output: str | None) -> bool:
-    """Whether an encoder that is wider than MiniLM, such as BERT, classifies single texts."""
-    if not (output and isinstance(task, TextClassifier)) or task.takes_pairs:
-        return False
-    # A decoder's output layer has no bias.
-    has_decoder = module.config.is_encoder_decoder or module.get_submodule(output).bias is None
-    return not has_decoder and (width_of(module) or 0) > CLASSIFIER_WIDTH
 
 
 def _feature_norm(task: BuiltinTask, module: Any, output: str, examples: list[Example]) -> float:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from shoal.recipe.choose import for_own_code
 from shoal.training.data.documents import ReadProgress
 from shoal.training.device import to_device
 from shoal.training.errors import TrainingError, task_errors
@@ -79,7 +80,8 @@ class TaskWorkload(Workload):
         config = task_config(name, request.config or {})
         # Muon needs to know the hidden matrices, which a user's module does not declare.
         mesh = {"muon_scale": 0.0}
-        return Proposal(cls(request.settings(config, task=name if ":" in name else "")), {}, mesh)
+        values = {"task": name if ":" in name else "", "recipe": for_own_code(request.recipe)}
+        return Proposal(cls(request.settings(config, **values)), {}, mesh)
 
     def read(self, source: str, progress: ReadProgress | None = None) -> Splits:
         with task_errors(self._name):

@@ -6,7 +6,7 @@ import pytest
 
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.run_plan import RunPlan, Span
+from shoal.recipe.run_plan import RunPlan, Span
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from tests.gossip.builders import member
 

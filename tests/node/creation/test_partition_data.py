@@ -12,7 +12,7 @@ from shoal.node.creation.partition_data import partitioned
 from shoal.node.settings.node_settings import load_settings
 from shoal.training.data.documents import FileDocuments
 from shoal.training.data.examples import ExampleReader
-from shoal.training.models.config import BUILTIN_TASK, DATA_RULES
+from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.tasks.classification import ImageClassifier, TextClassifier
 from shoal.training.tasks.dataset import read_examples
 from shoal.training.tasks.registry import task_of

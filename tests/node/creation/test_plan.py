@@ -13,7 +13,6 @@ from shoal.node.creation.plan import Measurements, mesh_parameters, plan_mesh
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.models.config import BY_EPOCHS
 from shoal.training.settings import Defaults
 from tests.training.tasks.tiny import examples, init
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from shoal.gossip.rule.run_plan import STAGE_SHRINK
+from shoal.recipe.run_plan import STAGE_SHRINK
 from shoal.node.common.errors import UserError
 from shoal.node.creation.summary import summary_lines
 from shoal.node.daemon import daemon
@@ -14,7 +14,6 @@ from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.training.lm.build import count_parameters
 from shoal.training.lm.plan import rate_share, tuning_defaults
 from shoal.training.lora import Lora
-from shoal.training.models.config import SAMPLED_GAIN, is_by_epochs
 from tests.node.creation.test_create_mesh import make
 from tests.training.base_models import write_base
 from tests.training.lm.test_step_memory import EIGHT_BILLION

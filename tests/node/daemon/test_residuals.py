@@ -14,7 +14,7 @@ from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Expired
-from shoal.gossip.rule.run_plan import RunPlan
+from shoal.recipe.run_plan import RunPlan
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.daemon.daemon import place_of_residual

@@ -12,7 +12,7 @@ import pytest
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.run_plan import RunPlan, Span
+from shoal.recipe.run_plan import RunPlan, Span
 from shoal.gossip.rule.senders import ClearSender
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.daemon.publisher import Publisher

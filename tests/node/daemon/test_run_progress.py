@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.run_plan import RunPlan, Span
+from shoal.recipe.run_plan import RunPlan, Span
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import status
 from shoal.node.daemon.round_facts import RoundFacts

@@ -10,7 +10,7 @@ from shoal.node.membership.configure import join_and_configure
 from shoal.node.membership.whom_to_ask import JoinTarget
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
-from shoal.training.models.config import DATA_RULES, default_config
+from shoal.training.models.config import default_config
 from testing.mesh import any_address, running
 from tests.node.creation.test_create_mesh import make
 from tests.node.inviting import invitation_by

@@ -18,7 +18,6 @@ from shoal.node.verify.formats import OURS, Refused, parse_genesis
 from shoal.training.errors import TrainingError
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import Lora
-from shoal.training.models.config import DATA_RULES
 from testing.mesh import found_mesh
 
 

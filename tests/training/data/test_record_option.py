@@ -19,7 +19,7 @@ from shoal.training.errors import FallbackWarning, TrainingError
 from shoal.training.lm.corpus import load
 from shoal.training.lm.records import count_records
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.models.config import BUILTIN_TASK, DATA_RULES
+from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.privacy.settings import Privacy
 from shoal.training.settings import SessionConfig
 from shoal.training.tasks.dataset import describe, read_examples

@@ -11,7 +11,6 @@ from shoal.training.lm import distillation, workload
 from shoal.training.lm.distillation import ANSWER_TOKENS, answer_starts, whole_words
 from shoal.training.lm.synthetic_questions import Synthetic
 from shoal.training.lm.tokenizer import FileTokenizer
-from shoal.training.models.config import BY_EPOCHS
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from tests.node.chat_model import chat_files

@@ -6,7 +6,6 @@ import torch
 from shoal.training.errors import FallbackWarning
 from shoal.training.lm import int8_steps, sizing, step_memory
 from shoal.training.models import frozen, int8_products
-from shoal.training.models.config import BY_EPOCHS
 from shoal.training.models.inspection import output_layer
 from tests.training.base_models import write_base
 from tests.training.lm.test_shuffled_epochs import session_in, train

@@ -52,7 +52,7 @@ def test_most_answers_must_recur_in_the_pooled_data():
 )
 def test_the_rounds_of_a_new_mesh(tmp_path, monkeypatch, answers, flags, may_shorten, short_rate):
     # Otherwise so little data would already have the highest learning rate.
-    monkeypatch.setattr("shoal.gossip.rule.run_plan.SMALL_DATA_TOKENS", 1)
+    monkeypatch.setattr("shoal.recipe.run_plan.SMALL_DATA_TOKENS", 1)
     genesis = create(tmp_path, answers, flags)
     assert genesis.parameters.short_rounds == may_shorten
     assert rates_of(genesis, genesis.run_plan.initial_size) == [1e-3, short_rate]

@@ -16,7 +16,6 @@ from shoal.training.lm.repeated_prompts import COUNTED_TOKENS, NO_REPETITION, re
 from shoal.training.lm.rewording import with_varied_questions
 from shoal.training.lm.shared_prefixes import without_repeated_prefixes
 from shoal.training.lm.tokenizer import load_tokenizer
-from shoal.training.models.config import COUNTS_PROMPT_START
 from shoal.training.session import TrainingSession, read_data
 from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor

@@ -7,7 +7,6 @@ from shoal.training.lm import sizing
 from shoal.training.lm.sizing import LONGEST, USUAL, fit_memory, fitting_sequence
 from shoal.training.lm.summary import Summary
 from shoal.training.lora import Lora
-from shoal.training.models.config import BY_EPOCHS
 from shoal.training.settings import Defaults, Machine, WorkloadSettings
 
 DEFAULT = WorkloadSettings(model={}, device="cpu")

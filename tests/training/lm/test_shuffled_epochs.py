@@ -17,7 +17,7 @@ from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.shuffled_epochs import ShuffledEpochs, default_step_tokens
 from shoal.training.lm.summary import Summary
 from shoal.training.models import flat_model
-from shoal.training.models.config import BY_EPOCHS, IGNORE_INDEX
+from shoal.training.models.config import IGNORE_INDEX
 from shoal.training.rounds import RoundOrder
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig

@@ -6,7 +6,6 @@ import pytest
 import torch
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import BY_EPOCHS
 from shoal.training.optim.whitening import DIRECTIONS, Sketch, Whitening
 from tests.training.lm.test_shuffled_epochs import session_in, train
 from tests.training.worker_process import TINY_MODEL

@@ -11,7 +11,7 @@ from PIL import Image
 
 from shoal.training.data.documents import FileDocuments
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import BUILTIN_TASK, DATA_RULES
+from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.tasks.dataset import describe, merge_spellings, read_examples
 from shoal.training.tasks.detection import detect_task, require_unlabelled
 from shoal.training.tasks.registry import task_of

@@ -15,14 +15,7 @@ from shoal.node.creation.machine import node_defaults
 from shoal.node.storage.genesis import load_genesis, parse_document
 from shoal.serving.open_model import open_checkpoint
 from shoal.training.data.examples import Example
-from shoal.training.models.config import (
-    BALANCED_LABELS,
-    BUILTIN_TASK,
-    BY_EPOCHS,
-    EXACT_SPEEDS,
-    OUTPUT_FACTOR,
-    OWN_GAIN,
-)
+from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.models.inspection import input_of, layers_of
 from shoal.training.optim.one_label import balancing, damping
 from shoal.training.optim.optimiser import Optimiser

@@ -10,10 +10,9 @@ from sklearn.metrics import ndcg_score
 from torch.nn import functional
 
 from shoal.training.errors import FallbackWarning
-from shoal.training.models.config import BY_EPOCHS
 from shoal.training.scores import Score, batched, combine
 from shoal.training.tasks import length_groups, negatives, ranking_metrics
-from shoal.training.tasks.negatives import hard_batches, other_positives
+from shoal.training.tasks.negatives import other_positives
 from shoal.training.tasks.ranking_metrics import Embedded
 from tests.training.tasks.test_builtin_tasks import EMBED, Member
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shoal.training.errors import TrainingError
-from shoal.training.models.config import BUILTIN_TASK, DATA_RULES
+from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.tasks.dataset import read_examples
 from shoal.training.tasks.detection import detect_task
 from shoal.training.tasks.registry import task_of

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.weighting.delta_terms import WHOLE_SHARE, DeltaTerms, Stage
+from shoal.recipe.recipe import Recipe
 
 # Without shuffled epochs, a dataset of at least TEXT_TOKENS gets this many epochs. A smaller one
 # gets more, by the square root of the ratio.
@@ -25,30 +26,13 @@ EPOCHS_MAX = 24.0
 SHUFFLED_EPOCHS = 3.0
 RUN_TOKENS, SHUFFLED_EPOCHS_MAX = 120_000, 16.0
 RUN_EXAMPLES, TASK_EPOCHS_MAX = 2560, 10
-# Members train in parallel, so each takes fewer steps than pooled training would. A built-in task's
-# batch is made small enough for this many steps.
-MEMBER_STEPS = 200
-# The highest learning rate is for a few facts that a model must memorise. Beyond this many tokens
-# it falls in inverse proportion to the data's size, since larger datasets overfit with it.
-SMALL_DATA_TOKENS = 10_000
-# The default of `stage_shrink` where a new stage repeats earlier data (shrinkage.py).
-STAGE_SHRINK = 0.95
-
-
-def rate_share(tokens: int, least: float, initial: int = 0) -> float:
-    """Return the factor for the learning rate of small data, or of `initial` tokens if more."""
-    return max(least, min(1.0, max(SMALL_DATA_TOKENS, initial) / max(1, tokens)))
+# The number of checkpoints in a run. The best one is kept, and they show the user its progress.
+CHECKPOINTS = 8
 
 
 def task_epochs(examples: int) -> int:
     """Return the default number of epochs of a built-in task."""
     return round(min(max(RUN_EXAMPLES / max(1, examples), SHUFFLED_EPOCHS), TASK_EPOCHS_MAX))
-
-
-def task_batch(examples: int, members: int, bounds: Sequence[int]) -> int:
-    """Return the default batch size of a built-in task, between the two `bounds`."""
-    fitting = round(task_epochs(examples) * examples / (members * MEMBER_STEPS))
-    return min(max(fitting, bounds[0]), bounds[1])
 
 
 class Span(NamedTuple):
@@ -85,20 +69,6 @@ class RunPlan(NamedTuple):
             return task_epochs(size)
         return min(SHUFFLED_EPOCHS_MAX, max(SHUFFLED_EPOCHS, RUN_TOKENS / size))
 
-    def learning_rate(
-        self, mesh: MeshParameters, size: int, *, in_short_rounds: bool = False
-    ) -> float:
-        """Return the peak learning rate for this much data."""
-        least = max(mesh.min_rate_share, mesh.short_rate_share if in_short_rounds else 0.0)
-        return mesh.learning_rate * rate_share(size, least, self.initial_size)
-
-    def later_batch(self, shards: Sequence[int], bounds: Sequence[int]) -> int | None:
-        """Return the batch size of a new run on this data; None while it has its initial size."""
-        sizes = [each for each in shards if each]
-        if not sizes or sum(sizes) == self.initial_size:
-            return None
-        return task_batch(sum(sizes), len(sizes), bounds)
-
     def span(
         self, mesh: MeshParameters, shards: Sequence[int], terms: DeltaTerms | None = None
     ) -> Span:
@@ -132,6 +102,11 @@ class RunPlan(NamedTuple):
         added = max(_added(shards, stage.old_size), size * stage.shrunk // WHOLE_SHARE)
         epochs = self.epochs(mesh, size)
         return math.ceil(max(epochs * size, stage.start + epochs * added))
+
+
+def run_plan(recipe: Recipe, sizes: Sequence[int], *, counts_examples: bool) -> RunPlan:
+    """Return the rule for the length of a run, given the sizes of the initial members' data."""
+    return RunPlan(sum(sizes), counts_examples) if recipe.fine_tunes else RunPlan()
 
 
 def max_shrunk(mesh: MeshParameters, terms: DeltaTerms, members: int) -> int:

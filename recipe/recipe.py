@@ -1,0 +1,101 @@
+"""The recipe: how a mesh trains, apart from the parameters that its validators can change.
+
+choose.py writes the recipe of a new mesh, and older_formats.py derives that of a stored one.
+next_round.py turns it into the order for each round.
+"""
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any, Self
+
+DEFAULT, PLAIN = "default", "plain"
+NAMES = (DEFAULT, PLAIN)
+# A classifier's output layer: as transformers builds it, fixed at orthogonal rows, fixed at rows
+# that are aligned with the labels' names, trained by an optimiser of its own, or trained alone.
+STOCK, FIXED, ALIGNED, SEPARATE, PROBE = HEADS = ("stock", "fixed", "aligned", "separate", "probe")
+# Inclusive ranges. The genesis comes from another member, so every number is bounded.
+RANGES = {
+    "batch": (0, 65536),
+    "momentum": (0.0, 0.999),
+    "head_step": (0.0, 1e9),
+    "replay": (0.0, 0.9),
+    "outer_rate": (0.0, 4.0),
+}
+REASONS_MAX, REASON_CHARACTERS_MAX = 64, 300
+
+
+class RecipeError(ValueError):
+    """A recipe or a setting is invalid; the message is one line for the user."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recipe:
+    """One section of the genesis. The defaults describe training from scratch."""
+
+    name: str = PLAIN
+    # Train in shuffled epochs, in stages as members join. A built-in task then also trains in
+    # bfloat16 where that is faster, and leaves its frozen tensors out of its deltas.
+    fine_tunes: bool = False
+    # AdamW's first beta.
+    momentum: float = 0.9
+
+    # Built-in tasks. The batch size is that of the initial members; 0 leaves it to each node.
+    batch: int = 0
+    batch_follows_data: bool = True
+    head: str = STOCK
+    # With SEPARATE, the norm of the output layer's steps as a multiple of the learning rate.
+    head_step: float = 0.0
+    new_pooler: bool = False
+    dropout: bool = True
+
+    # Language models. The first two are the defaults of `train.augment` and `train.rehearsal`.
+    augment: bool = False
+    replay: float = 0.0
+    # Count a long system message as a few tokens (training/lm/repeated_prompts.py).
+    discounts_prompts: bool = False
+
+    # Only stored meshes set the rest, and validators need the last three to compute a checkpoint.
+    legacy_data_rules: bool = False
+    # The outer learning rate after a warm-up; 0 measures it at each checkpoint.
+    outer_rate: float = 0.0
+    # Measure it on a few rounds only.
+    samples_rounds: bool = False
+    # One delta more or less in a checkpoint does not change a member's measured speed.
+    ignores_timing: bool = False
+
+    # Why each setting has its value, by its name in `--set`. Members see these texts.
+    reasons: Mapping[str, str] = field(default_factory=dict)
+
+    @classmethod
+    def from_json(cls, content: Mapping[str, Any]) -> Self:
+        """Parse untrusted JSON, in which each field is optional; raises RecipeError."""
+        known, values = {each.name for each in fields(cls)}, dict(content)
+        for name, value in content.items():
+            # Ignoring a field would make this node train or certify differently from the others.
+            if name not in known:
+                raise RecipeError(f"the recipe has the unknown field {name!r:.60}; update Shoal")
+            kind = type(getattr(cls(), name))
+            values[name] = float(value) if kind is float and type(value) is int else value
+            if type(values[name]) is not kind:
+                raise RecipeError(
+                    f"recipe.{name} must be of type {kind.__name__}, not {value!r:.60}"
+                )
+        recipe = cls(**values)
+        for name, (low, high) in RANGES.items():
+            if not low <= getattr(recipe, name) <= high:
+                raise RecipeError(f"recipe.{name} must be from {low:g} to {high:g}")
+        for name, words in (("name", NAMES), ("head", HEADS)):
+            if getattr(recipe, name) not in words:
+                raise RecipeError(f"recipe.{name} must be one of {', '.join(words)}")
+        texts = [*recipe.reasons, *recipe.reasons.values()]
+        if len(recipe.reasons) > REASONS_MAX or not all(map(_is_line, texts)):
+            raise RecipeError("the recipe's reasons are too long, or are not printable")
+        return recipe
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the JSON that `from_json` reads."""
+        return asdict(self)
+
+
+def _is_line(text: object) -> bool:
+    return isinstance(text, str) and text.isprintable() and len(text) <= REASON_CHARACTERS_MAX
