@@ -98,7 +98,6 @@ nav:
       - Glossary: glossary.md
   - Benchmarks:
       - Results: benchmarks/results.md
-      - Ablations: benchmarks/ablations.md
       - Model compression: reference/compression-results.md
   - Reference:
       - Command line: reference/commands.md

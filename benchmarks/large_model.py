@@ -63,7 +63,7 @@ def command(log: Path, *words: object) -> Process:
 
 def train(folder: Path, model: str, epochs: float) -> Path:
     """Create the mesh and run both members to the end. Returns the first one's directory."""
-    mesh, began = Mesh(folder, len(SITES), keeps_checkpoints=False), time.monotonic()
+    mesh, began = Mesh(folder, len(SITES)), time.monotonic()
     nodes = mesh.nodes
     init = command(
         folder / "init.log", "init", nodes[0].parent, "--nodes", len(nodes), "--lora",

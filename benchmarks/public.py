@@ -1,17 +1,17 @@
-"""Compare Shoal with pooled training, FedAvg and members training alone, on public datasets.
+"""The control benchmark: pooled training, FedAvg, and Shoal's plain and default recipes.
 
     python -m benchmarks.public run                   # everything that has no result yet
     python -m benchmarks.public run --rows banking77-label --methods shoal --seeds 0 1 2
     python -m benchmarks.public run --rows ncbi --methods shoal --set mesh.learning_rate=1e-3
     python -m benchmarks.public table [--update]      # the Markdown for RESULTS.md
 
-The datasets are downloaded from GitHub or Debian and checked against their hashes. With --data
+The datasets are downloaded from GitHub and checked against their hashes. With --data
 FOLDER, those in FOLDER/banking77 and so on are read from there instead (see federated/sources.py).
 
 Each result and each learning-rate trial is appended to the results file as one line of JSON, and
-is not measured again; --again repeats Shoal's runs. Runs with --set, --init, --members or
---one-command are recorded too, but stay out of the table. The nodes' logs and last status stay in
-the work directory.
+is not measured again; --again repeats Shoal's runs. Runs with --set or --init are recorded too,
+but stay out of the table. The nodes' logs and last status stay in the work directory. Several
+processes can share a results file if each has its own rows and work directory.
 
 FedAvg needs Flower, which pins other versions of protobuf and typer than Shoal does. Its strategy
 works without them: pip install --no-deps flwr==1.41.0 pycryptodome iterators tomli tomli-w
@@ -27,9 +27,9 @@ import torch
 
 from benchmarks.federated.baselines import Baselines
 from benchmarks.federated.experiment import Experiment
-from benchmarks.federated.nodes import ONE_COMMAND, run_shoal
+from benchmarks.federated.nodes import run_shoal
 from benchmarks.federated.processes import ROOT, exit_on_signals
-from benchmarks.federated.results import METHODS, Results, key_of, origin
+from benchmarks.federated.results import METHODS, RECIPES, Results, key_of, origin
 from benchmarks.federated.rows import ROWS, Row
 from benchmarks.federated.sources import fetch
 from benchmarks.federated.table import table, write_tables
@@ -42,17 +42,18 @@ def measure(experiment: Experiment, rows: list[Row], arguments: argparse.Namespa
     results = Results(arguments.results)
     baselines = Baselines(experiment, results)
     options = [*(f"--set={each}" for each in arguments.set), *shlex.split(arguments.init)]
-    options += [ONE_COMMAND] if arguments.one_command else []
     for method, row, seed in product(arguments.methods, rows, arguments.seeds):
         key = key_of(row, method, options) | {"seed": seed}
-        if results.find(**key) and not (arguments.again and method == "shoal"):
+        if results.find(**key) and not (arguments.again and method in RECIPES):
             continue
-        if method == "shoal":
-            result = origin() | run_shoal(experiment, row, seed, options, keep=arguments.keep)
+        if method in RECIPES:
+            result = origin() | run_shoal(
+                experiment, row, method, seed, options, keep=arguments.keep
+            )
         elif method == "pooled":
-            result = baselines.pooled(row.split, seed, use_cache=arguments.cached_pooled)
+            result = baselines.pooled(seed)
         else:
-            result = getattr(baselines, method)(row.split, seed)
+            result = baselines.fedavg(row.split, seed)
         results.add(key | {"metric": experiment.learner.metric} | result)
 
 
@@ -66,7 +67,6 @@ def parser() -> argparse.ArgumentParser:
     add("--rows", nargs="+", choices=ROWS, default=[*ROWS], metavar="ROW", help=", ".join(ROWS))
     add("--methods", nargs="+", choices=METHODS, default=METHODS)
     add("--seeds", nargs="+", type=int, default=[0], help="of the split and of the training")
-    add("--members", type=int, metavar="N", help="split each row's data among this many members")
     add("--data", type=Path, metavar="FOLDER", help="read the datasets from here")
     add(
         "--results",
@@ -84,18 +84,8 @@ def parser() -> argparse.ArgumentParser:
     )
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of Shoal")
     add("--init", default="", metavar="OPTIONS", help='for shoal init, as in --init="--layers 3"')
-    add(
-        ONE_COMMAND,
-        action="store_true",
-        help="start the initial nodes of a finite run with one `shoal run`, sharing their imports",
-    )
     add("--again", action="store_true", help="run Shoal even where it has a result")
     add("--keep", action="store_true", help="keep Shoal's node directories after scoring")
-    add(
-        "--cached-pooled",
-        action="store_true",
-        help="time pooled training on cached activations instead of as an ordinary script",
-    )
     add("--update", action="store_true", help="table: also write the tables into RESULTS.md")
     return parser
 
@@ -104,7 +94,6 @@ def main() -> None:
     """See the top of this file."""
     arguments = parser().parse_args()
     rows, work = [ROWS[name] for name in arguments.rows], arguments.work.resolve()
-    rows = [row._replace(members=arguments.members or row.members) for row in rows]
     if arguments.command == "table":
         print(text := table(rows, Results(arguments.results)))
         if arguments.update:
@@ -113,9 +102,9 @@ def main() -> None:
     torch.set_num_threads(1)
     # Otherwise every timed process would compile its libraries again, which pip does only once.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    for (workload, size), its_rows in groupby(rows, key=lambda row: (row.workload, row.members)):
+    for workload, its_rows in groupby(rows, key=lambda row: row.workload):
         data = workload.read(fetch(workload.source, arguments.data, work / "data"))
-        measure(Experiment(workload, data, work / workload.name, size), [*its_rows], arguments)
+        measure(Experiment(workload, data, work / workload.name), [*its_rows], arguments)
 
 
 if __name__ == "__main__":

@@ -47,14 +47,14 @@ from shoal.gossip.rule.senders import sparsify
 from shoal.gossip.weighting.delta_terms import DeltaTerms
 from shoal.gossip.weighting.sample import DENSE_PARAMETERS
 from shoal.node.identity.identity import Identity, verify
-from shoal.recipe.run_plan import CHECKPOINTS
-from shoal.recipe.next_round import WARMUP_SHARE
 from shoal.training.data.partition import partition
 from shoal.training.optim.local_steps import GRADIENT_NORM_MAX
-from shoal.training.optim.optimiser import BETAS, FINE_TUNING_MOMENTUM_STEPS
+from shoal.training.optim.optimiser import BETAS
 from shoal.training.optim.schedule import Schedule
 from shoal.training.tasks.shuffled_examples import shuffled_batches
 
+# The checkpoints of a run, and the share of it in which the learning rate rises.
+CHECKPOINTS, WARMUP_SHARE = 8, 0.05
 BATCH, WEIGHT_DECAY = 8, 0.1
 # The learning rate that `shoal init` chooses for this model.
 RATE = 7e-4
@@ -85,7 +85,7 @@ class Member:
         self._batches = shuffled_batches(
             len(examples), BATCH, lambda index: length(examples[index]), random
         )
-        betas = (1 - 1 / FINE_TUNING_MOMENTUM_STEPS, BETAS[1])
+        betas = (0.5, BETAS[1])
         self._optimizer = torch.optim.AdamW(
             [weights], betas=betas, weight_decay=WEIGHT_DECAY, fused=True
         )

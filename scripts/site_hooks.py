@@ -27,7 +27,6 @@ ELSEWHERE = {
     "changelog.md": "CHANGELOG.md",
     "introduction.md": "README.md",
     "benchmarks/results.md": "benchmarks/RESULTS.md",
-    "benchmarks/ablations.md": "benchmarks/ABLATIONS.md",
     **{f"parts/{folder}.md": f"{folder}/README.md" for folder in FOLDERS},
 }
 PAGE_OF = {origin: page for page, origin in ELSEWHERE.items()}

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
-from transformers.modeling_outputs import BaseModelOutput
 
 from benchmarks.federated.learner import Tensors, chunks, collate, length
 from benchmarks.federated.pretrained import Encoder, layers_of
@@ -20,7 +19,6 @@ from benchmarks.federated.pretrained import Encoder, layers_of
 AFTER_ATTENTION = {
     "bert": ("attention.output",),
     "distilbert": ("attention.out_lin", "ffn"),
-    "vit": ("attention.o_proj", "mlp"),
 }
 
 
@@ -40,11 +38,6 @@ def skip_frozen_layers(model: Any) -> None:
     """Make a model start from the `activations` in its input."""
 
     def replay(_: Any, arguments: Any, inputs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-        if model.config.is_encoder_decoder:
-            # `generate` passes the encoder's output itself.
-            if "activations" in inputs:
-                inputs["encoder_outputs"] = BaseModelOutput(inputs.pop("activations"))
-            return arguments, inputs
         activations = inputs.pop("activations")
         embeddings = next(model.base_model.children())
         embeddings.forward = lambda *_, **__: activations
@@ -54,7 +47,7 @@ def skip_frozen_layers(model: Any) -> None:
     for layer in layers_of(model):
         if not _is_trained(layer):
             layer.forward = _unchanged
-    if type(model).__name__.endswith(("SequenceClassification", "ImageClassification")):
+    if type(model).__name__.endswith("SequenceClassification"):
         # The head reads only the first token, so the last layer need not finish the others.
         for name in AFTER_ATTENTION.get(model.config.model_type, ()):
             module = layers_of(model)[-1].get_submodule(name)
@@ -63,14 +56,10 @@ def skip_frozen_layers(model: Any) -> None:
 
 def _compute(learner: Encoder, encoded: Sequence[Tensors], path: Path) -> None:
     model, outputs, activations = learner.build().eval(), [], {}
-    if model.config.is_encoder_decoder:
-        encoder = model.get_encoder()
-        encoder.register_forward_hook(lambda _, __, output: outputs.append(output[0]))
-    else:
-        encoder, trained = model.base_model, [*filter(_is_trained, layers_of(model))]
-        for layer in trained:
-            layer.forward = _unchanged
-        trained[0].register_forward_pre_hook(lambda _, inputs: outputs.append(inputs[0]))
+    encoder, trained = model.base_model, [*filter(_is_trained, layers_of(model))]
+    for layer in trained:
+        layer.forward = _unchanged
+    trained[0].register_forward_pre_hook(lambda _, inputs: outputs.append(inputs[0]))
     order = sorted(range(len(encoded)), key=lambda index: length(encoded[index]))
     began = time.process_time()
     with torch.no_grad():
@@ -80,7 +69,7 @@ def _compute(learner: Encoder, encoded: Sequence[Tensors], path: Path) -> None:
             # The head may not fit the shape of the frozen layers' output.
             encoder(**batch)
             for index, states in zip(indices, outputs.pop(), strict=True):
-                activations[str(index)] = states[: length(encoded[index]) or None].clone()
+                activations[str(index)] = states[: length(encoded[index])].clone()
     partial = path.with_suffix(".partial")
     save_file(activations, partial, {"cpu_s": str(time.process_time() - began)})
     partial.rename(path)

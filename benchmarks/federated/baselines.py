@@ -1,4 +1,4 @@
-"""The three baselines, pooled training, the best member alone and FedAvg, and their tuning.
+"""The two baselines, pooled training and FedAvg, and their tuning.
 
 Trained weights are kept in the work directory, so no run is made twice. Their file records the
 costs of the run, and the commit, date and CPU on which those were measured.
@@ -26,16 +26,13 @@ from benchmarks.federated.learner import Tensors
 from benchmarks.federated.pretrained import Encoder
 from benchmarks.federated.processes import ROOT
 from benchmarks.federated.results import Result, Results, origin
-from benchmarks.federated.rows import with_members
 from benchmarks.federated.trainer import Trainer, set_weights, weights_of
 
 RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1, 3e-1, 1.0, 3.0)
-# FedAvg's server learning rates, which are those that were compared for Shoal's outer rate.
+# FedAvg's server learning rates.
 SERVER_RATES = (1.0, 2.0)
-# The pooled run saves its weights so many times if a milestone has to be found.
-PARTS = 24
 TUNING_SEED = 0
-# FedAvg with Shoal's smaller steps for batches with one label.
+# FedAvg with smaller steps for batches with one label.
 DAMPED = "damped-fedavg"
 
 
@@ -66,29 +63,10 @@ class Baselines:
         self._is_cached = isinstance(self._learner, Encoder)
         self._parts: dict[str, tuple[list[Tensors], float]] = {}
 
-    def pooled(self, split: str, seed: int, *, use_cache: bool = False) -> Result:
-        """Train on all members' data in one place."""
+    def pooled(self, seed: int) -> Result:
+        """Train on all members' data in one place, with an ordinary script."""
         rate = self._tuned("pooled")
-        use_cache = use_cache and self._is_cached
-        files = [self._pooled_cached(rate, seed)] if use_cache else self._script(rate, seed)
-        result = self._result(files[-1], split, seed) | {"rate": rate, "cached": use_cache}
-        if (milestone := self._workload.milestone) and not use_cache:
-            reached = (
-                f for f in files if self._learner.value(self._scored(f, "test")) >= milestone
-            )
-            result["milestone_cpu_s"] = next((_costs(file)["cpu_s"] for file in reached), None)
-        return result
-
-    def alone(self, split: str, seed: int) -> Result:
-        """Train each member alone at pooled's rate; report the best one on the validation data."""
-        rate = self._tuned("pooled")
-        name = self._named(f"alone-{split}")
-        files = [
-            self._trained(f"{name}-{index}", rate, seed, self._plain(data, rate, seed))
-            for index, data in enumerate(self._members(split, seed))
-        ]
-        best = self._best(files)
-        return self._result(best, split, seed) | {"rate": rate, "cached": self._is_cached}
+        return self._result(self._script(rate, seed)) | {"rate": rate}
 
     def fedavg(self, split: str, seed: int) -> Result:
         """Train with FedAvg. The clients' learning rate is tuned first, then the server's.
@@ -111,18 +89,26 @@ class Baselines:
             file = self._best([equal, run(is_proportional=True)])
         settings = {"rate": rate, "server_rate": server_rate, "damped": variant == DAMPED}
         settings |= {"proportional": file != equal, "cached": self._is_cached}
-        return self._result(file, split, seed) | settings
+        return self._result(file) | settings
 
     def _tuned(self, method: str) -> float:
-        """The best rate on the validation data. FedAvg's search starts at pooled's rate."""
-        first = self._workload.first_rate if method == "pooled" else self._tuned("pooled")
-        return search(first, partial(self._trial, method), self._workload.rates or RATES)
+        """The best rate on the validation data.
+
+        The search resumes at the best recorded trial. FedAvg's first trial has pooled's rate.
+        """
+        rates, trial = self._workload.rates or RATES, partial(self._trial, method)
+        trials = self._results.find(trial=method, workload=self._workload.name)
+        if recorded := [rate for rate in rates if any(each["rate"] == rate for each in trials)]:
+            first = min(recorded, key=trial)
+        else:
+            first = self._workload.first_rate if method == "pooled" else self._tuned("pooled")
+        return search(first, trial, rates)
 
     def _trial(self, method: str, rate: float, server_rate: float = 1.0) -> tuple[float, float]:
         """The badness of a run on the validation data, which is measured only once."""
         key = {"trial": method, "workload": self._workload.name, "rate": rate}
         if method != "pooled":
-            key |= {"trial": self._named(method), "server_rate": server_rate}
+            key |= {"server_rate": server_rate}
         if not self._results.find(**key):
             if method != "pooled":
                 split = self._workload.hardest_split
@@ -130,7 +116,7 @@ class Baselines:
             elif self._is_cached:
                 file = self._pooled_cached(rate, TUNING_SEED)
             else:
-                file = self._script(rate, TUNING_SEED)[-1]
+                file = self._script(rate, TUNING_SEED)
             self._results.add(key | self._validated(file) | _costs(file))
         return self._badness(self._results.find(**key)[-1])
 
@@ -150,39 +136,35 @@ class Baselines:
             return math.inf, math.inf
         return self._learner.badness(trial["validation"]), trial["validation_loss"]
 
-    def _result(self, file: Path, split: str, seed: int) -> Result:
-        figures = self._experiment.figures(self._scored(file, "test"), split, seed)
+    def _result(self, file: Path) -> Result:
+        figures = self._experiment.figures(self._scored(file, "test"))
         if not (recorded := _metadata(file).get("origin")):
             raise SystemExit(f"{file} does not record its commit and CPU; use a new --work folder")
         return figures | _costs(file) | dict(json.loads(recorded))
 
-    def _script(self, rate: float, seed: int) -> list[Path]:
-        """Run the ordinary script; returns its weights after each part of the run."""
-        folder = self._experiment.work / f"script-{rate:g}-{seed}"
-        parts = PARTS if self._workload.milestone else 1
-        files = [folder / f"{part}.safetensors" for part in range(1, parts + 1)]
-        if not files[-1].exists():
+    def _script(self, rate: float, seed: int) -> Path:
+        """Run the ordinary script; returns the file with its weights."""
+        file = self._experiment.work / f"script-{rate:g}-{seed}.safetensors"
+        if not file.exists():
             kind = type(self._learner)
-            job = {"module": kind.__module__, "class": kind.__name__, "parts": parts}
+            job: dict[str, Any] = {"module": kind.__module__, "class": kind.__name__}
             job |= {"learner": asdict(self._learner), "rate": rate, "seed": seed}
             job |= {"origin": json.dumps(origin())}
-            folder.mkdir(exist_ok=True)
-            path = folder / "job.json"
+            path = file.with_suffix(".json")
             path.write_text(json.dumps(job | {"examples": self._experiment.data.train}))
             command = [sys.executable, "-m", "benchmarks.federated.pooled", str(path)]
             subprocess.run(command, check=True, cwd=ROOT)
-        return files
+        return file
 
     def _pooled_cached(self, rate: float, seed: int) -> Path:
-        return self._trained("pooled", rate, seed, self._plain(self._part("train")[0], rate, seed))
+        data = self._part("train")[0]
 
-    def _plain(self, data: list[Tensors], rate: float, seed: int) -> Callable[[Any], int]:
         def train(model: Any) -> int:
             trainer = Trainer(self._learner, model, data, rate=rate, seed=seed)
             trainer.train(trainer.steps)
             return 0
 
-        return train
+        return self._trained("pooled", rate, seed, train)
 
     def _fedavg(
         self,
@@ -205,10 +187,7 @@ class Baselines:
             is_proportional=is_proportional,
         )
         name = f"{variant}-{split}-{server_rate:g}" + "-proportional" * is_proportional
-        return self._trained(self._named(name), rate, seed, train)
-
-    def _named(self, name: str) -> str:
-        return with_members(name, self._experiment.size)
+        return self._trained(name, rate, seed, train)
 
     def _trained(self, name: str, rate: float, seed: int, train: Callable[[Any], int]) -> Path:
         """Return the file with the weights of a run in this process. `train` returns bytes sent."""

@@ -12,8 +12,6 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 from benchmarks.federated.datasets import Example
-from shoal.gossip.rule.mesh_parameters import USUAL_STEPS
-from shoal.training.optim.normalised_steps import NormalisedSteps
 
 Tensors = dict[str, torch.Tensor]
 # The label of padding and of other positions that have no loss.
@@ -22,30 +20,27 @@ IGNORED = -100
 GROUPED_BATCHES = 20
 
 USUAL_BETAS = (0.9, 0.999)
+BOOTSTRAP_SAMPLES = 1000
 
 
 @dataclass(frozen=True)
 class Learner(ABC):
     """A task with its model (a name on the hub or a directory) and the baselines' run length.
 
-    Every metric is a ratio of two sums over examples, so that it can be weighted for a member.
+    Every metric is computed from two sums over examples, so that examples can be resampled.
     """
 
     model: str
     epochs: int
     batch: int
     labels: Sequence[str] = ()
-    # The steps of a FedAvg round, which are those that Shoal chooses.
-    local_steps: int = USUAL_STEPS
+    # The steps of a FedAvg round.
+    local_steps: int = 5
     # The batch size of a FedAvg client, if it differs from pooled training's.
     client_batch: int = 0
 
     metric: ClassVar[str] = "accuracy"
-    # The ending of a member's data file.
-    suffix: ClassVar[str] = ".jsonl"
     scoring_batch: ClassVar[int] = 32
-    # Whether each tensor's learning rate follows the size of its weights, as it does in Shoal.
-    has_relative_rates: ClassVar[bool] = False
     # The share of the run after the warm-up for which the learning rate stays at its peak.
     stable_share: ClassVar[float] = 0.0
     # Whether adapters get Shoal's preconditioner.
@@ -85,12 +80,6 @@ class Learner(ABC):
         """Yield batches without end."""
         return batches(encoded, self.batch, random.Random(seed))
 
-    def output_optimiser(
-        self, model: Any, encoded: Sequence[Tensors], *, has_peers: bool
-    ) -> NormalisedSteps | None:
-        """Return the optimiser of the output layer, if Shoal does not use AdamW for it."""
-        return None
-
     def labels_in(self, examples: Sequence[Example]) -> list[str]:
         """Return the labels that the model has to tell apart."""
         return []
@@ -105,15 +94,26 @@ class Learner(ABC):
                 rows[indices] = self.judge(model, collate([encoded[i] for i in indices])).numpy()
         return rows
 
-    def value(self, rows: np.ndarray, weights: np.ndarray | None = None) -> float:
+    def value(self, rows: np.ndarray) -> float:
         """Return the metric of scored examples."""
-        numerator, denominator, _ = np.average(rows, axis=0, weights=weights)
+        numerator, denominator, _ = rows.mean(axis=0)
         ratio = float(numerator / denominator) if denominator else 0.0
         return float(np.sqrt(ratio)) if self.metric == "RMSE" else ratio
 
+    def standard_error(self, rows: np.ndarray) -> float:
+        """Return the error of `value` that is due to the choice of the examples.
+
+        It is binomial for an accuracy, and otherwise comes from a bootstrap with a fixed seed.
+        """
+        if self.metric == "accuracy":
+            accuracy = self.value(rows)
+            return float(np.sqrt(accuracy * (1 - accuracy) / len(rows)))
+        draws = np.random.default_rng(0).integers(len(rows), size=(BOOTSTRAP_SAMPLES, len(rows)))
+        return float(np.std([self.value(rows[each]) for each in draws], ddof=1))
+
     def badness(self, value: float) -> float:
         """Order values of the metric so that the best is the smallest; NaN is the worst."""
-        is_error = self.metric in ("loss", "RMSE", "WER")
+        is_error = self.metric in ("loss", "RMSE")
         return np.inf if np.isnan(value) else value if is_error else -value
 
 

@@ -2,8 +2,7 @@
 
     python -m benchmarks.federated.pooled JOB.json
 
-It saves the trained weights beside the job file, as 1.safetensors and so on for each part of the
-run, with the CPU seconds that the process had used by then.
+It saves the trained weights beside the job file, with the CPU seconds that the process has used.
 """
 
 import importlib
@@ -27,11 +26,9 @@ def main(path: Path) -> None:
     torch.manual_seed(job["seed"])
     model, encoded = learner.build(), learner.encode([Example(*each) for each in job["examples"]])
     trainer = Trainer(learner, model, encoded, rate=job["rate"], seed=job["seed"])
-    for part in range(1, job["parts"] + 1):
-        start, end = (trainer.steps * each // job["parts"] for each in (part - 1, part))
-        trainer.train(end - start)
-        metadata = {"cpu_s": str(time.process_time()), "origin": job["origin"]}
-        save_file(weights_of(model), path.with_name(f"{part}.safetensors"), metadata)
+    trainer.train(trainer.steps)
+    metadata = {"cpu_s": str(time.process_time()), "origin": job["origin"]}
+    save_file(weights_of(model), path.with_suffix(".safetensors"), metadata)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 """The tasks that fine-tune a pretrained model, written with plain transformers and peft."""
 
 import json
-import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -15,29 +14,23 @@ from torch.nn.functional import cross_entropy
 
 from benchmarks.federated.datasets import Example
 from benchmarks.federated.learner import IGNORED, Learner, Tensors, chunks, collate
-from shoal.node.settings.run_length import STABLE_SHARE
-from shoal.training.data.stratified import stratified_order
 from shoal.training.device import multiplies_bfloat16
 from shoal.training.models.flat_model import BFLOAT16_WIDTH
-from shoal.training.models.inspection import input_of
-from shoal.training.optim.normalised_steps import NormalisedSteps
-from shoal.training.optim.optimiser import BETAS, FINE_TUNING_MOMENTUM_STEPS
-from shoal.training.tasks.output_steps import output_steps
-from shoal.training.tasks.recipe import RATES, output_factor
 
 LORA_RANK, LORA_ALPHA = 8, 16
+# The share of an encoder's layers that is trained.
+TRAINED_SHARE = 1 / 3
 
 
 class Pretrained(Learner):
     """A task that Shoal has built in."""
 
     auto_model: ClassVar[str]
-    auto_processor: ClassVar[str] = "AutoTokenizer"
 
     @cached_property
     def processor(self) -> Any:
-        """The tokenizer or the image processor."""
-        return getattr(transformers, self.auto_processor).from_pretrained(self.model)
+        """The tokenizer."""
+        return transformers.AutoTokenizer.from_pretrained(self.model)
 
     @property
     def location(self) -> str:
@@ -59,11 +52,9 @@ class Pretrained(Learner):
 class Encoder(Pretrained):
     """An encoder with a new head. The head and the top layers are trained."""
 
-    trained_share: ClassVar[float] = 1 / 3
-
     def build(self) -> Any:
         model = self.load(self.model, num_labels=len(self.labels), ignore_mismatched_sizes=True)
-        train_top_layers(model, self.trained_share)
+        train_top_layers(model, TRAINED_SHARE)
         if (pooler := getattr(model.base_model, "pooler", None)) is not None:
             pooler.requires_grad_()
         return model
@@ -143,44 +134,6 @@ class TokenClassifier(Encoder):
         write_lines(path, ({"tokens": each.input, "tags": each.target} for each in examples))
 
 
-class ImageClassifier(Encoder):
-    """One label for a photo. As in Shoal, the output layer starts at zero and has its own steps."""
-
-    auto_model, auto_processor = "AutoModelForImageClassification", "AutoImageProcessor"
-    trained_share, suffix, scoring_batch = 1 / 12, "", 4
-
-    def build(self) -> Any:
-        model = super().build()
-        for each in model.classifier.parameters():
-            torch.nn.init.zeros_(each)
-        return model
-
-    def output_optimiser(
-        self, model: Any, encoded: Sequence[Tensors], *, has_peers: bool
-    ) -> NormalisedSteps:
-        *_, layer = model.classifier.modules()
-        norm = input_of(layer, model, collate(encoded[: self.batch])).norm(dim=-1).mean()
-        factor = output_factor(float(norm), RATES["top and output"])
-        return output_steps(model, layer, factor, has_peers=has_peers)
-
-    def encode(self, examples: Sequence[Example]) -> list[Tensors]:
-        from PIL import Image
-
-        encoded = []
-        for path, label, _ in examples:
-            with Image.open(path) as image:
-                pixels = self.processor(image.convert("RGB"), return_tensors="pt").pixel_values[0]
-            encoded.append(
-                {"pixel_values": pixels, "labels": torch.tensor(self.labels.index(label))}
-            )
-        return encoded
-
-    def write(self, examples: Sequence[Example], path: Path) -> None:
-        for image, label, _ in examples:
-            (path / label).mkdir(parents=True, exist_ok=True)
-            shutil.copy(image, path / label)
-
-
 class Chat(Pretrained):
     """A chat model with LoRA on all linear layers. The metric is the loss per answer token."""
 
@@ -257,9 +210,8 @@ class Instruction(Chat):
     """
 
     metric = "accuracy"
-    # The baselines get Shoal's learning rate schedule, optimizer and order of examples.
-    stable_share, whiten = STABLE_SHARE, True
-    client_betas = (1 - 1 / FINE_TUNING_MOMENTUM_STEPS, BETAS[1])
+    # The baselines hold the peak rate, whiten their steps and stratify their batches by answer.
+    stable_share, whiten, client_betas = 0.55, True, (0.5, 0.95)
 
     def judge(self, model: Any, batch: Tensors) -> torch.Tensor:
         logits, labels, counts = self.answers(model, batch)
@@ -275,6 +227,15 @@ class Instruction(Chat):
         while True:
             for indices in chunks(stratified_order(strata, random).tolist(), self.batch):
                 yield collate([encoded[index] for index in indices])
+
+
+def stratified_order(strata: np.ndarray, random: np.random.Generator) -> np.ndarray:
+    """Return a random permutation in which the items of each stratum are evenly spaced."""
+    order, sizes = random.permutation(len(strata)), np.bincount(strata)
+    order = order[np.argsort(strata[order], kind="stable")]
+    ranks = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+    positions = (ranks + np.repeat(random.random(len(sizes)), sizes)) / np.repeat(sizes, sizes)
+    return order[np.argsort(positions)]
 
 
 def layers_of(model: Any) -> Any:

@@ -14,19 +14,26 @@ if TYPE_CHECKING:
     from benchmarks.federated.rows import Row
 
 Result = dict[str, Any]
-METHODS = ("pooled", "fedavg", "alone", "shoal")
+# The methods that run Shoal, with their options for `shoal init`.
+RECIPES = {"plain": ("--recipe", "plain"), "shoal": ()}
+METHODS = ("pooled", "fedavg", *RECIPES)
 
 
 def key_of(row: "Row", method: str, options: Sequence[str] = ()) -> Result:
     """What identifies a result, besides its seed. Rows with the same split share baselines."""
-    key = {"method": method, "workload": row.workload.name, "split": row.split_name}
-    return key | {"row": row.name, "options": [*options]} if method == "shoal" else key
+    key = {"method": method, "workload": row.workload.name, "split": row.split}
+    return key | {"row": row.name, "options": [*options]} if method in RECIPES else key
 
 
 def current_commit() -> str:
-    """The commit that is being measured."""
-    command = ["git", "describe", "--always", "--dirty"]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
+    """The commit that is being measured. Recording results does not make it dirty."""
+
+    def git(*words: str) -> str:
+        command = ["git", "--no-optional-locks", *words]
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
+
+    changes = git("status", "--porcelain", "-uno", ":!benchmarks/data", ":!benchmarks/RESULTS.md")
+    return git("describe", "--always") + "-dirty" * bool(changes)
 
 
 def origin() -> dict[str, str]:
@@ -43,7 +50,8 @@ class Results:
 
     def find(self, **key: Any) -> list[Result]:
         """Return the lines that have these values, oldest first."""
-        lines = self.path.read_text().splitlines() if self.path.exists() else []
+        # A line without its end is still being written by another process.
+        lines = self.path.read_text().split("\n")[:-1] if self.path.exists() else []
         return [each for each in map(json.loads, lines) if key.items() <= each.items()]
 
     def add(self, result: Result) -> None:

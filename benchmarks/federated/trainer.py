@@ -7,13 +7,13 @@ from typing import Any
 import torch
 
 from benchmarks.federated.learner import USUAL_BETAS, Learner, Tensors
-from shoal.training.optim.one_label import damping, has_one_label
-from shoal.training.optim.optimiser import relative_groups, set_learning_rate
 from shoal.training.optim.whitening import Whitening
 
 WARMUP_SHARE = 0.05
 WEIGHT_DECAY = 0.01
 GRADIENT_NORM_MAX = 1.0
+# Below this loss, a damped trainer's rate for a batch with one label is proportional to the loss.
+ONE_LABEL_LOSS = 0.3
 
 
 class Trainer:
@@ -30,21 +30,17 @@ class Trainer:
         steps: int | None = None,
         is_damped: bool = False,
     ) -> None:
-        """With `is_damped`, batches with one label take Shoal's smaller steps."""
+        """With `is_damped`, batches with one label take smaller steps."""
         self._is_damped = is_damped
         self.steps = steps or learner.epochs * math.ceil(len(encoded) / learner.batch)
         self._learner, self._model, self._rate, self._done = learner, model, rate, 0
         self._batches = learner.training_batches(encoded, seed)
         self._parameters = [*trainable(model).values()]
-        groups = (
-            relative_groups(self._parameters) if learner.has_relative_rates else self._parameters
-        )
         betas = learner.client_betas if steps else USUAL_BETAS
         self._optimizer = torch.optim.AdamW(
-            groups, betas=betas, weight_decay=WEIGHT_DECAY, fused=True
+            self._parameters, betas=betas, weight_decay=WEIGHT_DECAY, fused=True
         )
         self._whitening = Whitening(trainable(model) if learner.whiten else {})
-        self._output = learner.output_optimiser(model, encoded, has_peers=steps is not None)
 
     def train(self, steps: int) -> None:
         """Make the next steps."""
@@ -52,22 +48,18 @@ class Trainer:
             # Frozen layers run without dropout, so that caching their output changes nothing.
             if parameters := [*module.parameters()]:
                 module.train(any(each.requires_grad for each in parameters))
-            # As in Shoal, BatchNorm keeps its statistics.
-            if isinstance(module, torch.nn.BatchNorm2d):
-                module.eval()
         for _ in range(steps):
             warmup = (self._done + 1) / (WARMUP_SHARE * self.steps)
             decay = (1 - self._done / self.steps) / (1 - WARMUP_SHARE)
             rate = self._rate * min(warmup, decay / (1 - self._learner.stable_share), 1.0)
             batch = next(self._batches)
             loss = self._learner.loss(self._model, batch)
-            if self._is_damped and has_one_label(batch["labels"].tolist()):
-                rate *= damping(loss.item())
-            set_learning_rate(self._optimizer, rate)
+            if self._is_damped and _has_one_label(batch["labels"]):
+                rate *= min(1.0, loss.item() / ONE_LABEL_LOSS)
+            for group in self._optimizer.param_groups:
+                group["lr"] = rate
             loss.backward()  # type: ignore[no-untyped-call]
             torch.nn.utils.clip_grad_norm_(self._parameters, GRADIENT_NORM_MAX)
-            if self._output is not None:
-                self._output.step(rate)
             self._whitening.step(self._optimizer)
             self._optimizer.zero_grad()
             self._done += 1
@@ -88,3 +80,7 @@ def set_weights(model: Any, weights: Tensors) -> None:
     with torch.no_grad():
         for name, each in trainable(model).items():
             each.copy_(weights[name])
+
+
+def _has_one_label(labels: torch.Tensor) -> bool:
+    return len(labels) > 1 and bool((labels == labels[0]).all())

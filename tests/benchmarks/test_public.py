@@ -15,10 +15,9 @@ import numpy as np
 import pytest
 import torch
 import zstandard
-from PIL import Image
 
 from benchmarks import public
-from benchmarks.federated import datasets, example_tasks, pooled, processes, sources
+from benchmarks.federated import datasets, pooled, processes, sources
 from benchmarks.federated.activations import cached, skip_frozen_layers
 from benchmarks.federated.baselines import DAMPED, RATES, SERVER_RATES, Baselines, search
 from benchmarks.federated.datasets import Example, divided
@@ -26,16 +25,15 @@ from benchmarks.federated.experiment import Experiment
 from benchmarks.federated.learner import IGNORED, batches
 from benchmarks.federated.nodes import run_shoal
 from benchmarks.federated.pretrained import (
-    ImageClassifier,
     TextClassifier,
     TokenClassifier,
     entities,
 )
 from benchmarks.federated.results import Results, key_of
-from benchmarks.federated.rows import SMALL_FIRST, UNEQUAL_BY_GROUP, Row, Workload
+from benchmarks.federated.rows import FOUNDER, LATE, ROWS, TOGETHER, Row, Workload
 from benchmarks.federated.table import table
-from benchmarks.federated.trainer import Trainer
-from shoal.training.optim.one_label import ONE_LABEL_LOSS
+from benchmarks.federated.text_tasks import Regression
+from benchmarks.federated.trainer import ONE_LABEL_LOSS, Trainer
 from testing.processes import SHOAL
 from tests.training.tasks.tiny import PHRASES, THINGS, pretrained
 
@@ -45,7 +43,7 @@ EXAMPLES = [Example(" ".join(words), words[2], words[2]) for words in PHRASES]
 @pytest.fixture
 def experiment(tmp_path):
     learner = TextClassifier(str(pretrained(tmp_path / "bert", "bert")), epochs=3, batch=4)
-    workload = Workload("things", "Things", "none", None, learner, 1e-2, "iid", milestone=0.01)
+    workload = Workload("things", "none", None, learner, 1e-2, "iid")
     return Experiment(workload, divided(EXAMPLES * 3, [], EXAMPLES), tmp_path / "work")
 
 
@@ -99,22 +97,6 @@ def test_questions_of_one_page_stay_on_one_side(tmp_path):
     assert sum(map(len, pages)) == len(set().union(*pages))
 
 
-def test_sentences_have_their_questions_topic_and_stay_with_their_page(tmp_path):
-    (tmp_path / "site").mkdir()
-    for page in range(8):
-        answer = f"<Answer>{page} is 1.5 mg. {page} helps!</Answer>"
-        pairs = (
-            f'<QAPair><Question qtype="{topic}">Why?</Question>{answer}</QAPair>'
-            for topic in ("outlook", "rare")
-        )
-        (tmp_path / "site" / f"{page}.xml").write_text(f"<Document>{''.join(pairs)}</Document>")
-    data = datasets.medquad_topics(tmp_path, size=100, spare=100, test=100)
-    parts = (data.owned, data.spare, data.test)
-    assert [len({each.input[0] for each in part}) for part in parts] == [4, 2, 2]
-    found = {(each.input[2:], each.target) for part in parts for each in part}
-    assert found == {("is 1.5 mg.", "outlook"), ("helps!", "outlook")}
-
-
 @pytest.mark.parametrize("best", [RATES[0], 1e-4, 1e-3, 1e-2, RATES[-1]])
 def test_the_search_stops_when_the_best_rate_is_bracketed(best):
     tried = []
@@ -154,15 +136,10 @@ def test_entities_are_matched_as_a_whole(tmp_path):
     assert learner.value(learner.score(Predicts(), [encoded])) == 0.5
 
 
-@pytest.mark.parametrize("name", ["bert", "distilbert", "vit"])
+@pytest.mark.parametrize("name", ["bert", "distilbert"])
 def test_cached_activations_give_the_same_scores(tmp_path, name):
-    kind, examples = TextClassifier, [Example("my red " * n, "rake", "") for n in range(1, 6)]
-    if name == "vit":
-        kind, examples = ImageClassifier, []
-        for colour in ("red", "blue"):
-            Image.new("RGB", (16, 16), colour).save(path := tmp_path / f"{colour}.png")
-            examples.append(Example(str(path), "rake", ""))
-    learner = kind(str(pretrained(tmp_path / name, name)), 1, 1, THINGS)
+    examples = [Example("my red " * n, "rake", "") for n in range(1, 6)]
+    learner = TextClassifier(str(pretrained(tmp_path / name, name)), 1, 1, THINGS)
     model, encoded = learner.build(), learner.encode(examples)
     expected = learner.score(model, encoded)
     skip_frozen_layers(model)
@@ -170,74 +147,38 @@ def test_cached_activations_give_the_same_scores(tmp_path, name):
     np.testing.assert_allclose(learner.score(model, with_activations), expected, rtol=1e-6)
 
 
-def test_a_convolutional_baseline_barely_moves_the_rows_of_absent_labels(tmp_path):
-    Image.new("RGB", (16, 16), "red").save(path := tmp_path / "red.png")
-    learner = ImageClassifier(str(pretrained(tmp_path / "cnn", "resnet")), 1, 2, THINGS)
-    model, encoded = learner.build(), learner.encode([Example(str(path), THINGS[0], "")] * 2)
-    Trainer(learner, model, encoded, rate=1e-3, seed=0).train(1)
-    own, *absent = model.classifier[-1].weight.norm(dim=1).tolist()
-    assert 0 < max(absent) < own / 2
-
-
-def test_the_worst_member_is_judged_by_its_own_labels(experiment):
-    scored = np.array([(each.target != "rake", 1, 0) for each in experiment.data.test], float)
-    by_label, iid = (experiment.figures(scored, split, 0) for split in ("label", "iid"))
-    assert by_label["value"] == iid["value"] == round(5 / 6, 4)
-    assert by_label["worst_member"] <= 0.5 < iid["worst_member"] < iid["value"]
-
-
 @pytest.mark.usefixtures("script_in_this_process")
 def test_baselines_are_tuned_recorded_once_and_tabulated(experiment, tmp_path):
-    path, row = tmp_path / "results.jsonl", Row("things", "by label", experiment.workload, "label")
-    words = ["run", "--methods", "pooled", "alone", "--results", str(path)]
+    path, row = tmp_path / "results.jsonl", Row("things", experiment.workload, "label")
+    words = ["run", "--methods", "pooled", "--results", str(path)]
     public.measure(experiment, [row], public.parser().parse_args(words))
     lines, results = path.read_text(), Results(path)
-    ((together,), (alone,)) = (results.find(method=each) for each in ("pooled", "alone"))
-    assert together["value"] > alone["value"] and alone["worst_member"] == 0
-    assert 0 < together["milestone_cpu_s"] <= together["cpu_s"]
+    (together,) = results.find(method="pooled")
+    assert together["cpu_s"] > 0 and "standard_error" in together
     trials = {each["rate"]: each["validation"] or 0 for each in results.find(trial="pooled")}
     assert len(trials) >= 3 and trials[together["rate"]] == max(trials.values())
     public.measure(experiment, [row], public.parser().parse_args(words))
     assert path.read_text() == lines
 
-    common = {"worst_member": 0.5, "cpu_s": 10, "bytes": 2e7, "commit": "abc", "date": "today"}
+    common = {"standard_error": 0.02, "cpu_s": 10, "bytes": 2e7, "commit": "def", "cpu": "Z80"}
     for seed, value, options in ((0, 0.1, []), (0, 0.8, []), (1, 0.9, []), (1, 0.2, ["--set=a=b"])):
         results.add(key_of(row, "shoal", options) | common | {"seed": seed, "value": value})
-    assert "| not run | 85.0 (50.0) | none | 2 |" in table([row], results)
+    text = table([row], results)
+    assert (
+        f"| accuracy, % | 2.0 | {100 * together['value']:.1f} | not run | not run | 85.0 |" in text
+    )
+    assert "| not run | not run | 10 (20) |" in text
+    assert text.endswith(f"Commit: {together['commit']}, def. CPU: {together['cpu']}, Z80.")
 
 
 @pytest.mark.usefixtures("script_in_this_process")
-@pytest.mark.parametrize("method", ["pooled", "alone"])
-def test_a_reused_run_keeps_its_cpu(experiment, tmp_path, monkeypatch, method):
-    row = Row("things", "IID", experiment.workload, "iid")
+def test_a_reused_run_keeps_its_cpu(experiment, tmp_path, monkeypatch):
+    row = Row("things", experiment.workload, "iid")
     for cpu in ("first", "second"):
         monkeypatch.setattr("benchmarks.federated.results.cpu_name", lambda cpu=cpu: cpu)
-        words = ["run", "--methods", method, "--results", str(tmp_path / cpu)]
+        words = ["run", "--methods", "pooled", "--results", str(tmp_path / cpu)]
         public.measure(experiment, [row], public.parser().parse_args(words))
-        assert [each["cpu"] for each in Results(tmp_path / cpu).find(method=method)] == ["first"]
-
-
-def test_times_from_different_cpus_are_marked_and_not_averaged(experiment, tmp_path):
-    row, results = Row("things", "IID", experiment.workload, "iid"), Results(tmp_path / "results")
-    common = {"value": 1, "worst_member": 1, "bytes": 0, "commit": "abc"}
-    runs = [("pooled", "old", 7), ("shoal", "old", 900), ("shoal", "new", 10), ("shoal", "new", 20)]
-    for seed, (method, cpu, seconds) in enumerate(runs):
-        run = {"seed": seed, "cpu": cpu, "cpu_s": seconds, "date": f"2027-01-1{seed}"}
-        results.add(key_of(row, method) | common | run)
-    text = table([row], results)
-    assert "| 7 A | not run | not run | 15 B |" in text
-    assert "A: old; B: new." in text
-
-
-def test_each_number_of_members_has_its_own_baselines(experiment, tmp_path):
-    path, workload = tmp_path / "results.jsonl", experiment.workload
-    arguments = public.parser().parse_args(["run", "--methods", "alone", "--results", str(path)])
-    rows = [Row("things", "by label", workload, "label", members=size) for size in (4, 6)]
-    for row in rows:
-        sized = Experiment(workload, experiment.data, experiment.work, row.members)
-        public.measure(sized, [row], arguments)
-    assert [len(Results(path).find(**key_of(row, "alone"))) for row in rows] == [1, 1]
-    assert len([*experiment.work.glob("alone-*.safetensors")]) == 4 + 6
+        assert [each["cpu"] for each in Results(tmp_path / cpu).find(method="pooled")] == ["first"]
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -286,31 +227,6 @@ def test_fedavg_with_one_step_rounds_is_damped_if_that_validates_better(experime
     assert Baselines(experiment, results).fedavg("label", 0)["damped"]
 
 
-def test_the_heart_example_reads_what_the_benchmark_writes(tmp_path):
-    lines = [f"{30 + n},1,4,120,200,0,0,150,0,1.5,?,?,?,{n % 3}" for n in range(30)]
-    (tmp_path / "a.data").write_text("\n".join([*lines, "50,1,4,?,200,0,0,150,0,0,1,0,3,0"]))
-    data, learner = example_tasks.heart_disease(tmp_path), example_tasks.Heart("heart", 1, 4)
-    assert [*map(len, data)] == [18, 2, 0, 10]
-    learner.write(data.owned, tmp_path / "member.csv")
-    train, held_out = learner.task_class({}).read(str(tmp_path / "member.csv"))
-    assert (len(train), len(held_out)) == (18, 2)
-    assert {float(each["label"]) for each in train} == {0, 1}
-    assert learner.score(learner.build(), train).shape == (18, 3)
-
-
-def test_a_movie_history_has_only_training_ratings_of_other_movies(tmp_path):
-    (tmp_path / "movies.dat").write_text("".join(f"0{n}::Title::Drama\n" for n in range(10)))
-    ratings = (f"{user}::0{n}::{(user + n) % 11}::0\n" for user in range(5) for n in range(10))
-    (tmp_path / "ratings.dat").write_text("".join(ratings))
-    data, learner = example_tasks.movietweetings(tmp_path), example_tasks.Movies("movies", 1, 4)
-    known = {(each.group, each.input[0], each.target) for each in data.train}
-    for (movie, history), _, user in data.owned + data.test:
-        assert history and all(seen != movie and (user, seen, r) in known for seen, r in history)
-    learner.write(data.owned, tmp_path / "member.csv")
-    train, _ = learner.task_class({}).read(str(tmp_path / "member.csv"))
-    assert 0 < learner.value(learner.score(learner.build(), train)) < 10
-
-
 def test_the_cpu_time_of_a_command_includes_its_children(tmp_path, monkeypatch):
     child = "import time\nwhile time.process_time() < 0.3: pass"
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"
@@ -331,29 +247,50 @@ def test_a_terminated_benchmark_cleans_up():
     assert (done.returncode, done.stdout) == (143, "cleaned\n")
 
 
-@pytest.mark.parametrize("start", [[], ["--one-command"]])
+@pytest.mark.parametrize("start", [TOGETHER, FOUNDER, LATE])
 def test_real_nodes_train_a_row(experiment, monkeypatch, start):
     monkeypatch.setattr(processes, "SHOAL", SHOAL)
-    row = Row("things", "IID", experiment.workload, "iid")
-    result = run_shoal(experiment, row, 0, ["--epochs=2", "--set=train.nice=0", *start])
+    row = Row("things", experiment.workload, "iid", start=start)
+    result = run_shoal(experiment, row, "shoal", 0, ["--epochs=2", "--set=train.nice=0"])
     assert result["bytes"] > 0 and result["height"] >= 1
-    assert 0 < result["worst_member"] <= result["value"] <= 1
-    assert result["milestone_cpu_s"] <= result["cpu_s"]
+    assert 0 < json.loads(json.dumps(result))["value"] <= 1
+    assert len(result["trained"]) == 4 + (start == LATE)
     assert not any(experiment.work.glob("shoal-*/*/node0"))
-    assert json.loads(json.dumps(result))["reported_count"] > 0
 
 
-def test_unequal_members_have_sizes_that_fall_with_the_square_of_their_rank(experiment):
-    examples = [Example("text", "label", str(index % 100)) for index in range(300)]
-    experiment.data = divided(examples, [], [])
-    members, total = experiment.members(UNEQUAL_BY_GROUP, seed=0), len(experiment.data.owned)
-    shares = [len(each) / total for each in members]
-    assert shares == pytest.approx([0.70, 0.18, 0.08, 0.04], abs=0.03)
-    assert sorted(np.concatenate(members)) == [*range(total)]
+def test_the_plain_method_passes_its_recipe_to_init(experiment, monkeypatch):
+    def command(_, *words):
+        raise SystemExit(" ".join(map(str, words)))
+
+    monkeypatch.setattr("benchmarks.federated.nodes.Mesh.command", command)
+    with pytest.raises(SystemExit, match=r"^init .* --recipe plain"):
+        run_shoal(experiment, Row("things", experiment.workload, "iid"), "plain", 0)
 
 
-def test_a_small_first_member_leaves_equal_shares_to_the_others(experiment):
-    first, *others = members = experiment.members(SMALL_FIRST, seed=0)
-    sizes = [*map(len, others)]
-    assert 0 < 10 * len(first) < min(sizes) and max(sizes) - min(sizes) <= 1
-    assert sorted(np.concatenate(members)) == [*range(len(experiment.data.owned))]
+def test_standard_errors_follow_the_size_of_the_test_set():
+    hits = np.array([(n < 80, 1, 0) for n in range(100)], float)
+    assert TextClassifier("unused", 1, 1).standard_error(hits) == pytest.approx(0.04)
+    tagger = TokenClassifier("unused", 1, 1)
+    assert tagger.standard_error(hits) == tagger.standard_error(hits) == pytest.approx(0.04, 0.1)
+    squares = np.random.default_rng(0).normal(size=(800, 1)) ** 2
+    rows = np.hstack([squares, np.ones_like(squares), squares])
+    assert Regression("unused", 1, 1).standard_error(rows) == pytest.approx(1600**-0.5, 0.15)
+
+
+@pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
+def test_the_recorded_trials_suffice(row, tmp_path, monkeypatch):
+    recorded = Results(processes.ROOT / "benchmarks/data/public.jsonl")
+    monkeypatch.setattr(recorded, "add", None)
+    for name in ("_script", "_fedavg", "_pooled_cached", "_validated"):
+        monkeypatch.setattr(Baselines, name, lambda *_, **__: None)
+    monkeypatch.setattr(Baselines, "_members", lambda *_: [[None]] * 4)
+    monkeypatch.setattr(Baselines, "_result", lambda *_: {})
+    data = divided([Example("text", "label", "")], [], [])
+    baselines = Baselines(Experiment(row.workload, data, tmp_path), recorded)
+    assert baselines.pooled(0)["rate"] in RATES
+    assert baselines.fedavg(row.split, 0)["damped"] == (row.workload.name == "pairs")
+
+
+def test_a_line_that_is_still_being_written_is_not_read(tmp_path):
+    (path := tmp_path / "results.jsonl").write_text('{"seed": 0}\n{"se')
+    assert Results(path).find() == [{"seed": 0}]
