@@ -177,7 +177,7 @@ def source_of(
     module: Any = model.module
     # With the defaults of its class, which the checkpoint's own file may leave out.
     config = by_usual_names(module.config.to_dict())
-    tensors = ((name, each.numpy()) for name, each in merged_parameters(module))
+    tensors = ((name, each.cpu().numpy()) for name, each in merged_parameters(module))
     return Source(directory, config, tensors, model.context_length or 0, tokenizer, ends)
 
 

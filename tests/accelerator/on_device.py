@@ -13,11 +13,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+import typer.main
 
 import shoal
 from shoal.cli.doctor import torch_checks, torch_probe
 from shoal.cli.doctor.findings import Verdict
-from shoal.cli.main import main
+from shoal.cli.main import app, main
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
@@ -25,7 +26,7 @@ from shoal.node.storage.genesis import load_genesis
 from shoal.serving import serve, serve_task
 from shoal.serving.open_text import TextOpener
 from shoal.serving.sampling import Sampling
-from shoal.training import device_check
+from shoal.training import device_check, solo
 from shoal.training.device import accelerator, pick_device
 from shoal.training.errors import FallbackWarning
 from shoal.training.models.config import MODEL_WEIGHTS
@@ -36,7 +37,15 @@ from shoal.training.user.installed_tasks import task_config
 from testing import emulated_gpu
 from testing.forks.python import PYTHON
 from testing.mesh import TEXT, found_mesh
-from testing.processes import materialised_height, root_at, run_node, status, wait_until
+from testing.processes import (
+    Process,
+    invite,
+    materialised_height,
+    root_at,
+    run_node,
+    status,
+    wait_until,
+)
 from tests.node.serving_fixtures import ENDLESS, certify
 from tests.serving.test_compact_base import write_rounded
 from tests.training.example_tasks import write_line
@@ -116,7 +125,23 @@ def output_of(capsys, *words):
     return printed.out
 
 
-def test_the_self_test_passes_for_whole_models_lora_and_dp_sgd(monkeypatch, capsys):
+def with_device_option(command, name=""):
+    """Yield the names of the commands and subcommands that have an option for a device."""
+    if any(word in each.name for each in command.params for word in ("device", "accelerator")):
+        yield name
+    for word, each in getattr(command, "commands", {}).items():
+        yield from with_device_option(each, f"{name}_{word.replace('-', '_')}".lstrip("_"))
+
+
+def test_every_command_that_selects_a_device_has_a_test_here():
+    found = {*with_device_option(typer.main.get_command(app))}
+    assert {"run", "compress", "doctor"} <= found
+    # These two take the device from the nodes' settings.
+    for name in sorted(found | {"init", "demo"}):
+        assert any(f"{each}_".startswith(f"test_{name}_") for each in globals()), name
+
+
+def test_doctor_passes_for_whole_models_lora_and_dp_sgd(monkeypatch, capsys):
     for name, value in {"SPEED_WIDTH": 32, "SPEED_LAYERS": 1, "SPEED_S": 0.1}.items():
         monkeypatch.setattr(device_check, name, value)
     text = output_of(capsys, "doctor", "--accelerator")
@@ -125,7 +150,7 @@ def test_the_self_test_passes_for_whole_models_lora_and_dp_sgd(monkeypatch, caps
     assert text.count("tokens/s") == 2 and torch.__version__ in text
 
 
-def test_the_self_test_reports_a_fallback(monkeypatch, capsys, cases):
+def test_doctor_reports_a_fallback(monkeypatch, capsys, cases):
     def fail(*_, **__):
         raise RuntimeError("no such kernel")
 
@@ -334,6 +359,49 @@ def test_compress(node, tmp_path, capsys, how):
     assert losses["here"] == pytest.approx(losses["parent"], rel=0.02)
 
 
+@pytest.mark.parametrize("how", [(), ("--to", "3x", "--quantize", "bf16"), ("--quantize", "q4_0")])
+def test_compress_to_a_size_or_precision(node, tmp_path, capsys, devices_used, how):
+    words = ("--data", node.parent / "text", "--steps", 0, "--json")
+    facts = json.loads(output_of(capsys, "compress", node, tmp_path / "small", *how, *words))
+    assert facts["bytes"]["here"] < facts["bytes"]["parent"] / 2 and DEVICE in devices_used
+
+
+def test_init_fits_the_settings_to_the_accelerator(cases, node, tmp_path, capsys):
+    words = ("--nodes", 1, "--lora", "--model", cases[LORA]["base"], "--data", node.parent / "text")
+    output_of(capsys, "init", tmp_path / "mesh", *words, "--host", "127.0.0.1")
+    home = tmp_path / "mesh" / "node0"
+    settings = worker_configuration(load_settings(home), load_genesis(home / "genesis")[0])
+    assert not settings["int8"] and math.isfinite(train(session_of(settings), 1))
+
+
+def test_demo_trains_and_evaluates_its_baseline(tmp_path, devices_used):
+    # The nodes of the demo are those of `shoal run`.
+    settings, path = tiny_settings(device=DEVICE), str(tmp_path / "weights.f32")
+    trained = solo.run("alone", settings | {"steps": 2, "save": path})
+    settings["weights"] = path
+    assert solo.run("again", settings)["loss"] == pytest.approx(trained["loss"])
+    assert solo.run("text", settings | {"prompt": "The", "new_tokens": 2})["text"]
+    assert DEVICE in devices_used
+
+
+def test_join_trains_on_the_accelerator(cases, tmp_path):
+    base, new = Path(cases[LORA]["base"]), tmp_path / "new"
+    (home,) = found_mesh(tmp_path, nodes=1, base=base, lora={"rank": 2})
+    nodes = [run_node(home, "train.device=cpu", "train.max_rounds=2")]
+    listen, inspect = (f"127.0.0.1:{each}" for each in free_ports(2))
+    try:
+        wait_until(lambda: status(load_settings(home).node.inspect_listen), nodes)
+        words = ("--token", invite(home), "--dir", new, "--base", base, "--data", tmp_path / "text")
+        words += ("--listen", listen, "--device", DEVICE)
+        extra = (f"node.inspect={inspect}",)
+        nodes.append(Process(new, "join", *words, extra=extra, program=WITH_GPU))
+        wait_until(lambda: (reply := status(inspect)) and reply.training.round, nodes)
+        assert status(inspect).training.device == DEVICE
+    finally:
+        for each in nodes:
+            each.stop()
+
+
 def test_a_program_of_the_user(tmp_path):
     model = torch.nn.Linear(64, 1).to(DEVICE)
     (node,) = shoal.create_mesh(tmp_path / "mesh", model, host="127.0.0.1", port=free_ports(1)[0])
@@ -355,7 +423,7 @@ def test_a_program_of_the_user(tmp_path):
     assert model.weight.device.type == DEVICE and loss(model).item() < before / 2
 
 
-def test_a_gpu_and_a_cpu_certify_the_same_roots_and_report_fallbacks(cases, tmp_path, capsys):
+def test_run_on_a_gpu_and_a_cpu_gives_the_same_roots_and_fallbacks(cases, tmp_path, capsys):
     lora = {"rank": 2, "layers": [1]}
     homes = found_mesh(tmp_path, nodes=2, base=Path(cases[LORA]["base"]), lora=lora)
     addresses = [load_settings(each).node.inspect_listen for each in homes]
