@@ -47,10 +47,10 @@ from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.step_memory import is_float32_cpu
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.lora import last_layers
-from shoal.training.models import int8_products
 from shoal.training.models.config import IGNORE_INDEX, default_config
 from shoal.training.optim.local_steps import LocalTrainer
 from shoal.training.optim.schedule import Schedule
+from shoal.training.optional import seam
 from shoal.training.process import keep_memory, release_memory
 from shoal.training.task import Cursor
 
@@ -189,7 +189,7 @@ def compare_adapters(model: Path, *, steps: int) -> dict[str, Any]:
         release_memory()
         _, top = time_shoal(model, Path(directory), last=last, steps=steps)
         figures = {}
-        if is_float32_cpu("cpu") and int8_products.is_supported():
+        if is_float32_cpu("cpu") and seam.has_int8():
             release_memory()
             _, in_int8 = time_shoal(model, Path(directory), last=None, steps=steps, int8=True)
             figures["all_layers_int8_ms"] = in_int8.step_ms

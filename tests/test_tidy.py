@@ -65,11 +65,15 @@ CORE_FLOORS = {
         {"settings", "rounds"},
         {"workload"},
         {"lm", "tasks", "user"},
+        {"optional"},
         {"workloads", "compress"},
         {"session"},
         {"worker", "solo", "device_check"},
     ),
 }
+OPTIONAL, SEAM = "shoal.training.optional", "shoal.training.optional.seam"
+# The optional parts build on lm/, so these two files import upwards.
+SEAM_USERS_BELOW = {"training/lm/workload.py", "training/lm/sizing.py"}
 # Files that may see protobuf's generated classes: the translation layer and the two ends.
 PROTO_USERS = {
     "node/network/link_messages.py",
@@ -194,8 +198,18 @@ def test_subpackages_import_only_what_lies_below(path: Path) -> None:
     if path.parent == ROOT / "node":
         return  # Where the command begins.
     for target in imported_modules(ast.parse(path.read_text())):
+        if target.startswith(OPTIONAL) and relative(path) in SEAM_USERS_BELOW:
+            continue
         if target.startswith(f"shoal.{folder}.") and target.split(".")[2] != package:
             assert floor_of(floors, target) < floor_of(floors, module), f"may not import {target}"
+
+
+@for_each(sources(*FOLDERS, "testing", "benchmarks", "scripts", "examples"))
+def test_the_optional_parts_are_reached_only_through_the_seam(path: Path) -> None:
+    if path.parent != ROOT / "training" / "optional":
+        for module in imported_modules(ast.parse(path.read_text())):
+            is_inside = module.startswith(f"{OPTIONAL}.")
+            assert not is_inside or f"{module}.".startswith(f"{SEAM}."), f"may not import {module}"
 
 
 def import_cycle(texts: dict[str, str]) -> list[str]:

@@ -26,6 +26,7 @@ from shoal.training.optim.group import Leader, shared_loss
 from shoal.training.optim.local_steps import LocalTrainer
 from shoal.training.optim.progress import Progress
 from shoal.training.optim.schedule import Schedule
+from shoal.training.optional import seam
 from shoal.training.privacy.budget import Steps
 from shoal.training.privacy.full_batch import FullBatchTrainer
 from shoal.training.privacy.private_steps import BudgetedTrainer, PrivateTrainer
@@ -74,6 +75,7 @@ class TrainingSession:
         self.parameters = model.size
         if config.privacy is None:
             model.use_bfloat16_if_faster()
+            seam.use_bfloat16_kernels(model)
         elif device.type != "cuda":
             # Per-record gradients in bfloat16 need CUDA's fused attention.
             model.in_bfloat16 = False

@@ -28,6 +28,7 @@ from shoal.training.models.config import PARAMETERS_MAX
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.local_steps import LocalTrainer
 from shoal.training.optim.schedule import Schedule
+from shoal.training.optional import seam
 from shoal.training.privacy.settings import SHARED_DATA_CONFLICT
 from shoal.training.task import Cursor
 from shoal.training.workload import Data, Workload
@@ -55,6 +56,7 @@ def measure(request: MeshRequest) -> tuple[Measurements, Anchor]:
     anchor = first_anchor(model)
     if request.dp is None:
         model.use_bfloat16_if_faster()
+        seam.use_bfloat16_kernels(model)
     report_progress("testing a training step")
     workload.check(model, data)
     if chosen.base is not None and describe(config).generates_text:

@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from itertools import accumulate
 from typing import Any
 
@@ -11,7 +12,6 @@ import torch
 from shoal.training.data.conversations import Message, Question
 from shoal.training.errors import TrainingError, fall_back, one_line
 from shoal.training.lm.chat_template import PLAIN_CHAT_STOP, TemplateRefusal, plain_chat
-from shoal.training.lm.int8_steps import evaluating_in_int8
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import Tokenizer
 from shoal.training.models.inspection import evaluating
@@ -85,15 +85,15 @@ def continued(
     temperature: float = 0,
     top_k: int = 0,
     purpose: str = "sample answers",
-    is_exact: bool = True,
+    mode: Callable[[torch.nn.Module], AbstractContextManager[None]] = evaluating,
     is_enough: Callable[[int], bool] = lambda tokens: False,
 ) -> list[list[int]]:
     """Return up to `limit` generated tokens for each prompt, including the stop token.
 
     The result is [] for an empty prompt, and for all prompts if the model cannot generate text.
     Tokens are sampled with torch's global random state, or chosen greedily if `temperature` is 0.
-    `is_enough` gets the number of tokens so far, and may end all prompts early. Unless `is_exact`,
-    the model uses the 8-bit products of its steps.
+    `is_enough` gets the number of tokens so far, and may end all prompts early. `mode` holds the
+    module in evaluation mode.
     """
     length = max(map(len, prompts), default=0)
     nothing: list[list[int]] = [[] for _ in prompts]
@@ -123,7 +123,7 @@ def continued(
         return torch.full((len(tokens),), is_done, device=tokens.device)
 
     try:
-        with (evaluating if is_exact else evaluating_in_int8)(module), model.autocast():
+        with mode(module), model.autocast():
             input_ids, mask = input_ids.to(model.device), mask.to(model.device)
             if prefix:
                 shared = torch.tensor([prefix], device=model.device)

@@ -67,7 +67,7 @@ class SoftLabels(NamedTuple):
 
 
 class ReplaySpan(NamedTuple):
-    """The replay data (replay.py), which ends the training split from the index `begin` on."""
+    """The data of optional/replay.py, which ends the training split from the index `begin` on."""
 
     begin: int
     # The share of sequences that begin in it.

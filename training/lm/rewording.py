@@ -1,54 +1,29 @@
 """Augment short training questions, so that a model also answers their paraphrases.
 
 The easiest way to tell a few questions apart is by their first words, and a model that relies on
-those fails on paraphrases. Copies with other words inserted force it to use their content instead.
-With `train.rehearsal`, the words come from replayed questions, which the model must tell apart too.
-Otherwise they are random.
+those fails on paraphrases. Copies with random words inserted force it to use their content instead.
 """
 
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import replace
-from itertools import islice, product
+from itertools import product
 
 import numpy as np
 
 from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.encoding import Marks
+from shoal.training.lm.encoding import FIRST, TARGET, Marks
 from shoal.training.lm.generation import prompt
-from shoal.training.lm.opening_questions import Opening, Openings
-from shoal.training.lm.packing import document_begins
-from shoal.training.lm.replay import Replay, encoded
+from shoal.training.lm.opening_questions import Openings
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
 
-# Large datasets have enough variety of their own.
-QUESTIONS_MAX = 128
-ANSWER_TOKENS = 32
-# The most words that are inserted before a question, and within it.
-BEFORE, WITHIN = 7, 3
 # Random words are for corpora of up to SMALL_TOKENS, in runs of at least EPOCHS_MIN epochs.
 SMALL_TOKENS, EPOCHS_MIN, COPIES_MAX = 40_000, 4, 32
 # The most random words in a question, and the number of tokens that they are drawn from.
 RANDOM_WORDS_MAX, COMMON_TOKENS = 6, 6000
 
-
-def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: int) -> Corpus:
-    """Return the corpus with augmented copies of some of its questions appended."""
-    assert corpus.marks is not None, "replay is for conversations"
-    draws = random.Random(seed)
-    replayed = [each.words for each, _ in _questions(replay.tokens, replay.marks, tokenizer, draws)]
-    own = _questions(corpus.train, corpus.marks[0], tokenizer, draws)
-    examples = []
-    for opening, answer in islice(own, QUESTIONS_MAX if replayed else 0):
-        begins, within = ([w.strip("?.") for w in each] for each in draws.choices(replayed, k=2))
-        # Keep all original words, since any of them may determine the answer.
-        words = [opening.words[0].lower(), *opening.words[1:]]
-        place, start = draws.randrange(len(words)), draws.randrange(len(within))
-        words[place:place] = within[start : start + draws.randint(0, WITHIN)]
-        words[:0] = begins[: draws.randint(2, BEFORE)]
-        if question := prompt(tokenizer, opening.messages(words)):
-            examples.append((question, answer))
-    return extended(corpus, map(encoded, examples))
+# The tokens of a prompt and of its answer.
+Example = tuple[list[int], list[int]]
 
 
 def varied_epochs(size: int, run_tokens: int) -> int:
@@ -82,6 +57,13 @@ def with_varied_questions(corpus: Corpus, tokenizer: Tokenizer, seed: int, epoch
     return extended(corpus, parts)
 
 
+def encoded(example: Example) -> tuple[Tokens, Marks]:
+    """Return an example as a document whose targets are the answer."""
+    question, answer = example
+    marks = [FIRST, *[0] * (len(question) - 1), *[TARGET] * len(answer)]
+    return np.array(question + answer, np.uint32), np.array(marks, np.uint8)
+
+
 def extended(corpus: Corpus, parts: Iterable[tuple[Tokens, Marks]]) -> Corpus:
     """Return the corpus with further training documents."""
     assert corpus.marks is not None, "the parts are documents"
@@ -95,14 +77,3 @@ def _common_words(tokenizer: Tokenizer) -> list[str]:
     first = range(min(COMMON_TOKENS, tokenizer.vocabulary_size))
     words = (tokenizer.spelled([token]).strip() for token in first)
     return [word for word in words if word.isalpha()]
-
-
-def _questions(
-    tokens: Tokens, marks: Marks, tokenizer: Tokenizer, draws: random.Random
-) -> Iterator[tuple[Opening, list[int]]]:
-    """Yield short questions without a system message and the start of their answers, shuffled."""
-    openings, starts = Openings(tokenizer), document_begins(marks).tolist()
-    for start in draws.sample(starts, min(len(starts), 8 * QUESTIONS_MAX)):
-        opening = openings.at(tokens, marks, start)
-        if opening.words and not opening.system:
-            yield opening, opening.answer_tokens(tokens, marks, opening.answer + ANSWER_TOKENS)

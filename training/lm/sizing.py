@@ -11,7 +11,7 @@ from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition
 from shoal.training.lm.shuffled_epochs import default_step_tokens
 from shoal.training.lm.step_memory import is_float32_cpu, prefers_float32_base, step_bytes
 from shoal.training.lm.summary import Summary
-from shoal.training.models import int8_products
+from shoal.training.optional import seam
 from shoal.training.settings import Defaults, Machine, TrainingOptions, WorkloadSettings
 
 USUAL = TrainingOptions().sequence
@@ -149,7 +149,7 @@ def with_int8(settings: WorkloadSettings, machine: Machine, fit: Defaults) -> De
     if not fit.step_bytes or int8_obstacle(settings):
         return fit
     parameters = count_parameters(settings.model)
-    needed = fit.step_bytes + int8_products.BYTES_PER_WEIGHT * parameters
+    needed = fit.step_bytes + seam.INT8_BYTES_PER_WEIGHT * parameters
     if "int8" in settings.model_fields_set:
         return fit._replace(step_bytes=needed) if settings.int8 else fit
     has_room = needed <= INT8_MEMORY_SHARE * _available(machine.memory_bytes, machine)
@@ -166,7 +166,7 @@ def int8_obstacle(settings: WorkloadSettings) -> str:
         return "with differential privacy, compile or shard_base"
     if not is_float32_cpu(settings.device):
         return "on a GPU, or on a CPU with bfloat16 instructions"
-    return "" if int8_products.is_supported() else "without an x86 CPU with AVX2"
+    return "" if seam.has_int8() else "without an x86 CPU with AVX2"
 
 
 def _has_default_batch(settings: WorkloadSettings, corpus_tokens: int) -> bool:

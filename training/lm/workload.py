@@ -28,26 +28,17 @@ from shoal.training.lm.build import (
 )
 from shoal.training.lm.checkpoint import load_checkpoint
 from shoal.training.lm.corpus import Corpus, documents_of, load
-from shoal.training.lm.distillation import REQUIREMENTS, distilled_examples
 from shoal.training.lm.encoding import FIRST, TARGET, DocumentEncoder
 from shoal.training.lm.evaluation import document_batches, validation_batches
-from shoal.training.lm.int8_steps import PROBE_TOKENS, use_int8
 from shoal.training.lm.model import Batch, LanguageModel
 from shoal.training.lm.preview import describe, preview
 from shoal.training.lm.records import TextGradients, count_records
 from shoal.training.lm.repeated_prompts import NO_REPETITION, Repetition, repetition_in
-from shoal.training.lm.replay import Example, Replay, encoded
-from shoal.training.lm.rewording import (
-    extended,
-    varied_epochs,
-    with_rewordings,
-    with_varied_questions,
-)
+from shoal.training.lm.rewording import varied_epochs, with_varied_questions
 from shoal.training.lm.shared_corpus import part_of
 from shoal.training.lm.shuffled_epochs import CORPUS_TOKENS_MAX, ShuffledEpochs, default_step_tokens
 from shoal.training.lm.step_memory import prefers_float32_base
 from shoal.training.lm.summary import Summary
-from shoal.training.lm.token_files import MEMORY_BYTES
 from shoal.training.lm.tokenizer import Tokenizer, load_tokenizer
 from shoal.training.lm.trial import require_learning
 from shoal.training.models.activation_cache import ActivationCache
@@ -56,12 +47,10 @@ from shoal.training.models.build import count
 from shoal.training.models.config import KEPT_TENSORS, is_masked_lm
 from shoal.training.models.flat_model import shared_tensors, tensors_to_keep
 from shoal.training.models.frozen import convert_to_float32
-from shoal.training.models.fused_adapters import fuse_adapters
-from shoal.training.models.fused_norms import fuse_norms
 from shoal.training.models.inspection import context_length, layers_of, output_layer
-from shoal.training.models.sentence_encoder import SentenceEncoder
 from shoal.training.models.sharded_base import shard_base
 from shoal.training.models.weights_file import load_weights
+from shoal.training.optional import seam
 from shoal.training.privacy.fingerprints import Fingerprint
 from shoal.training.privacy.record_gradients import SYNTHETIC_TOKENS
 from shoal.training.settings import Defaults, Machine, SessionConfig, WorkloadSettings
@@ -88,9 +77,7 @@ class LanguageWorkload(Workload):
         self._choose: Callable[..., Choices] | None = None
         # Sequences per step, which `prepare` may reduce.
         self._batch = settings.batch
-        # The untrained model's own answers, which the first `prepare` generates.
-        self._replays: dict[LanguageModel, Replay | None] = {}
-        self._distilled: dict[LanguageModel, list[Example]] = {}
+        self._generated: dict[LanguageModel, seam.GeneratedData] = {}
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -221,8 +208,10 @@ class LanguageWorkload(Workload):
         model.may_unpack = not settings.shard_base
         if model.device.type == "cpu" and not model.in_bfloat16:
             self._speed_up_float32(model)
-        if settings.int8:
-            self._use_int8(model, data)
+        if settings.int8 and (obstacle := sizing.int8_obstacle(settings)):
+            fall_back(f"train.int8 has no effect {obstacle}")
+        elif settings.int8:
+            seam.use_int8(model, data, sequence)
         # These probes call the model: run them before it is compiled, and in all ranks at once.
         separates = data.marks is None or model.separates or model.may_unpack
         _ = settings.compile and model.ends_with_output
@@ -241,9 +230,9 @@ class LanguageWorkload(Workload):
             self._batch = max(1, min(settings.batch, size // (EPOCH_STEPS * sequence)))
         least = sequence + 1 if self._masked else 1
         own = part_of(data, members, one_stream=self._masked, least=least, directory=settings.cache)
-        if (replay := self._replay(model, data)) is not None:
-            own = with_rewordings(own, replay, self.tokenizer, settings.seed)
-            own = replay.appended_to(own, settings.rehearsal)
+        self._generated.setdefault(model, seam.GeneratedData(settings, model, self.tokenizer))
+        own = self._generated[model].with_replay(own, data)
+        replay = own.replay
         own, lower_layers = self._with_activation_cache(model, own)
         if lower_layers and own.windows is None:
             fall_back(lower_layers)
@@ -265,7 +254,7 @@ class LanguageWorkload(Workload):
             counted = self._public_step_tokens()
         sampler = sampler._replace(step_tokens=counted)
         if settings.sentence_encoder and own_share == 1:
-            fall_back(f"train.sentence_encoder has no effect: {REQUIREMENTS}")
+            fall_back(seam.NO_SYNTHETIC_QUESTIONS)
         questions = [[turns[-1]["content"], answer] for turns, answer in self._questions(own)]
         status = {"separates": separates, "lower_layers": lower_layers, "questions": questions}
         return Feed(own, sampler, status | {"rehearses": replay is not None})
@@ -283,57 +272,19 @@ class LanguageWorkload(Workload):
             parameters=count_parameters(settings.model),
         )
 
-    @property
-    def _may_generate_data(self) -> bool:
-        # Only a model with new adapters gives its original answers here, since a full model has not
-        # received its weights yet. Several processes would each generate different answers, and
-        # DP-SGD has too few steps to spare.
-        settings = self.settings
-        return bool(settings.lora) and settings.processes == 1 and settings.privacy is None
-
     def _augmented(self, model: LanguageModel, data: Corpus) -> tuple[Corpus, float]:
         """Return the data of all epochs, and the share of it that is not synthetic."""
         settings, tokenizer = self.settings, self.tokenizer
         epochs = varied_epochs(self.size(data), settings.run_tokens)
         varied = with_varied_questions(data, tokenizer, settings.seed, epochs)
-        if varied is data or not (settings.sentence_encoder and self._may_generate_data):
-            return varied, 1.0
-        # When the shards change later, the model is no longer the original one.
-        if model not in self._distilled:
-            encoder = SentenceEncoder(Path(settings.sentence_encoder), model.device)
-            self._distilled[model] = distilled_examples(
-                model, tokenizer, data, encoder,
-                epochs=epochs, seed=settings.seed, cache=settings.cache,
-            )  # fmt: skip
-        whole = extended(varied, map(encoded, self._distilled[model]))
+        whole = self._generated[model].with_synthetic_questions(varied, data, epochs)
         return whole, len(varied.train) / len(whole.train)
 
     def _speed_up_float32(self, model: LanguageModel) -> None:
         if prefers_float32_base(self.settings):
             convert_to_float32([model.module])
-        # The fused operations have no per-record gradients.
         if self.settings.privacy is None:
-            fuse_adapters(model.module)
-            fuse_norms(model.module)
-
-    def _use_int8(self, model: LanguageModel, data: Corpus) -> None:
-        tokens = data.train[: min(PROBE_TOKENS, self.settings.sequence)].astype(np.int64)
-        is_chat = data.summary.conversations > 0
-        if obstacle := sizing.int8_obstacle(self.settings):
-            fall_back(f"train.int8 has no effect {obstacle}")
-        elif not use_int8(model, torch.from_numpy(tokens)[None], is_chat=is_chat):
-            fall_back("train.int8 is not used, because it changes the model's predictions too much")
-
-    def _replay(self, model: LanguageModel, data: Corpus) -> Replay | None:
-        settings = self.settings
-        # A dataset that does not fit in memory is repeated too rarely to be overfitted.
-        is_useful = data.summary.conversations and data.train.nbytes <= MEMORY_BYTES
-        is_wanted = settings.rehearsal and is_useful and self._may_generate_data
-        if is_wanted and model not in self._replays:
-            self._replays[model] = Replay.of(
-                model, self.tokenizer, data, seed=settings.seed, run_tokens=settings.run_tokens
-            )
-        return self._replays.get(model)
+            seam.use_fused_operations(model)
 
     def _with_activation_cache(self, model: LanguageModel, data: Corpus) -> tuple[Corpus, str]:
         """Cache the layers below the first adapters if possible, and say whether they are."""

@@ -19,11 +19,8 @@ import torch
 
 from shoal.training.device import ACCELERATORS, multiplies_bfloat16
 from shoal.training.errors import TrainingError
-from shoal.training.models.attention import round_rotations, speed_up_attention
 from shoal.training.models.config import KEPT_TENSORS, name_in_files
 from shoal.training.models.frozen import is_compact
-from shoal.training.models.fused_adapters import fuse_adapters
-from shoal.training.models.fused_norms import fuse_norms
 from shoal.training.models.inspection import evaluating, text_config
 from shoal.training.scores import Score
 
@@ -171,11 +168,6 @@ class FlatModel(ABC):
             return
         is_wide = getattr(text_config(self.module), "hidden_size", 0) >= BFLOAT16_WIDTH
         self.in_bfloat16 = is_wide and multiplies_bfloat16(self.device)
-        if self.in_bfloat16:
-            speed_up_attention()
-            round_rotations(self.module)
-            fuse_adapters(self.module)
-            fuse_norms(self.module)
 
     def checkpoint_activations(self) -> None:
         """Enable activation checkpointing; raises TrainingError if the model lacks it."""

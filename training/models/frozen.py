@@ -18,7 +18,6 @@ from torch.nn import functional
 
 from shoal.training.errors import TrainingError
 from shoal.training.models.inspection import bypassed_layers, output_layer
-from shoal.training.models.int8_products import Products
 
 STORAGE_DTYPE = torch.bfloat16
 BITS = (16, 8, 4)
@@ -33,7 +32,7 @@ CONVERTED_VALUES = 1 << 20
 Weights = Callable[[torch.dtype], Iterator[torch.Tensor]]
 
 
-def _autocast_type(inputs: torch.Tensor) -> torch.dtype | None:
+def autocast_type(inputs: torch.Tensor) -> torch.dtype | None:
     """Return the type in which autocast multiplies these inputs, or None if it is off."""
     device = inputs.device.type
     is_on = not inputs.is_meta and torch.is_autocast_enabled(device)
@@ -48,7 +47,7 @@ class _Product(torch.autograd.Function):
 
     @staticmethod
     def forward(inputs: torch.Tensor, weights: Weights, bias: torch.Tensor | None) -> torch.Tensor:
-        dtype = _autocast_type(inputs) or inputs.dtype
+        dtype = autocast_type(inputs) or inputs.dtype
         inputs = inputs.to(dtype)
         parts = [functional.linear(inputs, block) for block in weights(dtype)]
         product = parts[0] if len(parts) == 1 else torch.cat(parts, -1)
@@ -60,36 +59,25 @@ class _Product(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, None, None]:
-        (gradient,) = gradients
-        total, start = None, 0
-        for block in ctx.weights(gradient.dtype):
-            part = gradient[..., start : start + len(block)] @ block
-            total, start = part if total is None else total + part, start + len(block)
-        return total, None, None
+        return input_gradient(gradients[0], ctx.weights), None, None
+
+
+def input_gradient(gradient: torch.Tensor, weights: Weights) -> torch.Tensor:
+    """Return g W, in the type of g."""
+    total, start = None, 0
+    for block in weights(gradient.dtype):
+        part = gradient[..., start : start + len(block)] @ block
+        total, start = part if total is None else total + part, start + len(block)
+    assert total is not None, "a layer has weights"
+    return total
 
 
 class FrozenLinear(torch.nn.Linear):
     """A linear layer whose weights do not change."""
 
-    # Set by lm/int8_steps.py.
-    in_int8: Products | None = None
-
-    def step_products(self, inputs: torch.Tensor) -> Products | None:
-        """Return the 8-bit products, if this layer has them and is in training mode.
-
-        Validation and sample answers must show the model as its users will run it.
-        """
-        if self.in_int8 is None or not self.training:
-            return None
-        is_float32 = (_autocast_type(inputs) or inputs.dtype) == torch.float32
-        return self.in_int8 if is_float32 and inputs.numel() else None
-
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the product, in the type of autocast or else in that of the inputs."""
-        if products := self.step_products(inputs):
-            outputs = products(inputs.reshape(-1, self.in_features)).view(*inputs.shape[:-1], -1)
-            return outputs if self.bias is None else outputs + self.bias
-        if (_autocast_type(inputs) or inputs.dtype) == self.weight.dtype:
+        if (autocast_type(inputs) or inputs.dtype) == self.weight.dtype:
             return super().forward(inputs)
         return self.product(inputs)
 

@@ -63,7 +63,7 @@ def _serve(inbox: Inbox, outbox: Outbox) -> NoReturn:
 
     torch.set_num_threads(int(configuration.get("threads", 1)))
     from shoal.training.device import keeps_residual
-    from shoal.training.models.attention import use_grouped_query_kernel
+    from shoal.training.optional.seam import use_grouped_query_kernel
     from shoal.training.session import TrainingSession, read_data
     from shoal.training.settings import SessionConfig
 

@@ -22,7 +22,7 @@ from shoal.training.task import Cursor
 from tests.node.chat_model import chat_files
 from tests.node.creation.test_create_mesh import make
 from tests.training.base_models import write_base
-from tests.training.lm.test_replay import documents
+from tests.training.lm.test_rewording import documents
 from tests.training.lm.test_shared_prefixes import chats
 from tests.training.worker_process import TINY_MODEL
 

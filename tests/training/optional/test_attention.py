@@ -9,7 +9,7 @@ from torch.nn import functional
 
 from shoal.training.lm.build import build_model
 from shoal.training.lm.model import LanguageModel
-from shoal.training.models import attention
+from shoal.training.optional import attention
 from tests.training.worker_process import TINY_MODEL
 
 RANDOM = torch.Generator().manual_seed(0)

@@ -4,9 +4,10 @@ import pytest
 import torch
 
 from shoal.training.errors import FallbackWarning
-from shoal.training.lm import int8_steps, sizing, step_memory
-from shoal.training.models import frozen, int8_products
+from shoal.training.lm import sizing, step_memory
+from shoal.training.models import frozen
 from shoal.training.models.inspection import output_layer
+from shoal.training.optional import int8_products, int8_steps, seam
 from tests.training.base_models import write_base
 from tests.training.lm.test_shuffled_epochs import session_in, train
 from tests.training.lm.test_training_memory import fit
@@ -45,14 +46,14 @@ def test_an_output_layer_in_bfloat16_is_sped_up_too(tmp_path, monkeypatch):
     monkeypatch.setattr(frozen, "READY_VALUES", 0)
     plain, fast = (session_in(tmp_path, MODEL, int8=on) for on in (False, True))
     head = output_layer(fast.model.module)
-    assert head.weight.dtype == torch.bfloat16 and head.in_int8 is not None
+    assert head.weight.dtype == torch.bfloat16 and isinstance(head, int8_products.Int8Linear)
     assert torch.cosine_similarity(train(plain)[1], train(fast)[1], dim=0) > 0.95
 
 
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ((int8_products, "is_supported", lambda: False), "has no effect without an x86 CPU"),
+        ((seam, "has_int8", lambda: False), "has no effect without an x86 CPU"),
         ((int8_steps, "DIVERGENCE_LIMIT", 1e-9), "changes the model's predictions too much"),
     ],
 )

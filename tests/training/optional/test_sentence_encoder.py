@@ -8,9 +8,9 @@ import transformers
 from torch.nn.functional import normalize
 
 from shoal.training.errors import FallbackWarning, TrainingError
-from shoal.training.models import sentence_encoder
 from shoal.training.models.build import seeded
-from shoal.training.models.sentence_encoder import SentenceEncoder
+from shoal.training.optional import sentence_encoder
+from shoal.training.optional.sentence_encoder import SentenceEncoder
 
 CPU = torch.device("cpu")
 TEXTS = ["a long text of words", "b", "two words", "c"]

@@ -5,7 +5,11 @@ import zlib
 import torch
 from torch.nn.functional import normalize
 
-from shoal.training.lm.synthetic_questions import RELATED_WORDS, Vocabulary, synthetic_questions
+from shoal.training.optional.synthetic_questions import (
+    RELATED_WORDS,
+    Vocabulary,
+    synthetic_questions,
+)
 
 TOPICS = ("pet", "fee", "map")
 ROWS = [

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 
 from shoal.training.models.frozen import STORAGE_DTYPE, FrozenLinear
-from shoal.training.models.int8_products import Products
+from shoal.training.optional.int8_products import Int8Linear, Products
 
 # The names of layers that usually read the same input, in the order in which they are called.
 SIBLINGS = (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj"))
@@ -31,7 +31,7 @@ def fuse_adapters(module: torch.nn.Module) -> None:
         layers = {
             name: _Layer(each)
             for name, each in parent.named_children()
-            if type(getattr(each, "base_layer", None)) is FrozenLinear
+            if type(getattr(each, "base_layer", None)) in (FrozenLinear, Int8Linear)
         }
         for names in SIBLINGS:
             if group := [layers[name] for name in names if name in layers]:
@@ -81,11 +81,13 @@ class _Layer:
 
     def _frozen(self, inputs: torch.Tensor, dtype: torch.dtype) -> _Frozen | None:
         """Return the base layer's part of the operation, or None if peft has to compute it."""
-        products = self._base.step_products(inputs)
-        if products is None and self._base.weight.dtype == dtype:
-            products = Products.exact(self._base.weight)
-        is_fused = products is not None and not self._module.merged
-        return _Frozen(products, self._base.bias) if is_fused else None
+        base = self._base
+        if self._module.merged:
+            return None
+        if isinstance(base, Int8Linear) and base.uses_int8(inputs):
+            return _Frozen(base.products, base.bias)
+        is_ready = base.weight.dtype == dtype
+        return _Frozen(Products.exact(base.weight), base.bias) if is_ready else None
 
 
 class _Adapted(torch.autograd.Function):

@@ -8,7 +8,7 @@ from transformers.models.gemma.modeling_gemma import GemmaRMSNorm
 from transformers.models.llama.modeling_llama import LlamaRMSNorm
 from transformers.models.qwen3.modeling_qwen3 import Qwen3RMSNorm
 
-from shoal.training.models.fused_norms import fuse_norms
+from shoal.training.optional.fused_norms import fuse_norms
 
 
 class CenteredRMSNorm(LlamaRMSNorm):

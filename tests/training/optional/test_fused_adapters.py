@@ -8,7 +8,7 @@ import torch
 from shoal.training.lora import Lora
 from shoal.training.models.adapters import add_adapters
 from shoal.training.models.frozen import convert_to_float32, freeze
-from shoal.training.models.fused_adapters import fuse_adapters
+from shoal.training.optional.fused_adapters import fuse_adapters
 
 LORA = Lora(rank=4, alpha=12, target_modules=["0", "2"], base="base", base_files={})
 
@@ -51,7 +51,7 @@ def test_without_autocast_nothing_is_rounded():
 
 @pytest.mark.parametrize("transposes", [False, True])
 def test_a_base_in_float32_is_fused_without_rounding(monkeypatch, transposes):
-    monkeypatch.setattr("shoal.training.models.fused_adapters.PREFERS_FEW_ROWS", transposes)
+    monkeypatch.setattr("shoal.training.optional.fused_adapters.PREFERS_FEW_ROWS", transposes)
     module, inputs = adapted(), torch.randn(2, 5, 16, requires_grad=True)
     expected = results(module, inputs, autocast=False)
     convert_to_float32([module])

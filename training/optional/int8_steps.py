@@ -3,15 +3,21 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import Any
 
 import torch
 from torch.nn import functional
 
 from shoal.training.lm.model import LanguageModel
-from shoal.training.models.frozen import FrozenLinear
+from shoal.training.models.frozen import FrozenLinear, input_gradient
 from shoal.training.models.inspection import evaluating, output_layer
-from shoal.training.models.int8_products import Int8Matrix, Products, Quantiser, is_worthwhile
-from shoal.training.models.sampled_products import sampled_product
+from shoal.training.optional.int8_products import (
+    Int8Linear,
+    Int8Matrix,
+    Products,
+    Quantiser,
+    is_worthwhile,
+)
 
 # The predictions for this many tokens may change by at most this KL divergence, in nats per token.
 PROBE_TOKENS, DIVERGENCE_LIMIT = 64, 0.1
@@ -20,19 +26,24 @@ PROBE_TOKENS, DIVERGENCE_LIMIT = 64, 0.1
 def use_int8(model: LanguageModel, tokens: torch.Tensor, *, is_chat: bool) -> bool:
     """Try the products on some text, int64 [1, n]. Returns whether they stay on."""
     quantise, output = Quantiser(), getattr(output_layer(model.module), "weight", None)
+    modules: Iterator[Any] = model.module.modules()
     layers = [
         each
-        for each in model.module.modules()
-        if type(each) is FrozenLinear and not each.weight.requires_grad
+        for each in modules
+        if type(each) in (FrozenLinear, Int8Linear)
+        and not each.weight.requires_grad
+        and is_worthwhile(each.weight)
     ]
     for layer in layers:
-        layer.in_int8 = _products(layer.weight, quantise, is_output=layer.weight is output)
+        layer.__class__ = Int8Linear
+        layer.products = _products(layer, quantise, is_output=layer.weight is output)
     # In some models, rounding spoils the prediction after the first token and hardly any other.
     # A chat is not trained on that prediction.
     if divergences(model, tokens)[int(is_chat) :].mean() <= DIVERGENCE_LIMIT:
         return True
     for layer in layers:
-        layer.in_int8 = None
+        layer.__class__ = FrozenLinear
+        del layer.products
     return False
 
 
@@ -40,7 +51,7 @@ def use_int8(model: LanguageModel, tokens: torch.Tensor, *, is_chat: bool) -> bo
 def evaluating_in_int8(module: torch.nn.Module) -> Iterator[None]:
     """Like `evaluating`, but the layers that have 8-bit products use them."""
     with evaluating(module):
-        layers = [each for each in module.modules() if isinstance(each, FrozenLinear)]
+        layers = [each for each in module.modules() if isinstance(each, Int8Linear)]
         for layer in layers:
             layer.train()
         try:
@@ -58,8 +69,9 @@ def divergences(model: LanguageModel, tokens: torch.Tensor) -> torch.Tensor:
     return functional.kl_div(found, exact, reduction="none", log_target=True).sum(-1)
 
 
-def _products(weight: torch.Tensor, quantise: Quantiser, *, is_output: bool) -> Products | None:
-    if not is_worthwhile(weight):
-        return None
-    forward, backward = (Int8Matrix(weight, quantise, transposed=each) for each in (False, True))
-    return Products(forward, partial(sampled_product, weight=weight) if is_output else backward)
+def _products(layer: FrozenLinear, quantise: Quantiser, *, is_output: bool) -> Products:
+    forward = Int8Matrix(layer.weight, quantise)
+    # Most gradients of the logits are so small that 8 bits would round them to 0.
+    if is_output:
+        return Products(forward, partial(input_gradient, weights=layer.weights))
+    return Products(forward, Int8Matrix(layer.weight, quantise, transposed=True))

@@ -14,10 +14,13 @@ Sources: the questions are generated as in Magpie (Xu et al., 2024), and replaye
 self-synthesized rehearsal (Huang et al., 2024).
 """
 
+import random
 import time
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import NamedTuple, Self
 
 import numpy as np
@@ -28,8 +31,11 @@ from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import FIRST, TARGET, Marks
 from shoal.training.lm.generation import before_question, continued, prompt
 from shoal.training.lm.model import LanguageModel
-from shoal.training.lm.packing import ReplaySpan, SoftLabels
+from shoal.training.lm.opening_questions import Opening, Openings
+from shoal.training.lm.packing import ReplaySpan, SoftLabels, document_begins
+from shoal.training.lm.rewording import Example, encoded, extended
 from shoal.training.lm.tokenizer import Tokenizer, Tokens
+from shoal.training.optional.int8_steps import evaluating_in_int8
 
 QUESTIONS = 256
 # The time that the first questions take decides how many follow. Generation may take this share of
@@ -54,11 +60,12 @@ DUPLICATE_TOKENS = 3
 LEAST = 8
 # The limits of `general_questions`.
 SHORT_QUESTIONS, SHORT_QUESTION_TOKENS, SHORT_TOP_K = 192, 12, 50
+# The most questions that are reworded, and the tokens that each keeps of its answer.
+REWORDED_MAX, REWORDED_TOKENS = 128, 32
+# The most words that are inserted before a question, and within it.
+BEFORE, WITHIN = 7, 3
 
-# The tokens of a prompt and of its answer.
-Example = tuple[list[int], list[int]]
-
-_continued = partial(continued, purpose="replay data", is_exact=False)
+replayed_after = partial(continued, purpose="replay data", mode=evaluating_in_int8)
 
 
 class Replay(NamedTuple):
@@ -121,11 +128,23 @@ class Replay(NamedTuple):
         )
 
 
-def encoded(example: Example) -> tuple[Tokens, Marks]:
-    """Return an example as a document whose targets are the answer."""
-    question, answer = example
-    marks = [FIRST, *[0] * (len(question) - 1), *[TARGET] * len(answer)]
-    return np.array(question + answer, np.uint32), np.array(marks, np.uint8)
+def with_rewordings(corpus: Corpus, replay: Replay, tokenizer: Tokenizer, seed: int) -> Corpus:
+    """Append copies of some questions, with words of replayed ones that must not decide."""
+    assert corpus.marks is not None, "replay is for conversations"
+    draws = random.Random(seed)
+    replayed = [each.words for each, _ in _openings(replay.tokens, replay.marks, tokenizer, draws)]
+    own = _openings(corpus.train, corpus.marks[0], tokenizer, draws)
+    examples = []
+    for opening, answer in islice(own, REWORDED_MAX if replayed else 0):
+        begins, within = ([w.strip("?.") for w in each] for each in draws.choices(replayed, k=2))
+        # Keep all original words, since any of them may determine the answer.
+        words = [opening.words[0].lower(), *opening.words[1:]]
+        place, start = draws.randrange(len(words)), draws.randrange(len(within))
+        words[place:place] = within[start : start + draws.randint(0, WITHIN)]
+        words[:0] = begins[: draws.randint(2, BEFORE)]
+        if question := prompt(tokenizer, opening.messages(words)):
+            examples.append((question, answer))
+    return extended(corpus, map(encoded, examples))
 
 
 def general_questions(
@@ -151,7 +170,7 @@ def _questions(
     """Complete each prefix to a question, with up to `limit` further tokens."""
     ends, texts = {*tokenizer.special, *tokenizer.document_end}, set[str]()
     starts = [before + each for each in prefixes]
-    rests = _continued(model, tokenizer, starts, limit, temperature=1.0, top_k=top_k)
+    rests = replayed_after(model, tokenizer, starts, limit, temperature=1.0, top_k=top_k)
     for prefix, rest in zip(prefixes, rests, strict=True):
         text = tokenizer.decode(prefix + rest).strip()
         # Of a text that was truncated, only a complete first question is usable.
@@ -171,7 +190,7 @@ def _generated(
         for text in _questions(model, tokenizer, before, prefixes)
         if (tokens := prompt(tokenizer, [{"role": "user", "content": text}]))
     }
-    answers = _continued(model, tokenizer, [*prompts.values()], ANSWER_TOKENS)
+    answers = replayed_after(model, tokenizer, [*prompts.values()], ANSWER_TOKENS)
     return dict(zip(prompts, zip(prompts.values(), answers, strict=True), strict=True))
 
 
@@ -225,11 +244,22 @@ def _prefixes(tokens: Tokens, marks: Marks, before: list[int], seed: int) -> lis
     An entry is empty if its conversation does not start with `before`, for example because it has
     its own system message.
     """
-    random = np.random.default_rng(seed)
-    starts = random.choice(np.flatnonzero(marks & FIRST), QUESTIONS)
-    lengths = random.integers(0, PREFIX_MAX, QUESTIONS, endpoint=True)
+    draws = np.random.default_rng(seed)
+    starts = draws.choice(np.flatnonzero(marks & FIRST), QUESTIONS)
+    lengths = draws.integers(0, PREFIX_MAX, QUESTIONS, endpoint=True)
     indices = []
     for start, length in zip(starts, lengths, strict=True):
         prefix = tokens[start : start + len(before) + length].tolist()
         indices.append(prefix[len(before) :] if prefix[: len(before)] == before else [])
     return indices
+
+
+def _openings(
+    tokens: Tokens, marks: Marks, tokenizer: Tokenizer, draws: random.Random
+) -> Iterator[tuple[Opening, list[int]]]:
+    """Yield short questions without a system message and the start of their answers, shuffled."""
+    openings, starts = Openings(tokenizer), document_begins(marks).tolist()
+    for start in draws.sample(starts, min(len(starts), 8 * REWORDED_MAX)):
+        opening = openings.at(tokens, marks, start)
+        if opening.words and not opening.system:
+            yield opening, opening.answer_tokens(tokens, marks, opening.answer + REWORDED_TOKENS)

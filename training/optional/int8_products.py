@@ -15,6 +15,8 @@ from typing import Any, NamedTuple, Self
 import torch
 from torch.nn import functional
 
+from shoal.training.models.frozen import FrozenLinear, autocast_type
+
 # The number of values that are rotated together. The cost of the rotation grows in proportion.
 BLOCK = 32
 # With fewer weights than this, quantising the other factor costs more than the product saves.
@@ -55,6 +57,25 @@ class _Differentiable(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None]:
         return ctx.products.backward(*gradients), None
+
+
+class Int8Linear(FrozenLinear):
+    """A frozen layer with 8-bit products. They are not used in evaluation mode, because validation
+    and sample answers must show the model as its users will run it."""
+
+    products: Products
+
+    def uses_int8(self, inputs: torch.Tensor) -> bool:
+        """Whether the 8-bit products apply to these inputs."""
+        is_float32 = (autocast_type(inputs) or inputs.dtype) == torch.float32
+        return self.training and is_float32 and inputs.numel() > 0
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the product."""
+        if not self.uses_int8(inputs):
+            return super().forward(inputs)
+        outputs = self.products(inputs.reshape(-1, self.in_features)).view(*inputs.shape[:-1], -1)
+        return outputs if self.bias is None else outputs + self.bias
 
 
 class Quantised(NamedTuple):

@@ -7,16 +7,16 @@ import pytest
 from tokenizers import Tokenizer, decoders, models
 
 from shoal.training.errors import FallbackWarning
-from shoal.training.lm import distillation, workload
-from shoal.training.lm.distillation import ANSWER_TOKENS, answer_starts, whole_words
-from shoal.training.lm.synthetic_questions import Synthetic
 from shoal.training.lm.tokenizer import FileTokenizer
+from shoal.training.optional import distillation, seam
+from shoal.training.optional.distillation import ANSWER_TOKENS, answer_starts, whole_words
+from shoal.training.optional.synthetic_questions import Synthetic
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from tests.node.chat_model import chat_files
 from tests.training.base_models import adapters_of, write_base
-from tests.training.lm.test_replay import ROWS, documents
-from tests.training.models.test_sentence_encoder import write_encoder
+from tests.training.lm.test_rewording import ROWS, documents
+from tests.training.optional.test_sentence_encoder import write_encoder
 from tests.training.worker_process import TINY_MODEL, tiny_settings
 
 
@@ -64,7 +64,7 @@ def test_new_questions_keep_the_system_message_and_get_their_answers(session_wit
         return Synthetic([("cat dog?", 3)], ["fish?"])
 
     monkeypatch.setattr(distillation, "synthetic_questions", synthetic)
-    monkeypatch.setattr(distillation, "continued", lambda *_, **__: [[70, 71]])
+    monkeypatch.setattr(distillation, "replayed_after", lambda *_, **__: [[70, 71]])
     monkeypatch.setattr(distillation, "relevant", list)
     roles = ("system", "user", "assistant")
     turns = (("Be brief.", each["prompt"], each["completion"]) for each in ROWS)
@@ -81,7 +81,7 @@ def test_new_questions_keep_the_system_message_and_get_their_answers(session_wit
 
 
 def test_only_the_original_model_generates_examples(session_with, monkeypatch):
-    monkeypatch.setattr(workload, "distilled_examples", once := Mock(return_value=[([5], [6])]))
+    monkeypatch.setattr(seam, "distilled_examples", once := Mock(return_value=[([5], [6])]))
     session = session_with()
     session.workload.prepare(session.model, session.workload.read(session.workload.settings.data))
     assert once.call_count == 1

@@ -9,24 +9,22 @@ import pytest
 import torch
 
 from shoal.training.errors import FallbackWarning
-from shoal.training.lm import replay as rehearsal
 from shoal.training.lm import token_files
 from shoal.training.lm.build import build_model
-from shoal.training.lm.corpus import load
 from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.model import LanguageModel
-from shoal.training.lm.replay import Replay, general_questions
-from shoal.training.lm.rewording import varied_epochs, with_rewordings, with_varied_questions
 from shoal.training.lm.tokenizer import load_tokenizer
 from shoal.training.models.config import IGNORE_INDEX
+from shoal.training.optional import replay as rehearsal
+from shoal.training.optional.replay import Replay, general_questions, with_rewordings
 from shoal.training.session import TrainingSession
 from shoal.training.settings import SessionConfig
 from shoal.training.task import Cursor
 from tests.node.chat_model import chat_files
 from tests.training.base_models import adapters_of, write_base
+from tests.training.lm.test_rewording import ROWS, read
 from tests.training.worker_process import TINY_MODEL, tiny_settings
 
-ROWS = [{"prompt": f"What is {n}?", "completion": f"{n * 7 % 61} less 1"} for n in range(60)]
 END = 2
 # Letters of the tokenizer.
 A_TO_Z = (67, 93)
@@ -65,11 +63,6 @@ def tokenizer(tmp_path):
 @pytest.fixture
 def corpus(tmp_path, tokenizer):
     return read(tmp_path, tokenizer, ROWS)
-
-
-def read(directory, tokenizer, rows):
-    (directory / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    return load(str(directory / "chats.jsonl"), tokenizer)
 
 
 def test_the_model_answers_its_own_questions_without_excuses(model, tokenizer, corpus):
@@ -145,31 +138,6 @@ def test_questions_come_again_with_other_words_and_their_own_answers(model, toke
         )
         number = re.fullmatch(r"<s>\[user].+ what .*is .*?(\d+)\?<.turn.>\[assistant]", asked)[1]
         assert answer.startswith(ROWS[int(number)]["completion"])
-
-
-def documents(corpus, tokenizer):
-    tokens, marks = corpus.train, corpus.marks[0]
-    for places in np.split(np.arange(len(tokens)), np.flatnonzero(marks & FIRST)[1:]):
-        is_answer = marks[places] == TARGET
-        yield [tokenizer.spelled(tokens[places][part].tolist()) for part in (~is_answer, is_answer)]
-
-
-def test_repeated_questions_get_random_words_and_keep_their_own_and_their_answers(
-    tmp_path, tokenizer
-):
-    long = [{"prompt": f"{n} " + "word " * 20, "completion": "long " * 20} for n in range(9)]
-    corpus = read(tmp_path, tokenizer, ROWS + long)
-    found = with_varied_questions(corpus, tokenizer, 0, epochs=5)
-    assert found.held_out is corpus.held_out and found.train.dtype == corpus.train.dtype
-    before, after = [*documents(corpus, tokenizer)], [*documents(found, tokenizer)]
-    assert after[: len(before)] == before
-    for (question, answer), (noisy, same) in zip(before * 5, after, strict=True):
-        words = iter(noisy.replace("]", "] ").split())
-        assert all(word in words for word in question.replace("]", "] ").split())
-        assert same == answer and (noisy == question or "long" not in answer)
-    assert len({question for question, _ in after}) > 3 * len(before)
-    assert varied_epochs(1000, run_tokens=5000) == 5 and not varied_epochs(1000, run_tokens=3000)
-    assert with_varied_questions(corpus, tokenizer, 0, epochs=0) is corpus
 
 
 def test_a_model_that_ends_no_question_rehearses_nothing(model, tokenizer, corpus):

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from shoal.training.models import int8_products
-from shoal.training.models.int8_products import Int8Matrix, Quantiser, is_supported, is_worthwhile
+from shoal.training.optional import int8_products
+from shoal.training.optional.int8_products import Int8Matrix, Quantiser, is_supported, is_worthwhile
 
 pytestmark = pytest.mark.skipif(
     torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"), reason="needs an x86 CPU"

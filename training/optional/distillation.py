@@ -11,14 +11,14 @@ from operator import eq
 from pathlib import Path
 
 from shoal.training.lm.corpus import Corpus
-from shoal.training.lm.generation import continued, prompt
+from shoal.training.lm.generation import prompt
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.opening_questions import Opening, Openings
-from shoal.training.lm.replay import Example, general_questions, relevant
-from shoal.training.lm.rewording import EPOCHS_MIN, SMALL_TOKENS
-from shoal.training.lm.synthetic_questions import Vocabulary, synthetic_questions
+from shoal.training.lm.rewording import EPOCHS_MIN, SMALL_TOKENS, Example
 from shoal.training.lm.tokenizer import Tokenizer
-from shoal.training.models.sentence_encoder import SentenceEncoder
+from shoal.training.optional.replay import general_questions, relevant, replayed_after
+from shoal.training.optional.sentence_encoder import SentenceEncoder
+from shoal.training.optional.synthetic_questions import Vocabulary, synthetic_questions
 
 # The number of synthetic questions for each real one that a run reads, and their limit in total.
 PER_QUESTION, QUESTIONS_MAX = 3, 8192
@@ -65,10 +65,7 @@ def distilled_examples(
     examples = [(asked(text, openings[row]), starts[row]) for text, row in found.related]
     prompts, replayed = sorted(map(asked, found.unrelated, cycle(openings)), key=len), []
     for first in range(0, len(prompts), BATCH):
-        replayed += continued(
-            model, tokenizer, prompts[first : first + BATCH], ANSWER_TOKENS,
-            purpose="replay data", is_exact=False,
-        )  # fmt: skip
+        replayed += replayed_after(model, tokenizer, prompts[first : first + BATCH], ANSWER_TOKENS)
     examples += relevant([*zip(prompts, replayed, strict=True)])
     return [each for each in examples if all(each)]
 
