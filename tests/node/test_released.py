@@ -1,9 +1,11 @@
-"""What the last release (commit 4d1828b) offered still works, and what it stored still opens."""
+"""The public names of the releases still work, and what commit 4d1828b stored still opens."""
 
 import asyncio
 import dataclasses
 import importlib
+import inspect
 import json
+import pkgutil
 import re
 import subprocess
 from collections.abc import Iterator
@@ -14,14 +16,17 @@ import torch
 import typer
 from transformers import AutoModelForCausalLM
 
+import shoal
 from shoal.cli.main import app
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.node.identity.identity import Identity
 from shoal.node.identity.key_backup import import_key
 from shoal.node.membership.invitations import parse_line
 from shoal.node.settings.node_settings import setting_names
+from shoal.node.settings.presets import SECURE_AGGREGATION
 from shoal.node.telemetry.run_store import read_run, runs_of
 from shoal.node.verify import verify_checkpoint
+from shoal.training.privacy.settings import Privacy
 from testing.mesh import any_address, running, until
 
 ROOT = Path(__file__).parents[2]
@@ -53,6 +58,11 @@ def test_every_setting_and_mesh_parameter_is_there():
     }
 
 
+def test_every_privacy_setting_is_there():
+    fields = {each.name for each in dataclasses.fields(Privacy)}
+    assert set(NAMES["privacy"]) <= {*fields, SECURE_AGGREGATION}
+
+
 def test_every_grpc_method_and_message_field_is_there():
     files = [
         importlib.import_module(f"shoal.proto.{path.stem}") for path in ROOT.glob("proto/*_pb2.py")
@@ -71,20 +81,35 @@ def test_every_grpc_method_and_message_field_is_there():
 
 
 def test_every_route_metric_and_log_event_is_there():
-    text = "".join(
-        path.read_text()
-        for each in ("node", "serving", "cli", "export")
-        for path in (ROOT / each).rglob("*.py")
-    )
+    packages = [each for each in (ROOT / "src" / "shoal").iterdir() if each.is_symlink()]
+    text = "".join(path.read_text() for each in packages for path in each.rglob("*.py"))
     quoted = set(re.findall(r'"([^"\n]+)"', text))
     for kind in ("http", "metrics", "log_events"):
-        assert set(NAMES[kind]) <= quoted, kind
+        assert not set(NAMES[kind]) - quoted, kind
+
+
+def test_the_package_exports_its_released_names():
+    released = {name.removeprefix("shoal.") for name in NAMES["python"] if name.count(".") == 1}
+    assert released <= set(shoal.__all__)
+
+
+@pytest.mark.parametrize("name", NAMES["modules"])
+def test_former_module_paths_import(name):
+    importlib.import_module(name)
 
 
 @pytest.mark.parametrize("name", NAMES["python"])
-def test_documented_import_paths_work(name):
-    module, _, attribute = name.rpartition(".")
-    assert callable(getattr(importlib.import_module(module), attribute))
+def test_documented_imports_accept_their_released_arguments(name):
+    found = pkgutil.resolve_name(name)
+    if not (released := NAMES["python"][name]):
+        return
+    signature = inspect.signature(found)
+    # As in a signature, the names after "*" are keyword-only.
+    positional = released[: released.index("*")] if "*" in released else released
+    keywords = dict.fromkeys(released[len(positional) + 1 :])
+    assert list(signature.parameters)[: len(positional)] == positional
+    # This also fails if a new argument has no default.
+    signature.bind(*positional, **keywords)
 
 
 @pytest.fixture
