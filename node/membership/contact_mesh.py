@@ -19,7 +19,6 @@ from shoal.node.common.addresses import is_sound_address
 from shoal.node.common.counters import Meters
 from shoal.node.common.errors import (
     BusyError,
-    NotAdmittedError,
     PeerError,
     UnreachableError,
     UserError,
@@ -28,7 +27,7 @@ from shoal.node.common.progress import report_progress
 from shoal.node.common.proxy import Proxy
 from shoal.node.identity.identity import short
 from shoal.node.membership.fetch_genesis import fetch_genesis, fetch_tokenizer
-from shoal.node.membership.invitations import REFUSALS
+from shoal.node.membership.invitations import REFUSALS, refusal_error
 from shoal.node.membership.verify_history import is_history_known, require_same_history
 from shoal.node.network import transfers
 from shoal.node.network.channels import open_channel
@@ -117,7 +116,7 @@ async def fetch_mesh(
                 require_same_history(certifier.epochs(described), invitation)
         except transfers.FetchFailed as error:
             if isinstance(error, transfers.NotInvited) and error.reason in REFUSALS:
-                raise NotAdmittedError(REFUSALS[error.reason]) from None
+                raise refusal_error(error.reason) from None
             why = f"cannot download the mesh's files from {address}: {error}"
             if isinstance(error, transfers.TooOld):
                 raise UnreachableError(why) from None

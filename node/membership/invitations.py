@@ -167,3 +167,9 @@ def kept_invitation(directory: Path) -> Invitation | None:
 def forget_invitation(directory: Path) -> None:
     """Delete the stored invitation, if any."""
     (directory / INVITATION_NAME).unlink(missing_ok=True)
+
+
+def refusal_error(reason: str) -> UserError:
+    """Return the error for a download that was refused for one of the REFUSALS."""
+    # The wrong mesh is a mistake in the arguments, which has its own exit code.
+    return (UserError if reason == "wrong-mesh" else NotAdmittedError)(REFUSALS[reason])

@@ -18,7 +18,7 @@ from shoal.consensus.ledger.validators import STABILITY_INTERVAL
 from shoal.node.common.errors import NotAdmittedError, PeerError
 from shoal.node.common.proxy import Proxy
 from shoal.node.identity.identity import verify
-from shoal.node.membership.invitations import REFUSALS
+from shoal.node.membership.invitations import REFUSALS, refusal_error
 from shoal.node.membership.submit_operation import is_of_another_history
 from shoal.node.network import transfers
 from shoal.node.network.channels import open_channel
@@ -40,11 +40,11 @@ def require_same_history(chain: EpochChain, invitation: Invitation) -> None:
 
 
 def require_accepted(error: Exception) -> None:
-    """Raise NotAdmittedError if a download failed because the invitation will never be accepted."""
+    """Raise UserError if a download failed because the invitation will never be accepted."""
     reason = error.reason if isinstance(error, transfers.NotInvited) else ""
     # A member that is behind may not know the inviter yet.
     if reason in REFUSALS and reason != "inviter-not-a-member":
-        raise NotAdmittedError(REFUSALS[reason]) from None
+        raise refusal_error(reason) from None
 
 
 async def is_history_known(

@@ -1,5 +1,7 @@
 """When a finite run needs a checkpoint. No I/O. Lengths are in tokens of the whole mesh."""
 
+from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.recipe import next_round
 from shoal.recipe.run_plan import CHECKPOINTS
 
 # The longest time that a delta waits for a checkpoint.
@@ -32,3 +34,10 @@ def seconds_to_checkpoint(
     the seconds since the first delta after that checkpoint; negative if it is still to come.
     """
     return max(0.0, min(token_s * (interval - learned), CHECKPOINT_S - waited_s))
+
+
+def schedule(
+    mesh: MeshParameters, length: int, *, in_short_rounds: bool = False
+) -> dict[str, float]:
+    """Return `next_round.schedule`, under the name that released examples import."""
+    return next_round.schedule(mesh, length, in_short_rounds)

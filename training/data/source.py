@@ -88,7 +88,7 @@ class DataSource:
     legacy: bool = False
     # Whether to read the publisher's test split instead of the training and validation splits.
     for_test: bool = False
-    leniency: Leniency = Leniency.NONE
+    leniency: Leniency = field(default=Leniency.NONE, kw_only=True)
 
     @classmethod
     def parse(cls, source: str, *, legacy: bool = False, for_test: bool = False) -> Self:
