@@ -19,7 +19,6 @@ from shoal.gossip.weighting.density import budget_for
 from shoal.node.common import free_ports as free_ports_module
 from shoal.node.common.free_ports import free_ports
 from shoal.node.creation.create import create_mesh
-from shoal.recipe.choose import SECURE_PARAMETERS
 from shoal.node.creation.request import MeshRequest
 from shoal.node.daemon.daemon import open_node
 from shoal.node.daemon.node import Node
@@ -29,6 +28,7 @@ from shoal.node.network.server import Server
 from shoal.node.settings.node_settings import Settings, load_settings
 from shoal.node.settings.presets import Preset
 from shoal.node.storage.database import Database
+from shoal.recipe.choose import SECURE_PARAMETERS
 from shoal.training.models.checkpoint_values import read_checkpoint
 from shoal.training.privacy.settings import Privacy
 from shoal.training.scores import Score

@@ -6,6 +6,7 @@ import graphlib
 import itertools
 import os
 import re
+import subprocess
 import sys
 import tomllib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -182,6 +183,12 @@ def test_imports_point_one_way(path: Path) -> None:
             assert target in ALLOWED[folder], f"may not import {module}"
         if target == "proto":
             assert relative(path) in PROTO_USERS, "may not see protobuf"
+
+
+def test_the_recipe_imports_no_pytorch_even_indirectly() -> None:
+    modules = ", ".join(f"shoal.recipe.{path.stem}" for path in sources("recipe"))
+    code = f"import sys, {modules}; assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def floor_of(floors: Sequence[Collection[str]], module: str) -> int:

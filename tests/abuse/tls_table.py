@@ -116,6 +116,9 @@ class Place:
         del operation
         return ""
 
+    def download_refusal(self, invitation: bytes, *, with_deltas: bool) -> str:
+        return ""
+
     def address_of(self, member: bytes) -> str:
         return self.ledger.get(member, "")
 

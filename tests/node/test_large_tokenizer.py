@@ -146,7 +146,9 @@ def test_an_older_joiner_reads_what_to_do(tmp_path: Path) -> None:
                 raise AssertionError("it does not fit")
 
     async def story() -> None:
-        async with running(found_mesh(tmp_path / "mesh", nodes=1), rounds=2) as nodes:
+        # An older Shoal sends no invitation, so only a public model gets this far.
+        mesh = found_mesh(tmp_path / "mesh", nodes=1, access={"public_model": True})
+        async with running(mesh, rounds=2) as nodes:
             nodes[0].node.genesis.whole = None
             with pytest.raises(grpc.aio.AioRpcError, match="update Shoal, then join again"):
                 await ask(nodes[0])

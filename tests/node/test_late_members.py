@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from shoal.recipe.run_plan import STAGE_SHRINK
 from shoal.node.common.errors import UserError
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.until_done import is_settled
@@ -15,6 +14,7 @@ from shoal.node.storage.checkpoint_dirs import checkpoint_directories
 from shoal.node.storage.genesis import load_document
 from shoal.node.telemetry.validation_text import advice_to_continue
 from shoal.node.verify.verify import verify_checkpoint
+from shoal.recipe.choose import STAGE_SHRINK
 from testing.mesh import QUICK, TINY_MODEL, MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.inviting import joined
 from tests.node.membership.test_follow import advanced, followed

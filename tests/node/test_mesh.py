@@ -210,8 +210,9 @@ def test_a_member_can_inspect_another_one_from_anywhere(tmp_path: Path) -> None:
             there = f"{node.id.hex()}@{node.settings.node.listen}"
             reply = await fetch_status(there, member=directories[1])
             assert reply.node == "node0"
-            assert any("identity export" in warning for warning in reply.warnings)
             own = await fetch_status(str(directories[0]))
+            # Warnings name local paths, so they are not disclosed.
+            assert any("identity export" in each for each in own.warnings) and not reply.warnings
             assert own.node_id == reply.node_id
             stranger = tmp_path / "stranger"
             stranger.mkdir()

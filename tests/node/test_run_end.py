@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from shoal.node.daemon.trainer import Evaluated
-from shoal.recipe.run_plan import CHECKPOINTS
 from shoal.node.storage.checkpoint_dirs import best_height, checkpoint_directories
+from shoal.recipe.run_plan import CHECKPOINTS
 from shoal.training.scores import Score
 from testing.mesh import MadeUpTraining, RunningNode, found_mesh, running, until
 from tests.node.settings.test_mesh_parameters_story import joined

@@ -1,16 +1,16 @@
-"""A text classifier's run starts with short, synchronous rounds and small batches."""
+"""With `mesh.warmup_local_steps`, a run starts with short, synchronous rounds and small batches."""
 
 import asyncio
-import json
 from collections import defaultdict
 
 import pytest
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.gossip.rule.warmup_rounds import warmup_batch, warmup_steps
-from shoal.recipe.next_round import schedule, warmup_end
 from shoal.node.storage.audit import audit_checkpoint
-from shoal.node.storage.genesis import load_genesis, parse_document
+from shoal.node.storage.genesis import load_genesis
+from shoal.recipe.next_round import MeshView, next_round, schedule, warmup_end
+from shoal.recipe.recipe import Recipe
+from shoal.recipe.run_plan import Span
 from shoal.training.optim.schedule import Schedule
 from testing.mesh import MadeUpTraining, running, until, until_rebuilt
 from tests.node.test_frozen_mesh import SECURE, create
@@ -32,7 +32,7 @@ def test_several_members_warm_up_until_the_first_checkpoint(tmp_path, monkeypatc
 
     monkeypatch.setattr(MadeUpTraining, "shard_tokens", shard_tokens)
     monkeypatch.setattr(MadeUpTraining, "order_round", record)
-    monkeypatch.setattr("shoal.recipe.run_plan.RunPlan.later_batch", lambda *_: 32)
+    monkeypatch.setattr("shoal.recipe.next_round.task_batch", lambda *_: 32)
     options = (f"--nodes={members}", "--epochs=2", "--set=mesh.warmup_local_steps=4")
     homes = create(tmp_path, *options)[:members]
 
@@ -55,24 +55,9 @@ def test_several_members_warm_up_until_the_first_checkpoint(tmp_path, monkeypatc
     assert all(audit_checkpoint(homes[0] / "checkpoints" / each).reproduced for each in "12")
 
 
-@pytest.mark.parametrize(
-    ("options", "steps", "alpha"),
-    [
-        ((), 2, 2.0),
-        (("--nodes=1",), 2, 1.0),
-        (("--set=mesh.alpha=0.5",), 2, 0.5),
-        (("--set=mesh.warmup_local_steps=0",), 0, 1.0),
-        (("--set=mesh.local_steps=10",), 0, 1.0),
-        (("--epochs=0",), 0, 1.0),
-        (SECURE, 0, 1.0),
-    ],
-)
-def test_only_new_finite_runs_with_default_rounds_warm_up(tmp_path, options, steps, alpha):
-    genesis = load_genesis(create(tmp_path, *options)[0] / "genesis")[0]
-    assert (genesis.parameters.warmup_local_steps, genesis.parameters.alpha) == (steps, alpha)
-    content = json.loads(genesis.document)
-    content["parameters"].pop("warmup_local_steps", None)
-    assert not parse_document(json.dumps(content).encode()).parameters.warmup_local_steps
+def test_a_new_mesh_has_no_warmup_rounds(tmp_path):
+    parameters = load_genesis(create(tmp_path)[0] / "genesis")[0].parameters
+    assert (parameters.warmup_local_steps, parameters.alpha) == (0, 1.0)
 
 
 def test_warmup_rounds_are_refused_with_secure_aggregation(tmp_path, capsys):
@@ -81,17 +66,24 @@ def test_warmup_rounds_are_refused_with_secure_aggregation(tmp_path, capsys):
     assert "warmup_local_steps needs a run of fixed length" in capsys.readouterr().err
 
 
+def first_order(warmup_steps, step_tokens, **view):
+    mesh = MeshParameters(learning_rate=1.0, warmup_local_steps=warmup_steps)
+    view |= {"me": b"a", "members": 2, "shards": {}, "span": Span(0, 20_000)}
+    return next_round(Recipe(), MeshView(mesh=mesh, step_tokens=step_tokens, **view))
+
+
 @pytest.mark.parametrize(
     ("usual", "steps", "batch"), [(32, 4, 8), (15, 3, 5), (4, 2, 4), (1, 2, 1)]
 )
 def test_a_round_splits_one_batch_but_keeps_the_smallest_size(usual, steps, batch):
-    assert warmup_steps(usual, 4) == steps
-    assert warmup_batch(MeshParameters(warmup_local_steps=steps), usual, 4) == batch
+    order = first_order(steps, usual, batch_bounds=(4, 32))
+    assert (order.steps, order.batch) == (steps, batch)
 
 
 def test_the_rate_falls_before_the_checkpoint_and_recovers_if_none_comes():
-    usual, end = schedule(MeshParameters(learning_rate=1.0), 20_000), warmup_end(20_000, 100)
-    rates = [Schedule(**usual | warmup_cycle(end, at)).at(at) for at in (0, 400, 2000, 3000)]
+    usual = schedule(MeshParameters(learning_rate=1.0), 20_000)
+    orders = (first_order(2, 25, tokens=at) for at in (0, 400, 2000, 3000))
+    rates = [Schedule(**each.schedule).at(each.tokens_done) for each in orders]
     assert rates == pytest.approx([0.1, 1.0, 0.05, Schedule(**usual).at(3000)])
 
 

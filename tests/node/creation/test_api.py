@@ -79,7 +79,7 @@ RELEASED = {
 @pytest.mark.parametrize("path", sorted(shoal._MOVED.keys() | RELEASED.keys()))
 def test_a_moved_module_imports_under_its_released_path(path):
     assert import_module(path) is import_module(shoal._MOVED[path])
-    for name in RELEASED[path]:
+    for name in RELEASED.get(path, ()):
         assert callable(resolve_name(f"{path}:{name}"))
 
 

@@ -12,7 +12,7 @@ from shoal.node.common.errors import UnreachableError, UserError
 from shoal.node.creation import measure
 from shoal.node.creation.create import CreatedMesh, create_mesh
 from shoal.node.creation.model_source import model_request, read_model_config
-from shoal.node.creation.plan import mesh_parameters
+from shoal.node.creation.plan import with_request
 from shoal.node.creation.request import MeshRequest
 from shoal.node.membership import configure
 from shoal.node.membership.configure import join_and_configure
@@ -22,6 +22,7 @@ from shoal.node.membership.whom_to_ask import invited_to
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.settings.presets import Preset, load_preset
 from shoal.node.storage.genesis import load_genesis
+from shoal.recipe.choose import Choices
 from shoal.training.lora import Lora
 from shoal.training.models.config import default_config
 from shoal.training.privacy.settings import Privacy
@@ -224,7 +225,7 @@ def test_nobody_at_the_address_leaves_nothing_behind(tmp_path: Path) -> None:
 
 def parameters_of(mesh: dict[str, object]) -> MeshParameters:
     request = MeshRequest(Path(), preset=Preset(mesh), origin="wan.toml")
-    return mesh_parameters(request, default_config(), {}, is_pretrained=False)
+    return with_request(request, Choices(), is_pretrained=False)[1]
 
 
 def test_a_presets_mesh_table_becomes_the_meshs_parameters() -> None:
@@ -295,6 +296,14 @@ def test_weights_that_are_not_safetensors_are_no_new_model(tmp_path):
 PRIVATE = {"privacy.lot": 8, "privacy.delta": 1e-3}
 
 
+def own_rows(place: Path) -> str:
+    """Return a data source in which each of two nodes has different records."""
+    for index in range(2):
+        rows = "\n".join(f"row {number} of text {index}" for number in range(400))
+        (place / f"rows{index}.csv").write_text(f"text\n{rows}\n")
+    return str(place / "rows{index}.csv")
+
+
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
@@ -308,10 +317,8 @@ PRIVATE = {"privacy.lot": 8, "privacy.delta": 1e-3}
     ],
 )
 def test_what_a_promise_of_privacy_excludes_is_refused(tmp_path: Path, flags, why) -> None:
-    rows = "\n".join(f"row {number} of the text" for number in range(400))
-    (tmp_path / "rows.csv").write_text(f"text\n{rows}\n")
     with pytest.raises(UserError, match=why):
-        make(tmp_path / "mesh", data=str(tmp_path / "rows.csv"), flags={**PRIVATE, **flags})
+        make(tmp_path / "mesh", data=own_rows(tmp_path), flags={**PRIVATE, **flags})
     assert not (tmp_path / "mesh" / "node0" / "identity.key").exists()
 
 
@@ -324,9 +331,7 @@ def test_a_masked_model_cannot_promise_privacy(tmp_path: Path) -> None:
 
 
 def test_a_promise_is_in_the_genesis_and_hides_the_amount_of_text(tmp_path: Path) -> None:
-    rows = "\n".join(f"row {number} of the text" for number in range(400))
-    (tmp_path / "rows.csv").write_text(f"text\n{rows}\n")
-    make(tmp_path / "mesh", data=str(tmp_path / "rows.csv"), flags=PRIVATE)
+    make(tmp_path / "mesh", data=own_rows(tmp_path), flags=PRIVATE)
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.privacy is not None and genesis.privacy.lot == 8
     assert {initial_member.shard_tokens for initial_member in genesis.initial_members} == {1 << 20}

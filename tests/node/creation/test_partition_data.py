@@ -62,7 +62,7 @@ def with_sites(place, header, row):
 
 
 def read(source, name):
-    task = task_of({BUILTIN_TASK: name, DATA_RULES: True}, Path())
+    task = task_of({BUILTIN_TASK: name}, Path())
     return [each[:2] for each in read_examples(task, str(source)).examples]
 
 

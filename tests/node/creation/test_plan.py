@@ -9,10 +9,12 @@ import pytest
 from shoal.cli.main import main
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.common.errors import UserError
-from shoal.node.creation.plan import Measurements, mesh_parameters, plan_mesh
+from shoal.node.creation.plan import Measurements, plan_mesh, with_request
 from shoal.node.creation.request import MeshRequest
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis
+from shoal.recipe.choose import Choices
+from shoal.recipe.recipe import Recipe
 from shoal.training.settings import Defaults
 from tests.training.tasks.tiny import examples, init
 
@@ -28,6 +30,12 @@ MEASURED = Measurements(
     sizes=[1234, 5000],
     step_seconds={0.0: 0.2},
 )
+FINE_TUNING = Recipe(fine_tunes=True)
+SHORT = {"local_steps": 1, "rounds_per_checkpoint": 40, "round_wait_s": 10.0, "short_rounds": False}
+
+
+def mesh_parameters(request, defaults, recipe=FINE_TUNING):
+    return with_request(request, Choices(recipe, defaults), is_pretrained=recipe.fine_tunes)[1]
 
 
 def test_a_plan_follows_from_the_request_and_the_measurements_alone(tmp_path):
@@ -50,7 +58,9 @@ def test_a_plan_follows_from_the_request_and_the_measurements_alone(tmp_path):
         "train.batch": 2,
         "train.micro_batch": 1,
     }
-    assert plan_mesh(request, measured) == plan and measured == MEASURED
+    again = plan_mesh(request, measured)
+    assert again.disclosed.entries == plan.disclosed.entries
+    assert again._replace(disclosed=plan.disclosed) == plan and measured == MEASURED
     assert not any(tmp_path.iterdir())
 
 
@@ -67,8 +77,7 @@ def test_a_plan_follows_from_the_request_and_the_measurements_alone(tmp_path):
 )
 def test_the_users_settings_replace_a_workloads_short_rounds(tmp_path, flags, expected):
     request = MeshRequest(tmp_path, nodes=4, flags=flags)
-    short = {"local_steps": 1, "rounds_per_checkpoint": 40, "round_wait_s": 10.0}
-    mesh = mesh_parameters(request, MEASURED.config, short, True)
+    mesh = mesh_parameters(request, SHORT, Recipe())
     assert (mesh.local_steps, mesh.rounds_per_checkpoint, mesh.round_wait_s) == expected
 
 
@@ -79,18 +88,14 @@ def test_the_users_settings_replace_a_workloads_short_rounds(tmp_path, flags, ex
 def test_a_secure_mesh_does_not_disclose_whether_its_labels_are_skewed(tmp_path, flags, expected):
     flags = flags | {"privacy.mode": "none", "privacy.aggregation": "masked"}
     request = MeshRequest(tmp_path, nodes=4, flags={"mesh.ends": True} | flags)
-    short = {"local_steps": 1, "rounds_per_checkpoint": 40, "round_wait_s": 10.0}
-    skewed, even = (
-        mesh_parameters(request, {BY_EPOCHS: True}, defaults, True)
-        for defaults in ({"short_rounds": False, **short}, {"short_rounds": True})
-    )
+    skewed, even = (mesh_parameters(request, each) for each in (SHORT, {"short_rounds": True}))
     assert skewed == even and (even.local_steps, even.short_rounds) == expected
 
 
 def test_secure_aggregation_refuses_a_wait_for_individual_deltas(tmp_path):
     flags = {"privacy.mode": "none", "privacy.aggregation": "masked", "mesh.round_wait_s": 5}
     with pytest.raises(UserError, match=r"round_wait_s must be 0\.0 with secure aggregation"):
-        mesh_parameters(MeshRequest(tmp_path, nodes=4, flags=flags), MEASURED.config, {}, True)
+        mesh_parameters(MeshRequest(tmp_path, nodes=4, flags=flags), {})
 
 
 @pytest.mark.parametrize(
@@ -99,7 +104,7 @@ def test_secure_aggregation_refuses_a_wait_for_individual_deltas(tmp_path):
 )
 def test_secure_aggregation_is_weighted_in_a_run_of_fixed_length(tmp_path, flags, is_weighted):
     flags = {"privacy.mode": "none", "privacy.secure_aggregation": True, **flags}
-    measured = replace(MEASURED, config=MEASURED.config | {BY_EPOCHS: True})
+    measured = replace(MEASURED, recipe=FINE_TUNING)
     plan = plan_mesh(MeshRequest(tmp_path, nodes=2, flags=flags), measured)
     assert plan.privacy.weighted == is_weighted == ("dataset sizes" in plan.privacy.guarantee)
     assert plan.privacy.sum_metrics == is_weighted == ("metrics" in plan.privacy.guarantee)
@@ -109,7 +114,7 @@ def test_secure_aggregation_is_weighted_in_a_run_of_fixed_length(tmp_path, flags
 def test_the_sum_of_metrics_can_be_chosen_in_a_run_of_fixed_length(tmp_path):
     def privacy(flags):
         flags = {"privacy.mode": "none", "privacy.secure_aggregation": True, **flags}
-        measured = replace(MEASURED, config=MEASURED.config | {BY_EPOCHS: True})
+        measured = replace(MEASURED, recipe=FINE_TUNING)
         return plan_mesh(MeshRequest(tmp_path, nodes=2, flags=flags), measured).privacy
 
     assert "sum_metrics" not in privacy({"privacy.sum_metrics": False}).to_json()
@@ -127,9 +132,9 @@ def test_a_single_node_advertises_the_measured_address(tmp_path):
 def test_a_dry_run_prints_the_plan_of_the_real_run_and_writes_nothing(tmp_path, capsys):
     words = ["init", str(tmp_path / "mesh"), "--nodes=2", "--epochs=2", "--set=train.batch=3"]
     assert main([*words, "--dry-run"]) == 0
-    *summary, mesh, train, last = capsys.readouterr().out.splitlines()
+    *summary, train, last = capsys.readouterr().out.splitlines()
     assert last == "This was a dry run, so nothing was written."
-    assert mesh.startswith("mesh:") and "epochs = 2" in mesh
+    assert ["mesh.epochs", "2", "set", "by", "you"] in [line.split() for line in summary]
     assert train.startswith("train:") and "batch = 3" in train
     assert not any(tmp_path.iterdir())
     assert main(words) == 0
@@ -174,4 +179,4 @@ def test_epochs_that_conflict_with_privacy_are_refused_with_advice(tmp_path, pri
     flags = {f"privacy.{name}": value for name, value in privacy.items()}
     request = MeshRequest(tmp_path, nodes=4, flags=flags | {"mesh.ends": True, "mesh.epochs": 2})
     with pytest.raises(UserError, match=f"^--epochs .*{advice}"):
-        mesh_parameters(request, {}, {}, False)
+        mesh_parameters(request, {}, Recipe())

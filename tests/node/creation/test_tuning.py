@@ -1,19 +1,16 @@
 """A mesh that tunes a pretrained model: what `shoal init` chooses for it."""
 
 import json
-from dataclasses import replace
 
 import pytest
 
-from shoal.recipe.run_plan import STAGE_SHRINK
 from shoal.node.common.errors import UserError
 from shoal.node.creation.summary import summary_lines
 from shoal.node.daemon import daemon
 from shoal.node.settings.node_settings import load_settings
 from shoal.node.storage.genesis import load_genesis, parse_document
+from shoal.recipe.choose import STAGE_SHRINK, LanguageFacts, for_language_model
 from shoal.training.lm.build import count_parameters
-from shoal.training.lm.plan import rate_share, tuning_defaults
-from shoal.training.lora import Lora
 from tests.node.creation.test_create_mesh import make
 from tests.training.base_models import write_base
 from tests.training.lm.test_step_memory import EIGHT_BILLION
@@ -26,30 +23,18 @@ def write_preset(path):
 
 
 def test_larger_models_are_tuned_in_smaller_steps():
-    adapters = Lora(rank=8, alpha=16, target_modules=["q_proj"], base="base", base_files={})
+    def rate(model, has_adapters):
+        facts = LanguageFacts(parameters=count_parameters(model), has_adapters=has_adapters)
+        return for_language_model(facts, {}).mesh["learning_rate"]
 
-    def rate(model, lora):
-        # Adapters of a masked model have no further factor.
-        return tuning_defaults(count_parameters(model), lora, masked=True)["learning_rate"]
-
-    assert rate(TINY_MODEL, adapters) == 1e-3
-    assert rate(TINY_MODEL, None) == 1e-4
-    assert rate(EIGHT_BILLION, adapters) == 1.3e-4
-    assert rate(EIGHT_BILLION, None) == 1.3e-5
-    causal = [tuning_defaults(n * 10**6, adapters, masked=False) for n in (135, 1711, 7000, 33000)]
-    assert [each["learning_rate"] for each in causal] == [3e-3, 4e-4, 2e-4, 1e-4]
-
-
-def test_adapters_of_a_small_model_take_smaller_steps_on_more_data():
-    shares = [rate_share(135 * 10**6, tokens) for tokens in (0, 10_000, 20_000, 10**9)]
-    assert shares == [1, 1, 1 / 2, 1 / 3]
-    assert rate_share(1711 * 10**6, 10**9) == 1
+    assert (rate(TINY_MODEL, True), rate(TINY_MODEL, False)) == (1e-3, 1e-4)
+    assert (rate(EIGHT_BILLION, True), rate(EIGHT_BILLION, False)) == (1.3e-4, 1.3e-5)
 
 
 @pytest.mark.parametrize(
     ("size", "flags", "rate"),
     [
-        (0.2, {}, 3e-3),
+        (0.2, {}, 1e-3),
         (0.02, {}, 4e-4),
         (0.002, {}, 4e-5),
         (0.02, {"mesh.learning_rate": 5e-3}, 5e-3),
@@ -63,9 +48,6 @@ def test_adapters_of_small_weights_take_smaller_steps(tmp_path, size, flags, rat
     make(tmp_path / "mesh", nodes=1, model=base, lora=True, data=str(data), flags=flags)
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.parameters.learning_rate == pytest.approx(rate, rel=0.05)
-    # More data gets the rate that it would have had from the start, unless the user set one.
-    later = genesis.run_plan.learning_rate(genesis.parameters, 10**9)
-    assert later == pytest.approx(flags.get("mesh.learning_rate", min(rate, 1e-3)), rel=0.05)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +86,6 @@ def test_the_hidden_layers_of_a_published_model_get_adapters(tmp_path, model, pu
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
     assert genesis.lora is not None and len(genesis.lora.target_modules) >= 4
     assert genesis.lora.layers is None
-    # The sample text is large.
     assert genesis.parameters.learning_rate == pytest.approx(1e-3)
     assert genesis.parameters.trust == (model is TINY_BERT)
 
@@ -173,10 +154,7 @@ def test_only_a_pretrained_causal_model_trains_in_shuffled_epochs(tmp_path, mode
         write_base(base, model)
     make(tmp_path / "mesh", nodes=1, model=base, flags={"train.sequence": 16})
     genesis, _, _ = load_genesis(tmp_path / "mesh" / "node0" / "genesis")
-    assert is_by_epochs(genesis.model_config) == genesis.rule.sample_rounds == by_epochs
-    stored = json.loads(genesis.document)
-    stored["model"].pop(SAMPLED_GAIN, None)
-    assert not parse_document(json.dumps(stored).encode()).rule.sample_rounds
+    assert genesis.recipe.fine_tunes == by_epochs and not genesis.rule.sample_rounds
 
 
 def test_a_mesh_from_before_shuffled_epochs_keeps_replay_and_its_run_length(tmp_path):
@@ -184,7 +162,7 @@ def test_a_mesh_from_before_shuffled_epochs_keeps_replay_and_its_run_length(tmp_
     make(tmp_path / "mesh", nodes=1, model=tmp_path / "base", flags={"train.sequence": 16})
     home = tmp_path / "mesh" / "node0"
     new, _, _ = load_genesis(home / "genesis")
-    old = replace(new, model_config=TINY_MODEL)
+    old = parse_document(json.dumps(json.loads(new.document) | {"format": 5}).encode())
 
     def replay(genesis, flags):
         return daemon.worker_configuration(load_settings(home, flags), genesis)["rehearsal"]

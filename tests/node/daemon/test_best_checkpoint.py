@@ -6,8 +6,6 @@ import pytest
 
 from shoal.node.daemon.best_checkpoint import NEAR, BestCheckpoint, best_of, tolerance
 from shoal.node.storage.checkpoint_dirs import best_height
-from shoal.node.storage.database import Database
-from shoal.proto import inspect_pb2
 
 A, B, C = "a", "b", "c"
 
@@ -53,19 +51,6 @@ def test_a_small_sample_must_show_a_large_difference(sizes, best) -> None:
 def test_a_few_validation_conversations_do_not_select_an_early_checkpoint(sizes, best) -> None:
     losses = {height: {"a": loss} for height, loss in {1: 1.45, 2: 1.49, 3: 1.93, 7: 9.0}.items()}
     assert best_of(losses, losses, tolerance(sizes)) == best
-
-
-@pytest.mark.parametrize(
-    ("shards", "best"), [({}, 2), ({A: 9, B: 0}, 2), ({A: 2000, B: 300, C: 200}, 8)]
-)
-def test_small_members_do_not_outweigh_the_one_with_most_of_the_data(shards, best) -> None:
-    losses = {2: {A: 0.5, B: 0.1, C: 0.1}, 8: {A: 0.3, B: 0.3, C: 0.4}}
-    assert best_of(losses, losses, shards=shards) == best
-
-
-def test_an_enormous_claimed_size_has_a_bounded_weight() -> None:
-    losses = {1: {A: 2.0, B: 2.0, C: 2.0}, 2: {A: 1.4, B: 1.4, C: 2.3}}
-    assert best_of(losses, losses, shards={A: 10, B: 10, C: 10**12}) == 2
 
 
 def test_deleting_a_checkpoint_does_not_change_the_order_of_the_others() -> None:
@@ -156,64 +141,3 @@ def test_a_checkpoint_that_has_just_shrunk_is_not_best_for_being_the_newest(
         return named
 
     assert asyncio.run(story()) == names
-
-
-@pytest.mark.parametrize(
-    ("accuracies", "best"),
-    [
-        # The model has only grown overconfident.
-        ({2: {A: 0.78}, 3: {A: 0.79}, 4: {A: 0.78}}, 4),
-        ({2: {A: 0.78}, 3: {A: 0.79}, 4: {A: 0.77}}, 3),
-        ({1: {A: 0.9}, 2: {A: 0.78}, 3: {A: 0.7}, 4: {A: 0.7}}, 2),
-        # One member's labels gain less than the other's lose.
-        ({2: {A: 0.8, B: 0.8}, 4: {A: 0.9, B: 0.6}}, 2),
-        # Without both accuracies, the loss decides.
-        ({4: {A: 1.0}}, 2),
-        ({2: {A: 0.0}}, 2),
-    ],
-)
-def test_a_later_checkpoint_that_is_as_accurate_wins_despite_its_loss(accuracies, best):
-    losses = {1: {A: 0.6}, 2: {A: 0.5}, 3: {A: 0.6}, 4: {A: 0.7}}
-    assert best_of(losses, losses, accuracies=accuracies) == best
-
-
-@pytest.mark.parametrize(("size", "best"), [(256, 2), (10_000, 1)])
-def test_a_small_sample_must_show_a_large_drop_in_accuracy(size, best):
-    losses, accuracies = {1: {A: 0.45}, 2: {A: 0.65}}, {1: {A: 0.79}, 2: {A: 0.78}}
-    assert best_of(losses, losses, tolerance([size]), accuracies=accuracies) == best
-
-
-@pytest.mark.parametrize(
-    ("uses_accuracy", "reported", "expected"),
-    [(True, 0.9, 2), (True, 0.7, 1), (True, 1e9, 1), (False, 0.9, 1)],
-)
-def test_the_accuracies_of_peers_count_also_after_a_restart(
-    tmp_path, uses_accuracy, reported, expected
-):
-    def chooser(database):
-        return BestCheckpoint(
-            me=b"me",
-            directory=tmp_path,
-            remember=database.put_meta,
-            measures_all=lambda: True,
-            uses_accuracy=uses_accuracy,
-        )
-
-    async def story():
-        database, reply = Database(tmp_path / "node.db"), inspect_pb2.StatusReply()
-        best = chooser(database)
-        for height, loss, own, other in ((1, 0.4, 0.8, 0.8), (2, 0.8, 0.75, reported)):
-            (tmp_path / "checkpoints" / str(height)).mkdir(parents=True)
-            (tmp_path / "checkpoints" / str(height) / "model.safetensors").touch()
-            await best.found(height, loss, 500, own)
-            reply.checkpoints.add(height=height, held_out_loss=loss)
-            reply.scores.add(height=height, count=500).metrics.add(name="accuracy", value=other)
-        assert best.height == 1
-        await best.add_reported({b"peer": reply}, newest=2)
-        assert best.height == expected
-        await (restarted := chooser(database)).restore(database)
-        await restarted.choose()
-        assert restarted.height == expected
-        await database.close()
-
-    asyncio.run(story())

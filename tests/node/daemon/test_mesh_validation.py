@@ -29,7 +29,7 @@ CONFIG = {
     "id2label": {"0": "O", "1": "B-DRUG", "2": "I-DRUG"},
 }
 GENESIS = SimpleNamespace(workload=describe(CONFIG))
-SCORE = Score({"loss": 0.5, "accuracy": 0.75}, 40, {"DRUG": LabelCounts(3, 4, 5)})
+SCORE = Score({"loss": 0.5, "accuracy": 0.75}, 40, {"DRUG": LabelCounts(9, 12, 15)})
 
 
 def reported():
@@ -62,7 +62,7 @@ def test_the_newest_scores_arrive_unchanged_and_full_ones_survive_a_restart():
         (lambda score: score.metrics[1], "value", 1.5),
         (lambda score: score.metrics[1], "name", "\x1b[2J"),
         (lambda score: score.labels[0], "label", 3),
-        (lambda score: score.labels[0], "correct", 5),
+        (lambda score: score.labels[0], "correct", 13),
         (lambda score: score.labels[0], "references", 2**40),
     ],
 )
@@ -161,7 +161,9 @@ def test_with_secure_aggregation_no_score_leaves_a_node(tmp_path, monkeypatch):
 
     own, shared = asyncio.run(story())
     assert own.validation.is_private and own.validation.members == 1 and own.checkpoints
-    assert not (shared.HasField("validation") or shared.scores or own.validation.by_member)
+    progress = {"stage", "mesh_members", "absent_members"}
+    assert {field.name for field, _ in shared.validation.ListFields()} <= progress
+    assert not (shared.scores or own.validation.by_member)
     assert not any(each.held_out_loss for each in shared.checkpoints)
     assert "metrics are left out" in (tmp_path / "node0" / CARD).read_text()
 

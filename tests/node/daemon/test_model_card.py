@@ -57,14 +57,14 @@ def test_a_regression_model_has_no_labels(genesis, reply):
     assert "Labels:" not in model_card(genesis, reply, [1])
 
 
-def test_labels_and_member_names_stay_text(genesis, reply):
+def test_labels_stay_text_and_no_member_is_named(genesis, reply):
     reply.validation.by_member[1].name = MARKUP
     html = (
         MarkdownIt("commonmark")
         .enable("table")
         .render(ModelCard(model_card(genesis, reply, [1])).text)
     )
-    assert html.count("<code>' --- # [x](y) &lt;img src=z&gt; | *a*\\</code>") == 2
+    assert html.count("<code>' --- # [x](y) &lt;img src=z&gt; | *a*\\</code>") == 1
     assert not any(tag in html for tag in ("<img", "<a ", "<em>", "<hr"))
 
 

@@ -14,13 +14,13 @@ from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Expired
-from shoal.recipe.run_plan import RunPlan
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import first_terms
 from shoal.node.daemon.daemon import place_of_residual
 from shoal.node.daemon.round import OWN_PENDING_MAX
 from shoal.node.daemon.trainer import RoundResult
 from shoal.node.settings.node_settings import TrainSettings
+from shoal.recipe.run_plan import RunPlan
 from tests.node.daemon import test_round
 from tests.node.daemon.test_round import Model, make_loop
 

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,7 +11,6 @@ import pytest
 
 from shoal.gossip.anchor import Anchor
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.recipe.run_plan import RunPlan, Span
 from shoal.gossip.rule.senders import ClearSender
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.node.daemon.publisher import Publisher
@@ -21,6 +19,7 @@ from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.daemon.trainer import RoundResult
 from shoal.node.identity.identity import Identity
 from shoal.node.settings.node_settings import TrainSettings
+from shoal.recipe.run_plan import RunPlan, Span
 from tests.gossip.builders import header, member
 
 SIZE = 5
@@ -92,7 +91,7 @@ def make_model() -> Model:
         is_warming_up=False,
         run_plan=RunPlan(),
         mesh_now=MeshParameters().worked_out(2),
-        terms=SimpleNamespace(members=()),
+        terms=SimpleNamespace(members=(), tokens=0, alpha=1.0),
         tokens=0,
         on_pending=[],
         on_anchor_change=[],
@@ -253,26 +252,27 @@ def test_rounds_shorten_when_dominant_labels_differ(tmp_path, mesh, labels, span
     trainer.ended.set()
 
     async def run():
-        options = {"span": lambda: span, "dominant_labels": lambda: labels}
+        options = {"span": lambda: span, "labels": 2, "dominant_labels": lambda: labels}
         await make_loop(tmp_path, model, trainer, **options).run()
 
     asyncio.run(run())
     assert model.short_steps == expected
 
 
-@pytest.mark.parametrize(("own", "factor"), [(300, 1.5), (100, 0.5), (200, None)])
-def test_a_round_has_the_factor_of_a_proportional_batch(tmp_path, own, factor):
+@pytest.mark.parametrize(("own", "batch"), [(300, 24), (100, 8), (200, 16)])
+def test_a_proportional_batch_follows_the_members_share_of_the_data(tmp_path, own, batch):
     model, trainer, orders = make_model(), Trainer(in_last_step=False), []
-    model.mesh_now = replace(model.mesh_now, proportional_batches=True)
+    model.mesh = lambda: MeshParameters(proportional_batches=True)
     model.run_plan = RunPlan(initial_size=400)
     trainer.ready = {"step_tokens": 16, "batch_bounds": (4, 32)}
     trainer.order_round = lambda number, **values: orders.append(values)
+    trainer.ended.set()
 
-    async def order():
+    async def run():
         shards = {member(99): 400 - own}
         loop = make_loop(tmp_path, model, trainer, shards=lambda: shards)
         shards[loop._me] = own
-        loop._order_round()
+        await loop.run()
 
-    asyncio.run(order())
-    assert orders[0]["schedule"].get("batch_factor") == factor
+    asyncio.run(run())
+    assert (orders[0]["batch"], orders[0]["step_tokens"]) == (batch, 16)

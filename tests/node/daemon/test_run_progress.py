@@ -8,12 +8,14 @@ from unittest.mock import Mock
 import pytest
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.recipe.run_plan import RunPlan, Span
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import status
 from shoal.node.daemon.round_facts import RoundFacts
 from shoal.node.member.cut_history import CutHistory
+from shoal.node.settings.disclosures import Disclosed
 from shoal.node.settings.run_length import CHECKPOINT_S
+from shoal.recipe.run_plan import RunPlan, Span
+from shoal.training.privacy.settings import Privacy
 from testing.mesh import RunningNode, running, until
 from tests.node.test_late_members import Classifier
 from tests.training.tasks import tiny
@@ -103,16 +105,8 @@ def test_the_expected_rounds_count_the_keys_of_secure_aggregation(tmp_path, monk
     assert updates > 1 and reply.run.rounds == reply.training.round + 2 * updates
 
 
-@pytest.mark.parametrize(("labels", "expected"), [("abc", ["a", "b", "c"]), ("abcd", [])])
-def test_with_privacy_members_assume_that_each_holds_one_of_few_labels(labels, expected):
-    state = Mock(dominant_labels={})
-    state.member.replica.ledger.members = dict.fromkeys([b"1", b"2", b"3"])
-    state.genesis.workload.labels = tuple(labels)
+@pytest.mark.parametrize(("privacy", "expected"), [(None, ["a", "b"]), (Privacy(), None)])
+def test_the_labels_of_current_members_are_known_only_without_privacy(privacy, expected):
+    state = Mock(dominant_labels={b"1": "a", b"2": "b", b"3": "c"}, disclosed=Disclosed(privacy))
+    state.member.replica.ledger.members = dict.fromkeys([b"1", b"2"])
     assert status.NodeState.labels_of_members(state) == expected
-
-
-@pytest.mark.parametrize(("size", "distinct"), [(0, 1), (9, 2)])
-def test_each_member_that_trains_a_chat_model_counts_as_a_label(size, distinct):
-    genesis = Mock(workload=Mock(labels=()))
-    state = Mock(genesis=genesis, shards=lambda: {b"a": 9, b"b": size})
-    assert len({*status.NodeState.labels_of_members(state)}) == distinct

@@ -6,13 +6,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from shoal.recipe.run_plan import Span
 from shoal.gossip.weighting.lead import SLOWDOWN_MAX
 from shoal.node.member import cut_trigger
 from shoal.node.member.cut_history import CutHistory
 from shoal.node.member.procedures import Procedures
 from shoal.node.member.resumption import Resumption
 from shoal.node.settings.run_length import CHECKPOINT_S, LAST_QUIET_S
+from shoal.recipe.run_plan import Span
 
 ME, SLOW = b"me", b"slow"
 

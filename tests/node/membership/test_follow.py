@@ -147,11 +147,14 @@ def test_it_fetches_what_is_smaller(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
-def test_without_a_valid_invitation_it_gets_whole_checkpoints(tmp_path: Path) -> None:
+def test_without_a_valid_invitation_it_gets_whole_checkpoints_of_a_public_model(tmp_path) -> None:
     async def story() -> None:
-        async with followed(tmp_path) as (follower, stubs, nodes):
-            follower._invitation = invitation_by(nodes[0], expires_ms=1).to_bytes()
-            logs = await advanced(follower, stubs, follower.height + 1)
+        mesh = found_mesh(tmp_path / "mesh", nodes=2, access={"public_model": True})
+        async with followed(tmp_path, mesh=mesh) as (follower, _, nodes):
+            holders = {each.id: each.settings.node.join_listen for each in nodes}
+            expired = invitation_by(nodes[0], expires_ms=1).to_bytes()
+            async with open_holders(holders, expired) as stubs:
+                logs = await advanced(follower, stubs, follower.height + 1)
             assert [entry["deltas"] for entry in logs] == [0]
 
     asyncio.run(story())

@@ -16,6 +16,7 @@ from PIL import Image
 from shoal.cli.main import main
 from shoal.consensus.ledger.invitations import InvitedRole
 from shoal.gossip.delta import DeltaHeader
+from shoal.gossip.rule.senders import KEYS_TOKENS
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon import trainer_process
 from shoal.node.daemon.daemon import worker_configuration
@@ -178,6 +179,9 @@ async def observe(directories, follower, child, *, to_the_end):
             for each in peers:
                 each.training.step_seconds = 0.01
 
+            def headers():
+                return [each for each in peer.headers if each.sender == member.id]
+
             async def ask():
                 await until(lambda: member.id in peer.node.links.connected, everyone)
                 for brief in (False, True):
@@ -185,6 +189,8 @@ async def observe(directories, follower, child, *, to_the_end):
                     statuses.append(await ask_status(channel, member.id.hex(), brief=brief))
 
             await until(lambda: state.facts.held_out_height and peer.rebuilt(), everyone)
+            # The made-up peers can certify a checkpoint before the member's first update arrives.
+            await until(lambda: any(each.tokens > KEYS_TOKENS for each in headers()), everyone)
             if to_the_end:
                 await until(lambda: state.validation.stage in ("collected", "exchanged"), everyone)
             await ask()
@@ -211,7 +217,7 @@ async def observe(directories, follower, child, *, to_the_end):
         sizes=[each.shard_tokens for each in ledger.members.values()],
         genesis=state.genesis,
         statuses=statuses,
-        headers=[each for each in peer.headers if each.sender == member.id],
+        headers=headers(),
         is_masked=not peer.model.tally.cuts_freely,
         card=card,
         blobs=[

@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 
 from shoal.cli.main import main
 from shoal.consensus.ledger.invitations import InvitedRole
-from shoal.node.common.errors import NotAdmittedError
+from shoal.node.common.errors import NotAdmittedError, UserError
 from shoal.node.membership.contact_mesh import connected, fetch_mesh
 from shoal.node.network import transfers
 from testing.mesh import QUICK, found_mesh, running, until
@@ -55,8 +55,9 @@ def test_an_invitation_that_is_not_valid_downloads_nothing(tmp_path):
                 (invitation_of_nobody(mesh_id=node.node.mesh_id), "no longer a member"),
                 (invitation_of_nobody(), "wrong mesh"),
             ):
-                with pytest.raises(NotAdmittedError, match=why):
+                with pytest.raises(UserError, match=why) as caught:
                     await fetch_mesh(address, place, invitation=invitation, contact=node.id)
+                assert isinstance(caught.value, NotAdmittedError) == (why != "wrong mesh")
                 assert not place.exists()
 
     asyncio.run(story())

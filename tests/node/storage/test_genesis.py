@@ -43,12 +43,11 @@ def test_what_was_written_is_what_is_read(founded: Path) -> None:
     assert sum(weights.values()) == pytest.approx(1.0)
 
 
-def test_older_versions_can_read_what_needs_nothing_new(tmp_path: Path) -> None:
+def test_even_the_simplest_mesh_has_a_recipe_and_rules_of_access(tmp_path: Path) -> None:
     genesis = create_mesh(MeshRequest(tmp_path / "mesh", nodes=1, host="127.0.0.1")).genesis
     assert genesis is not None
     document = json.loads(genesis.document)
-    assert document["format"] == 2
-    assert not {"ends", "epochs"} & document["parameters"].keys()
+    assert document["format"] == 8 and {"recipe", "access"} <= document.keys()
 
 
 @pytest.mark.parametrize("layers", [None, [2, 3]])
@@ -63,7 +62,7 @@ def test_both_readers_know_a_run_that_ends_and_the_layers_of_adapters(
     written = make_document(
         name="tuning",
         schema=genesis.schema,
-        model_config={**genesis.model_config, DATA_RULES: False},
+        model_config=genesis.model_config,
         parameters=MeshParameters(ends=True, epochs=3.0),
         initial_members=genesis.initial_members,
         anchor_root=genesis.anchor_root,
@@ -71,7 +70,6 @@ def test_both_readers_know_a_run_that_ends_and_the_layers_of_adapters(
         lora=lora,
     )
     read, apart = parse_document(written), parse_genesis(written)
-    assert json.loads(written)["format"] == 5
     assert (read.lora, read.parameters.epochs, apart.parameters["epochs"]) == (lora, 3.0, 3.0)
     assert apart.adapters is not None and apart.adapters.config == read.adapter_config
     assert json.loads(read.adapter_config or b"").get("layers_to_transform") == layers
