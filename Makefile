@@ -95,7 +95,7 @@ demo: install ## train one model with four nodes on this machine; KEEP=1 leaves 
 	$(BIN)/shoal demo --directory runs/demo $(if $(KEEP),--keep)
 
 docs: install-dev ## build the documentation in site/; fails on a dead link
-	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --quiet
+	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict
 
 bench: install-dev ## the benchmarks, as JSON lines
 	$(BIN)/python -m benchmarks.codec
