@@ -43,13 +43,13 @@ class TrainingOptions(BaseModel):
     data: Annotated[str, Field(min_length=1)] = "builtin:0/4"
     """data path (relative to this file), hub:NAME, or builtin:I/N (part I of N of sample text)"""
     base: str = ""
-    """directory of the base model if the mesh trains LoRA adapters, relative to this file"""
+    """directory of LoRA's base model, relative to this file"""
     base_bits: Annotated[Literal[16, 8, 4], BeforeValidator(_number)] = 16
-    """bits per weight of the base model's linear layers in memory; 8 and 4 need bitsandbytes"""
+    """bits per weight of the base model; 8 and 4 need bitsandbytes"""
     int8: bool = False
     """train LoRA faster on an x86 CPU by 8-bit integer products; 2 more bytes per base parameter"""
     token_cache: str = ""
-    """directory for large tokenized data, relative to this file; if empty, ~/.cache/shoal/tokens"""
+    """directory for tokenized data, relative to this file; default: ~/.cache/shoal/tokens"""
     task: Annotated[str, Field(pattern=r"^([A-Za-z0-9_.]+:[A-Za-z0-9_.]+)?$")] = ""
     """module:Class of the mesh's custom task, if no installed package registers it"""
     threads: Count = 1
@@ -57,11 +57,11 @@ class TrainingOptions(BaseModel):
     processes: Annotated[int, Field(ge=1, le=64)] = 1
     """data-parallel processes, one per GPU if available; batch must be a multiple of this"""
     shard_base: bool = False
-    """shard the base model across `processes`, for a model that does not fit on one GPU"""
+    """shard the base model across the GPUs of `processes`"""
     nice: Annotated[int, Field(ge=0, le=19)] = 10
     """nice value of the training process, 0 to 19"""
     batch: Count = 8
-    """batch size: sequences or examples per step"""
+    """sequences or examples per step; if unset, the recipe may choose it"""
     sequence: Annotated[int, Field(ge=2, le=65536)] = 128
     """tokens per sequence"""
     micro_batch: Annotated[int, Field(ge=0)] = 0
@@ -69,15 +69,15 @@ class TrainingOptions(BaseModel):
     rehearsal: Annotated[float, Field(ge=0.0, le=0.9)] = 0.0
     """fraction of sequences that replay the base chat model's answers, to reduce forgetting"""
     augment: bool = True
-    """insert random words into the short questions of a small chat dataset, against overfitting"""
+    """insert random words into a small chat dataset's questions; if unset, the recipe decides"""
     sentence_encoder: str = ""
     """hub:NAME or directory (relative to this file) of an encoder that adds synthetic questions"""
     activation_checkpointing: bool = False
-    """recompute activations in the backward pass, which saves memory but takes longer"""
+    """recompute activations in the backward pass, to save memory"""
     attention: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = "auto"
     """Transformers attention implementation; auto uses the model's default"""
     compile: bool = False
-    """compile the model's layers with torch.compile at startup; needs a C++ compiler"""
+    """use torch.compile; needs a C++ compiler"""
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     """seed for the order of this node's batches"""
     eval_batches: Count = 8

@@ -48,17 +48,17 @@ class MeshParameters:
     """
 
     local_steps: int = _declare(0, Declared(0, 100_000, "I"))
-    """optimiser steps per round; 0 means automatic (5 steps, or more if the budget is small)"""
+    """optimiser steps per round; 0: automatic (5, more if the budget is small, or short rounds)"""
     rounds_per_checkpoint: int = _declare(8, Declared(1, 1024, "H"))
-    """rounds per member between checkpoints; with local_steps = 0, measured in units of 5 steps"""
+    """rounds per member between checkpoints; of 5 steps if local_steps is 0"""
     # The density of deltas follows from it and the number of members
     # (gossip/weighting/density.py).
     budget: float = _declare(0.06, Declared(0.0001, 1000.0, "d"))
     """bytes per parameter that a member sends per round, or per 5 steps if local_steps is 0"""
     beta: float = _declare(0.95, Declared(0.001, 1.0, "d"))
-    """error feedback: the residual is multiplied by this factor each round"""
+    """error feedback: the residual's decay factor per round"""
     start_share: float = _declare(0.3, Declared(0.0, 1.0, "d"))
-    """fraction of the residual that a node applies to its weights at the start of each round"""
+    """fraction of the residual that is applied before each round"""
     # Later heights measure theirs (gossip/weighting/delta_terms.py).
     alpha: float = _declare(
         1.0,
@@ -71,7 +71,7 @@ class MeshParameters:
     )
     """outer learning rate until the first checkpoint"""
     clip_factor: float = _declare(2.0, Declared(0.1, 1e6, "d"))
-    """clipping radius, as a multiple of the median delta norm in the previous checkpoint"""
+    """clipping radius, relative to the previous checkpoint's median delta norm"""
     staleness: int = _declare(
         2,
         Declared(
@@ -84,7 +84,7 @@ class MeshParameters:
             ),
         ),
     )
-    """number of checkpoints that may leave out a delta before the delta expires"""
+    """checkpoints that may omit a delta before it expires"""
     learning_rate: float = _declare(1e-3, Declared(1e-9, 10.0, "d"))
     """peak learning rate of AdamW"""
     muon_scale: float = _declare(
@@ -95,21 +95,21 @@ class MeshParameters:
             fixed="Muon and AdamW keep different optimiser states, which cannot be converted",
         ),
     )
-    """Muon's learning rate for hidden matrices, as a multiple of AdamW's; 0 disables Muon"""
+    """Muon's learning rate, relative to AdamW's; 0 disables Muon"""
     warmup_tokens: int = _declare(100_000, Declared(0, 2**62, "Q"))
-    """length of the learning rate warm-up, in training tokens summed over all members"""
+    """all members' tokens until the learning rate warm-up ends"""
     schedule_tokens: int = _declare(100_000_000, Declared(1, 2**62, "Q"))
-    """training tokens, summed over all members, after which the learning rate decay ends"""
+    """all members' tokens until the learning rate decay ends"""
     normalise_steps: bool = _declare(False, Declared(False, True, "B"))
-    """rescale each delta as if all members had taken the same number of local steps"""
+    """rescale deltas to equal numbers of local steps"""
     trust: bool = _declare(True, Declared(False, True, "B"))
-    """reduce a member's weight, down to a tenth, if its deltas oppose those of the others"""
+    """reduce the weight of members whose deltas oppose the others"""
     evict_harmful: bool = _declare(False, Declared(False, True, "B"))
     """members test each other's deltas on held-out data; a quorum expels harmful members"""
     ends: bool = _declare(False, Declared(False, True, "B", since=4))
-    """end the run after `epochs` passes over all members' data, and resume it when data is added"""
+    """end the run after `epochs`, and resume when data is added"""
     epochs: float = _declare(0.0, Declared(0.0, 1000.0, "d", since=4))
-    """passes over the training data before the run ends; 0: chosen from the amount of data"""
+    """passes over the data before the run ends; 0: automatic"""
     short_rounds: bool = _declare(
         False,
         Declared(
@@ -123,14 +123,14 @@ class MeshParameters:
     )
     """longest wait for the others' deltas after a round; 0: none, unless `short_rounds` applies"""
     stage_shrink: float = _declare(0.0, Declared(0.0, 1.0, "d", since=STAGES_VERSION))
-    """fraction by which trained weights shrink if a new member starts a stage as long as a run"""
+    """largest fraction by which weights shrink when a member joins"""
     min_rate_share: float = _declare(
         1.0,
         Declared(
             0.0, 1.0, since=STAGES_VERSION, fixed="change learning_rate, of which it is a fraction"
         ),
     )
-    """fraction of learning_rate to which the peak may fall as data is added; 1 keeps it constant"""
+    """fraction to which learning_rate may fall as data is added"""
     proportional_batches: bool = _declare(
         False,
         Declared(False, True, since=STAGES_VERSION, fixed="choose it when you create the mesh"),
@@ -144,12 +144,12 @@ class MeshParameters:
             0.0, 4.0, since=STAGES_VERSION, fixed="change learning_rate, of which it is a multiple"
         ),
     )
-    """multiple of learning_rate to which the peak is raised while `short_rounds` applies"""
+    """factor that raises learning_rate in short rounds"""
     warmup_local_steps: int = _declare(
         0,
         Declared(0, 1000, since=STAGES_VERSION, fixed="it applies only until the first checkpoint"),
     )
-    """steps of the synchronous rounds before the first checkpoint; 0: rounds do not warm up"""
+    """steps of synchronous rounds before the first checkpoint; 0: disabled"""
 
     def worked_out(self, members: int) -> "MeshParameters":
         """Return a copy with the values that follow from the budget and the number of members.

@@ -97,21 +97,21 @@ class NodeSettings(_Section):
     listen: Address = DEFAULT_LISTEN
     """host:port to listen on for other members (mutual TLS)"""
     advertise: Address | Literal[""] = ""
-    """host:port that other members connect to; if empty, the same as listen"""
+    """host:port that other members connect to; default: listen"""
     directory: Path = Path()
     """directory for keys, checkpoints and logs, relative to this file"""
     join: Address | Literal["", "off"] = ""
-    """host:port to listen on for joining nodes (TLS), or "off"; if empty, the listen port + 100"""
+    """host:port for joining nodes (TLS), or "off"; default: listen port + 100"""
     join_advertise: Address | Literal[""] = ""
-    """host:port that joining nodes connect to; if empty, the advertise host with the join port"""
+    """host:port that joining nodes connect to; default: advertise host and join port"""
     inspect: Address | Literal["", "off"] = ""
-    """loopback host:port for `shoal status` (unencrypted); if empty, the listen port + 200"""
+    """loopback host:port for `shoal status` (unencrypted), or "off"; default: listen port + 200"""
     metrics: Address | Literal["", "off"] = ""
-    """host:port for Prometheus (unencrypted); if empty, loopback with the listen port + 300"""
+    """host:port for Prometheus (unencrypted), or "off"; default: loopback, listen port + 300"""
     peers: Annotated[list[PeerAddress], NoDecode, BeforeValidator(_comma_separated)] = []
-    """ID@host:port of the members to connect to first; the others are found in the ledger"""
+    """ID@host:port of the members to connect to first"""
     contacts: Annotated[list[PeerAddress], NoDecode, BeforeValidator(_comma_separated)] = []
-    """ID@host:port of the join ports to contact until this node has become a member"""
+    """ID@host:port of the join ports to contact until admitted"""
     proxy: ProxyUrl = Field(default="", repr=False)
     """HTTP proxy for all connections to other members, as http://[USER:PASSWORD@]HOST:PORT"""
 
@@ -155,25 +155,25 @@ class NodeSettings(_Section):
 
 class TrainSettings(TrainingOptions):
     enabled: bool = True
-    """whether this node trains; if false, it only relays updates and validates checkpoints"""
+    """if false, this node only relays updates and validates checkpoints"""
     program: bool = False
     """whether your own training loop runs the steps (shoal.join_training)"""
     max_rounds: Annotated[int, Field(ge=0)] = 0
     """stop training after this many rounds; 0: no limit"""
     slow_wait_s: Annotated[float, Field(ge=0, le=86_400)] = 600.0
-    """in a run with an end, the longest wait for a slower member's next delta; 0: do not wait"""
+    """a finite run's longest wait for a slower member; 0: none"""
     offline_wait_s: Annotated[float, Field(ge=0, le=86_400)] = 60.0
-    """in a run with an end, the longest wait for an offline or stopped member; 0: do not wait"""
+    """a finite run's longest wait for an offline member; 0: none"""
     reserved_share: Annotated[float, Field(ge=0, le=1)] = 0.5
     """with privacy.full_batch, the fraction of steps that a sole member saves until others join"""
     snapshot_rounds: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = Field(
         default=[]
     )
-    """rounds after which to save this node's local weights and the shared model in snapshots/"""
+    """rounds after which to save local and shared weights in snapshots/"""
     own_mean_rounds: Annotated[int, Field(ge=0, le=10_000)] = 0
-    """number of rounds over which to average the local weights for `shoal own`; 0: disabled"""
+    """rounds of local weights that `shoal own` averages; 0: disabled"""
     share_permille: Annotated[int, Field(ge=1, le=1000)] = 1000
-    """fraction of the time that this node spends training, in thousandths"""
+    """thousandths of the time that this node spends training"""
 
 
 class PolicySettings(_Section):
@@ -184,59 +184,59 @@ class PolicySettings(_Section):
     secure_aggregation: bool = False
     """require secure aggregation"""
     closed_mesh: bool = False
-    """require that only members and holders of an invitation can download the model"""
+    """require that only members and invited nodes can download the model"""
     min_members: Annotated[int, Field(ge=0, le=1024)] = 0
     """send no updates or metrics while the mesh has fewer members"""
     share_metrics: bool = True
     """whether other members may receive this node's losses and validation metrics"""
     budget_directory: str = ""
-    """where spent privacy budgets are recorded; if empty, ~/.local/state/shoal/privacy"""
+    """where spent privacy budgets are recorded; default: ~/.local/state/shoal/privacy"""
 
 
 class GossipSettings(_Section):
     degree: Annotated[int, Field(ge=1, le=64)] = 8
-    """number of gossip neighbours; in a mesh of up to 16 members, all are neighbours"""
+    """gossip neighbours in a mesh of over 16 members"""
     summary_interval_s: Seconds = 5.0
-    """seconds between summaries of held deltas; above 16 members, the neighbours take turns"""
+    """seconds between summaries of held deltas"""
     fetch_timeout_s: Seconds = 20.0
-    """seconds to wait for a delta before requesting it from another peer"""
+    """seconds until a delta is requested from another peer"""
     fetch_parallel: Annotated[int, Field(ge=1, le=64)] = 4
-    """concurrent requests for deltas per neighbour; one request may fetch several small ones"""
+    """concurrent requests for deltas per neighbour"""
     patience: Annotated[float, Field(ge=0.25, le=16, allow_inf_nan=False)] = 1.0
-    """multiplier for the failure detector's timeouts, which adapt to the network"""
+    """multiplier for the failure detector's adaptive timeouts"""
 
 
 class ConsensusSettings(_Section):
     base_timeout_s: Seconds = 2.0
-    """seconds without progress before the first PBFT view change; doubles with each further one"""
+    """seconds without progress before a PBFT view change; doubles each time"""
     candidate_timeout_s: Seconds = 5.0
-    """seconds to wait for a checkpoint proposal; 0.2 s per million parameters is added"""
+    """seconds to wait for a checkpoint proposal, plus 0.2 per million parameters"""
     willing: bool = True
     """whether this node offers to become a validator when it joins"""
     validators_wanted: Annotated[int, Field(ge=0, le=31)] = 0
-    """automatically vote for eligible members until there are this many validators; 0: never"""
+    """vote automatically until there are this many validators; 0: never"""
     capture: bool = False
-    """record all consensus messages and decisions in capture/ for audits; grows without limit"""
+    """record all consensus messages in capture/; grows without limit"""
 
 
 class RetentionSettings(_Section):
     keep_whole: Annotated[int, Field(ge=2, le=1000)] = 2
-    """number of recent checkpoints that every node stores in full; must be equal on all nodes"""
+    """recent checkpoints to store in full; must match on all nodes"""
     keep_every: Annotated[int, Field(ge=1, le=1_000_000)] = 10
-    """archive every n-th checkpoint in chunks across the members; must be equal on all nodes"""
+    """archive every n-th checkpoint across the members; must match on all nodes"""
     archived_max: Annotated[int, Field(ge=0, le=10_000)] = 16
-    """maximum number of archived checkpoints (oldest deleted first); must be equal on all nodes"""
+    """newest archived checkpoints to keep; must match on all nodes"""
     pinned: Annotated[list[Height], NoDecode, BeforeValidator(_comma_separated)] = []
-    """heights of the checkpoints for which this node always keeps every chunk"""
+    """heights of which this node keeps every chunk"""
     repair_bytes_per_s: Annotated[int, Field(ge=1024, le=1 << 40)] = 8 << 20
-    """bandwidth limit for downloading missing archive chunks, in bytes per second"""
+    """bandwidth limit for downloading missing archive chunks"""
 
 
 class TrackingSettings(_Section):
     trackers: Annotated[list[Tracker], NoDecode, BeforeValidator(_comma_separated)] = []
     """experiment trackers to log runs to: tensorboard, wandb, mlflow"""
     directory: str = ""
-    """output directory for trackers, relative to this file; if empty, tracking/"""
+    """output directory for trackers, relative to this file; default: tracking/"""
     project: Annotated[str, Field(pattern=r"^[\w.-]{1,64}$")] = "shoal"
     """name of the W&B project and the MLflow experiment"""
     wandb_online: bool = False

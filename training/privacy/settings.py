@@ -47,15 +47,15 @@ class Privacy:
     aggregation: str = CLEAR
     """older name of secure_aggregation: "masked" means true, and "clear" means false"""
     epsilon: float = 8.0
-    """privacy budget of each member; a smaller value gives more privacy and lower accuracy"""
+    """privacy budget of each member; smaller is more private"""
     delta: float = 1e-5
-    """probability that the privacy guarantee fails; must be below 1 / the number of records"""
+    """probability that the guarantee fails; must be below 1 / records"""
     clip: float = 1.0
     """clipping norm for the gradient of each record"""
     lot: int = 256
     """expected batch size of a DP-SGD step, in records"""
     steps: int = 1000
-    """number of steps that each member can train before its privacy budget is spent"""
+    """steps until a member's privacy budget is spent"""
     weighted: bool = False
     """weight members by dataset size under secure aggregation; fixed-length runs default to true"""
     sum_metrics: bool = False

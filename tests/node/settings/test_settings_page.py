@@ -8,7 +8,9 @@ import pytest
 from shoal.cli import main
 from shoal.gossip.rule.mesh_parameters import RANGES, MeshParameters
 from shoal.node.settings.node_settings import setting_names
-from shoal.node.settings.settings_page import FLAGS, page
+from shoal.node.settings.settings_page import FLAGS, RECIPE_SETTINGS, page
+from shoal.recipe.choose import LanguageFacts, TaskFacts, for_language_model, for_task
+from shoal.recipe.recipe import FIXED
 
 PAGE = Path(__file__).parents[3] / "docs" / "configuration.md"
 
@@ -18,9 +20,9 @@ def test_the_page_is_what_the_settings_say_now() -> None:
 
 
 def test_privacy_settings_list_every_allowed_value() -> None:
-    assert '| `mode` | `"examples"`, `"none"` |' in page()
-    assert '| `aggregation` | `"clear"`, `"masked"` |' in page()
-    assert "| `secure_aggregation` | `true` or `false` |" in page()
+    assert '| `mode` | `"examples"` (`"examples"`, `"none"`) |' in page()
+    assert '| `aggregation` | `"clear"` (`"clear"`, `"masked"`) |' in page()
+    assert "| `secure_aggregation` | `false` |" in page()
 
 
 def test_it_has_a_row_for_every_setting_with_its_variable_and_default() -> None:
@@ -30,8 +32,15 @@ def test_it_has_a_row_for_every_setting_with_its_variable_and_default() -> None:
         assert f"| `{key}`<br>`SHOAL_{section.upper()}__{key.upper()}`" in text
     for each in fields(MeshParameters):
         assert f"| `{each.name}` | " in text
-    assert "| integer, 0 to 19 | `10` |" in text, "nice, with its range"
+    assert "| `10` (0 to 19) |" in text, "nice, with its range"
     assert r"`^(auto\|cpu\|mps\|(cuda\|xpu)(:\d{1,3})?)$`" in text, "a bar would end the cell"
+
+
+def test_it_lists_the_recipe_settings_that_a_user_can_override() -> None:
+    wide = TaskFacts(sizes=[100], width=768, top_layers=4, heads=[FIXED], is_text_encoder=True)
+    chosen = (for_task(wide, {}), for_language_model(LanguageFacts(parameters=1), {}))
+    names = {name for each in chosen for name in each.recipe.reasons if name.startswith("recipe.")}
+    assert {f"recipe.{name}" for name in RECIPE_SETTINGS} == {"recipe.name", *names}
 
 
 def test_ranges_are_of_the_parameters_that_there_are() -> None:
