@@ -78,6 +78,7 @@ nav:
       - Prepare data: data.md
       - Train language models: models.md
       - Train other tasks: tasks.md
+      - Read and change the recipe: recipe.md
       - Use your own training loop: your-program.md
       - Use a GPU or a Mac: hardware.md
       - Evaluate a model: evaluate.md
