@@ -1,6 +1,9 @@
-"""The clock for signed timestamps."""
+"""The clock for signed timestamps, and a time limit that `shoal status` needs without NumPy."""
 
 import time
+
+# The longest time that a delta waits for a checkpoint in a finite run.
+CHECKPOINT_S = 150.0
 
 
 def now_ms() -> int:

@@ -1,11 +1,10 @@
 """When a finite run needs a checkpoint. No I/O. Lengths are in tokens of the whole mesh."""
 
 from shoal.gossip.rule.mesh_parameters import MeshParameters
+from shoal.node.common.clock import CHECKPOINT_S
 from shoal.recipe import next_round
 from shoal.recipe.run_plan import CHECKPOINTS
 
-# The longest time that a delta waits for a checkpoint.
-CHECKPOINT_S = 150.0
 # The last checkpoint waits this long after a delta, in case more are on their way.
 LAST_QUIET_S = 3.0
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
 from shoal.gossip.relay.due import is_due
+from shoal.node.common.clock import CHECKPOINT_S
 from shoal.node.common.terminal import duration
-from shoal.node.settings.run_length import CHECKPOINT_S
 from shoal.node.telemetry.learning_state import (
     AWAITING_MEMBERS,
     best_state,

@@ -35,8 +35,8 @@ class Missing:
             raise ImportError(name)
 
 sys.meta_path.insert(0, Missing())
-for name in ("commands.main", "membership.follow", "models.open_files", "models.serve"):
-    importlib.import_module(f"shoal.node.{name}")
+for name in ("cli.main", "node.membership.follow", "serving.open_files", "serving.serve"):
+    importlib.import_module(f"shoal.{name}")
 """
 
 
