@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 
+from shoal.recipe.recipe import Recipe
 from shoal.training.lm.build import outline
 from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.plan import plan_adapters, with_tokenizer
@@ -116,7 +117,8 @@ def tuning(
         (place / name).write_bytes(content)
     return TrainingSession(
         SessionConfig(
-            model=config | {BY_EPOCHS: True} if by_epochs else config,
+            model=config,
+            recipe=Recipe(fine_tunes=by_epochs),
             data=written(text, place / "train.jsonl"),
             lora=plan_adapters(request, outline(config), masked=False),
             base=str(model),

@@ -75,7 +75,8 @@ class Recipe:
             if name not in known:
                 raise RecipeError(f"the recipe has the unknown field {name!r:.60}; update Shoal")
             kind = type(getattr(cls(), name))
-            values[name] = float(value) if kind is float and type(value) is int else value
+            is_whole = kind is float and type(value) is int and value.bit_length() < 64
+            values[name] = float(value) if is_whole else value
             if type(values[name]) is not kind:
                 raise RecipeError(
                     f"recipe.{name} must be of type {kind.__name__}, not {value!r:.60}"

@@ -24,11 +24,11 @@ import transformers
 from shoal.node.common.free_ports import free_ports
 from shoal.node.daemon.daemon import worker_configuration
 from shoal.node.settings.node_settings import load_settings
-from shoal.recipe.next_round import schedule
 from shoal.node.storage.checkpoint_dirs import chosen_checkpoint, newest_checkpoint
 from shoal.node.storage.checkpoints import model_file
 from shoal.node.storage.genesis import load_genesis
 from shoal.node.telemetry.run_store import read_run, runs_of
+from shoal.recipe.next_round import schedule
 from shoal.training.data.media import sound
 from shoal.training.models.weights_file import read_weights
 from shoal.training.optim.local_steps import LocalTrainer

@@ -46,7 +46,7 @@ class Muon:
 
     def __init__(self, matrices: Iterable[torch.nn.Parameter], *, weight_decay: float) -> None:
         """The matrices must be float32, and their gradient tensors must never be replaced."""
-        self._weight_decay, self.momentum = weight_decay, MOMENTUM
+        self._weight_decay = weight_decay
         self._stacks = [
             (stack, torch.zeros(len(stack), *stack[0].shape, device=stack[0].device))
             for stack in _stacks(matrices)
@@ -58,9 +58,9 @@ class Muon:
         for matrices, momentum in self._stacks:
             gradients = [_gradient(matrix) for matrix in matrices]
             stacked = torch.stack(gradients) if len(gradients) > 1 else gradients[0][None]
-            momentum.lerp_(stacked, 1 - self.momentum)
+            momentum.lerp_(stacked, 1 - MOMENTUM)
             # Nesterov momentum.
-            groups = in_groups(stacked.lerp(momentum, self.momentum))
+            groups = in_groups(stacked.lerp(momentum, MOMENTUM))
             steps = orthogonalised(groups).reshape(len(matrices), -1, stacked.size(2))
             length = learning_rate * ADAMW_RMS * max(groups.shape[1:]) ** 0.5
             for matrix, step in zip(matrices, steps, strict=True):
