@@ -9,7 +9,7 @@ from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.next_terms import next_terms
 from shoal.gossip.rule.rule import Roster
-from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors, scaled_batch
+from shoal.gossip.weighting.batch_sizes import applied_factors, batch_factors
 from tests.gossip.builders import SCHEMA, epoch, member
 from tests.gossip.test_delta_terms import contributions
 
@@ -50,13 +50,6 @@ def weights(parts, **options):
 )
 def test_batches_differ_only_if_a_dataset_is_much_larger_than_the_mean(sizes, factors):
     assert [*batch_factors(dict(enumerate(sizes))).values()] == factors
-
-
-@pytest.mark.parametrize(
-    ("batch", "factor", "least", "size"), [(32, 2.75, 4, 88), (4, 0.25, 4, 2), (4, 1.0, 16, 4)]
-)
-def test_a_scaled_batch_has_a_lower_limit(batch, factor, least, size):
-    assert scaled_batch(batch, factor, least) == size
 
 
 @pytest.mark.parametrize(

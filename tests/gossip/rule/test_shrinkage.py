@@ -13,7 +13,7 @@ from shoal.gossip.rule.clear import ClearRule
 from shoal.gossip.rule.masked import MaskedRule
 from shoal.gossip.rule.mesh_parameters import MeshParameters
 from shoal.gossip.rule.rule import Roster
-from shoal.gossip.rule.shrinkage import is_relearning, shrink
+from shoal.gossip.rule.shrinkage import Initial, is_relearning, shrink
 from shoal.gossip.schema import ModelSchema, TensorSchema
 from shoal.gossip.weighting.delta_terms import Stage
 from tests.gossip.builders import MESH, brimful_anchor, member, members
@@ -56,7 +56,7 @@ def by_tensor(anchor):
     ],
 )
 def test_only_a_new_stage_moves_the_weights_towards_the_initial_ones(kind, before, after, kept):
-    rule = kind(SCHEMA, lambda *signed: True, read_initial=lambda: INITIAL)
+    rule = kind(SCHEMA, lambda *signed: True, read_initial=lambda: Initial(INITIAL, NAMES[:2]))
     initial, trained = by_tensor(INITIAL), by_tensor(START)
     expected = initial + np.array(kept)[:, None] * (trained - initial)
     assert np.allclose(values_after(rule, before, after), expected, rtol=0, atol=1e-3)
@@ -67,7 +67,7 @@ def test_shrinking_rounds_down_and_leaves_frozen_tensors_alone():
     anchor, initial = Anchor.zeros(schema), Anchor.zeros(schema)
     anchor.array[:] = 7
     anchor.trainable.array[:], initial.trainable.array[:] = [3, -3, 2**31 - 1], [0, 0, -(2**31)]
-    shrink(anchor, initial, 0.5)
+    shrink(anchor, Initial(initial), 0.5)
     # These values are part of the protocol.
     assert anchor.trainable.array.tolist() == [2, -1, 0] and anchor.array.tolist().count(7) == 3
 

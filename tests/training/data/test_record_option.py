@@ -58,7 +58,7 @@ def corpus(source, **options):
 
 
 def dataset(source, task="text-classification"):
-    return read_examples(task_of({BUILTIN_TASK: task, DATA_RULES: True}, Path()), str(source))
+    return read_examples(task_of({BUILTIN_TASK: task}, Path()), str(source))
 
 
 def patients(tokens):

@@ -6,12 +6,13 @@ from collections import Counter
 
 import pytest
 
-from shoal.node.settings import run_length
 from shoal.node.storage.genesis import load_genesis
+from shoal.recipe.run_plan import Span
 from shoal.training.lm.label_answers import are_labels
 from shoal.training.optim.schedule import Schedule
 from testing.mesh import MadeUpTraining, found_mesh, running, until
 from tests.node.creation.test_create_mesh import make
+from tests.recipe.views import order_for
 from tests.training.base_models import write_base
 from tests.training.worker_process import TINY_MODEL
 
@@ -28,9 +29,22 @@ def create(place, answers, flags, deviation=0.2):
     return load_genesis(place / "mesh/node0/genesis")[0]
 
 
+def orders_of(genesis, size):
+    """Return the orders of a member that is alone and of one with a peer, for this much data."""
+    return [
+        order_for(
+            genesis.parameters,
+            [size // members] * members,
+            genesis.recipe,
+            initial_size=genesis.run_plan.initial_size,
+            span=Span(0, 1000),
+        )
+        for members in (1, 2)
+    ]
+
+
 def rates_of(genesis, size):
-    rate = genesis.run_plan.learning_rate
-    return [rate(genesis.parameters, size, in_short_rounds=each) for each in (False, True)]
+    return [each.schedule["learning_rate"] for each in orders_of(genesis, size)]
 
 
 def test_most_answers_must_recur_in_the_pooled_data():
@@ -50,25 +64,22 @@ def test_most_answers_must_recur_in_the_pooled_data():
         ([range(100, 160)], {}, False, 1e-3),
     ],
 )
-def test_the_rounds_of_a_new_mesh(tmp_path, monkeypatch, answers, flags, may_shorten, short_rate):
-    # Otherwise so little data would already have the highest learning rate.
-    monkeypatch.setattr("shoal.recipe.run_plan.SMALL_DATA_TOKENS", 1)
+def test_the_rounds_of_a_new_mesh(tmp_path, answers, flags, may_shorten, short_rate):
     genesis = create(tmp_path, answers, flags)
     assert genesis.parameters.short_rounds == may_shorten
     assert rates_of(genesis, genesis.run_plan.initial_size) == [1e-3, short_rate]
 
 
-def test_the_high_rate_of_a_small_dataset_does_not_fall_in_short_rounds(tmp_path):
+def test_the_rates_do_not_depend_on_the_amount_of_data(tmp_path):
     genesis = create(tmp_path, ["ABCD"], {})
-    assert rates_of(genesis, 1000) == [3e-3, 3e-3]
-    assert rates_of(genesis, 10**6) == pytest.approx([1e-3, 3e-3], rel=0.01)
+    assert rates_of(genesis, 1000) == [1e-3, 3e-3]
+    assert rates_of(genesis, 10**6) == [1e-3, 3e-3]
 
 
 @pytest.mark.parametrize("flags", [{}, {"mesh.muon_scale": 5}, {"mesh.learning_rate": 1e-3}])
 def test_only_the_default_optimiser_and_rate_hold_their_peak(tmp_path, flags):
-    mesh = create(tmp_path, ["ABCD"], flags).parameters
-    schedule = Schedule(**run_length.schedule(mesh, 1000, in_short_rounds=True))
-    assert (schedule.at(500) == mesh.learning_rate) == schedule.whiten == (not flags)
+    schedule = Schedule(**orders_of(create(tmp_path, ["ABCD"], flags), 1000)[1].schedule)
+    assert (schedule.at(500) == schedule.learning_rate) == schedule.whiten == (not flags)
 
 
 def test_small_weights_also_limit_the_rate_of_short_rounds(tmp_path):

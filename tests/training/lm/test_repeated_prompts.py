@@ -98,13 +98,13 @@ def test_a_long_system_message_keeps_the_learning_rate_and_the_epochs(tmp_path):
         assert len(session.data.train) > 10 * len(data.train), "the questions are augmented"
     assert "repeat a long prompt" in workload.describe([data])[2]
     # The random words use up some of the run's tokens.
-    assert all(rate == 3e-3 and 14 < epochs < 17 for rate, epochs in found), found
+    assert all(rate == 1e-3 and 14 < epochs < 17 for rate, epochs in found), found
 
 
-def test_an_earlier_mesh_counts_every_token(tmp_path):
+def test_a_recipe_without_the_discount_counts_every_token(tmp_path):
     _, values = mesh_with(tmp_path, LONG)
-    model = {key: each for key, each in values["model"].items() if key != COUNTS_PROMPT_START}
-    workload, data = read_data(SessionConfig.from_json(values | {"model": model}))
+    recipe = values["recipe"] | {"discounts_prompts": False}
+    workload, data = read_data(SessionConfig.from_json(values | {"recipe": recipe}))
     assert workload.size(data) == len(data.train)
 
 

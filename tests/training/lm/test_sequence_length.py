@@ -61,7 +61,7 @@ def test_the_batch_grows_with_the_data_and_the_memory_of_a_gpu(
 ) -> None:
     monkeypatch.setattr(sizing, "step_bytes", lambda settings: settings.batch * settings.sequence)
     monkeypatch.setattr(sizing, "_gpu_bytes", lambda name: gpu_bytes)
-    settings = WorkloadSettings(model={BY_EPOCHS: True}, **chosen)
+    settings = WorkloadSettings(model={}, recipe={"fine_tunes": True}, **chosen)
     machine, fit = Machine(memory_bytes=10**9, cores=1), Defaults({"sequence": 128})
     grown = sizing.grow_batch(settings, machine, fit, corpus_tokens=corpus_tokens)
     assert grown.settings.get("batch") == expected

@@ -2,7 +2,6 @@
 
 import json
 from collections import Counter
-from dataclasses import replace
 from unittest.mock import Mock
 
 import numpy as np
@@ -15,7 +14,6 @@ from shoal.training.lm.corpus import Corpus
 from shoal.training.lm.encoding import FIRST, TARGET
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.shuffled_epochs import ShuffledEpochs, default_step_tokens
-from shoal.training.lm.summary import Summary
 from shoal.training.models import flat_model
 from shoal.training.models.config import IGNORE_INDEX
 from shoal.training.rounds import RoundOrder
@@ -65,21 +63,6 @@ def test_an_answer_after_a_long_prompt_has_a_full_context():
     (batch,) = batches(ShuffledEpochs(corpus, tokens=1, sequence=SEQUENCE), 1)
     assert batch.input_ids[0].tolist() == corpus.train[-SEQUENCE:].tolist()
     assert labels_of(batch) == corpus.train[-3:].tolist()
-
-
-@pytest.mark.parametrize("seed", range(5))
-def test_each_part_of_an_epoch_has_its_share_of_every_answer(seed):
-    answers = [1] * 40 + [2] * 15 + [3] * 4 + [4]
-    corpus = replace(corpus_of([(3, 1)] * 60), summary=Summary(conversations=60))
-    corpus.train[3::4] = answers
-    steps = batches(ShuffledEpochs(corpus, tokens=1, sequence=SEQUENCE), 120, seed)
-    questions = [int(batch.input_ids[0, 0]) for batch in steps]
-    assert len({*questions[:60]}) == len({*questions[60:]}) == 60
-    assert questions[:60] != questions[60:]
-    seen = Counter()
-    for done, batch in enumerate(steps, 1):
-        seen.update(labels_of(batch))
-        assert all(abs(seen[each] - done * answers.count(each) / 60) < 2.5 for each in answers)
 
 
 def test_the_order_changes_with_the_epoch_the_seed_and_a_restart():
@@ -149,6 +132,7 @@ def session_in(directory, model, lora=None, **settings):
         data=str(directory / "chats.jsonl"),
         batch=4,
         sequence=48,
+        recipe={"fine_tunes": True},
     )
     return TrainingSession(SessionConfig.from_json(values | settings))
 
@@ -160,9 +144,9 @@ def train(session):
 
 
 @pytest.mark.parametrize("by_epochs", [True, False])
-def test_only_a_marked_mesh_trains_in_epochs(tmp_path, by_epochs):
-    model = {**TINY_MODEL, "vocab_size": 280, **({BY_EPOCHS: True} if by_epochs else {})}
-    session = session_in(tmp_path, model)
+def test_only_a_mesh_that_fine_tunes_trains_in_epochs(tmp_path, by_epochs):
+    model = {**TINY_MODEL, "vocab_size": 280}
+    session = session_in(tmp_path, model, recipe={"fine_tunes": by_epochs})
     report, delta = train(session)
     assert report.tokens == 4 * session.step_tokens and delta.any()
     assert (session.step_tokens < 4 * 48) == by_epochs
@@ -172,7 +156,7 @@ def test_only_a_marked_mesh_trains_in_epochs(tmp_path, by_epochs):
 def test_a_sample_of_all_validation_data_is_not_scored_again(
     tmp_path, monkeypatch, batch, batches, evaluations
 ):
-    model = {**TINY_MODEL, "vocab_size": 280, BY_EPOCHS: True}
+    model = {**TINY_MODEL, "vocab_size": 280}
     session = session_in(tmp_path, model, batch=batch, eval_batches=batches)
     paths = tmp_path / "1", tmp_path / "2"
     for path in paths:
@@ -191,7 +175,7 @@ def test_a_sample_of_all_validation_data_is_not_scored_again(
 )
 def test_bfloat16_products_train_like_float32(tmp_path, monkeypatch, lora, settings):
     monkeypatch.setattr(flat_model, "BFLOAT16_WIDTH", 1)
-    model = {**TINY_MODEL, "vocab_size": 280, "num_hidden_layers": 2, BY_EPOCHS: True}
+    model = {**TINY_MODEL, "vocab_size": 280, "num_hidden_layers": 2}
     results = []
     for is_fast in (False, True):
         monkeypatch.setattr(flat_model, "multiplies_bfloat16", lambda _, fast=is_fast: fast)
@@ -208,8 +192,7 @@ def test_a_cpu_keeps_a_small_base_in_float32_unless_it_saves_memory(tmp_path):
     deltas = []
     for saves, dtype in ((False, torch.float32), (True, torch.bfloat16)):
         (directory := tmp_path / str(saves)).mkdir()
-        model = {**TINY_MODEL, BY_EPOCHS: True}
-        session = session_in(directory, model, activation_checkpointing=saves)
+        session = session_in(directory, TINY_MODEL, activation_checkpointing=saves)
         assert session.model.module.get_output_embeddings().weight.dtype == dtype
         deltas.append(train(session)[1])
     assert (deltas[0] - deltas[1]).norm() < 0.01 * deltas[0].norm()

@@ -1,18 +1,15 @@
 """The schedule, and the steps that follow it."""
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
 
-from shoal.gossip.weighting.batch_sizes import batch_factors, effective_sizes
 from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
 from shoal.training.optim.local_steps import LocalTrainer
-from shoal.training.optim.one_label import BALANCED_LOSS, ONE_LABEL_LOSS, balancing
 from shoal.training.optim.schedule import LATE_WARMUP_STEPS, Schedule
 from shoal.training.task import Cursor
 from tests.training.worker_process import TINY_BERT, TINY_MODEL
@@ -124,39 +121,3 @@ def test_activations_that_are_computed_again_give_the_same_gradient() -> None:
         model.loss(tokens).backward()  # type: ignore[no-untyped-call]
         gradients.append(model.gradient.clone())
     assert torch.allclose(*gradients, atol=1e-6)
-
-
-@pytest.mark.parametrize(
-    ("is_damped", "loss", "rate"),
-    [(True, ONE_LABEL_LOSS / 4, 0.25), (True, 2 * ONE_LABEL_LOSS, 1.0), (False, 0.0, 1.0)],
-)
-def test_a_batch_with_one_label_takes_a_step_in_proportion_to_a_low_loss(is_damped, loss, rate):
-    _, trainer = make_trainer(1.0)
-    trainer.sampler = trainer.sampler._replace(is_damped=lambda batch: is_damped)
-    trainer.loss = lambda *_: torch.tensor(loss, requires_grad=True)
-    trainer.step(round=1, step=0, tokens=0)
-    assert trainer.optimiser.adamw.param_groups[0]["lr"] == pytest.approx(rate)
-
-
-@pytest.mark.parametrize(
-    ("loss", "batch_factor", "rate"),
-    [(BALANCED_LOSS / 2, 1, 0.5), (1.5 * BALANCED_LOSS, 1, 1.5), (9, 1, 2), (BALANCED_LOSS, 4, 2)],
-)
-def test_a_balanced_step_follows_the_loss_and_the_batch_size(loss, batch_factor, rate):
-    _, trainer = make_trainer(1.0)
-    trainer.sampler = trainer.sampler._replace(is_damped=lambda batch: True, rate_factor=balancing)
-    trainer.schedule = replace(trainer.schedule, batch_factor=batch_factor)
-    trainer.loss = lambda *_: torch.tensor(float(loss), requires_grad=True)
-    trainer.step(round=1, step=0, tokens=0)
-    assert trainer.optimiser.adamw.param_groups[0]["lr"] == pytest.approx(rate)
-
-
-def test_balanced_members_pull_in_proportion_to_their_data():
-    """One member has all examples of a label, and three share as many of the other label."""
-    sizes = {b"a": 1500, b"b": 800, b"c": 400, b"d": 300}
-    factors = batch_factors(sizes)
-    pulls = {
-        member: weight * balancing(0.5, float(factors[member]))
-        for member, weight in effective_sizes(sizes, factors).items()
-    }
-    assert pulls.pop(b"a") == pytest.approx(sum(pulls.values()))

@@ -87,12 +87,11 @@ def test_a_step_of_muon_is_as_long_as_one_of_adamw_times_its_scale() -> None:
             assert 0.1 < rms < 0.3
 
 
-def test_in_fine_tuning_both_optimisers_follow_a_reversed_gradient_at_once():
-    def share_that_turns(is_fine_tuning):
+def test_with_a_short_momentum_adamw_follows_a_reversed_gradient_at_once():
+    def share_that_turns(momentum):
         model = LanguageModel(build_model(default_config(), seed=3))
-        optimiser = Optimiser(model, weight_decay=0.0, muon_scale=4.0)
-        if is_fine_tuning:
-            optimiser.use_fine_tuning_momentum()
+        optimiser = Optimiser(model, weight_decay=0.0, muon_scale=0.0)
+        optimiser.set_momentum(momentum)
         gradient = torch.randn(model.size, generator=torch.Generator().manual_seed(0))
         moves = []
         for factor in [1] * 10 + [-1.5]:
@@ -102,5 +101,5 @@ def test_in_fine_tuning_both_optimisers_follow_a_reversed_gradient_at_once():
             moves.append(model.flat - before)
         return (moves[-1] * moves[-2] < 0).float().mean()
 
-    assert share_that_turns(True) > 0.98
-    assert share_that_turns(False) < 0.02
+    assert share_that_turns(0.5) > 0.98
+    assert share_that_turns(0.9) < 0.02

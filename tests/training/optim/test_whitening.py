@@ -47,7 +47,7 @@ def test_the_output_for_a_large_common_input_swings_less():
 
 def session_with(directory, whiten):
     directory.mkdir(exist_ok=True)
-    model = {**TINY_MODEL, "vocab_size": 280, BY_EPOCHS: True}
+    model = {**TINY_MODEL, "vocab_size": 280}
     session = session_in(directory, model, muon_scale=0.0)
     session.trainer.schedule = replace(session.trainer.schedule, whiten=whiten)
     return session

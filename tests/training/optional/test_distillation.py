@@ -31,7 +31,8 @@ def session_with(tmp_path, monkeypatch):
     def session(rows=ROWS, **options):
         (tmp_path / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
         settings = tiny_settings(
-            model=config | {BY_EPOCHS: True},
+            model=config,
+            recipe={"fine_tunes": True},
             tokenizer=str(tmp_path),
             data=str(tmp_path / "chats.jsonl"),
             lora=adapters_of(tmp_path).to_json(),

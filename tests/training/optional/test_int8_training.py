@@ -14,7 +14,7 @@ from tests.training.lm.test_training_memory import fit
 from tests.training.worker_process import TINY_MODEL
 
 pytestmark = pytest.mark.skipif(not int8_products.is_supported(), reason="needs an x86 CPU")
-MODEL = {**TINY_MODEL, "vocab_size": 288, "num_hidden_layers": 2, BY_EPOCHS: True}
+MODEL = {**TINY_MODEL, "vocab_size": 288, "num_hidden_layers": 2}
 
 
 @pytest.fixture(autouse=True)

@@ -3,12 +3,11 @@
 import pytest
 import torch
 
-from shoal.training.models.config import BY_EPOCHS
 from shoal.training.optional import seam
 from tests.training.lm.test_shuffled_epochs import session_in, train
 from tests.training.worker_process import TINY_MODEL
 
-MODEL = {**TINY_MODEL, "vocab_size": 288, "num_hidden_layers": 2, BY_EPOCHS: True}
+MODEL = {**TINY_MODEL, "vocab_size": 288, "num_hidden_layers": 2}
 
 
 def test_a_seam_that_does_nothing_gives_the_same_training(tmp_path, monkeypatch):

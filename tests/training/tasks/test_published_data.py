@@ -9,6 +9,7 @@ import openpyxl
 import pytest
 from PIL import Image
 
+from shoal.recipe.recipe import Recipe
 from shoal.training.data.documents import FileDocuments
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import BUILTIN_TASK
@@ -25,8 +26,8 @@ TAGGED = ("Ann Berg came", [("WHO", 0, 8)])
 
 
 def task(name, labels=(), *, legacy=False):
-    config = {BUILTIN_TASK: name, "id2label": dict(enumerate(labels)), DATA_RULES: not legacy}
-    return task_of(config, Path())
+    config = {BUILTIN_TASK: name, "id2label": dict(enumerate(labels))}
+    return task_of(config, Path(), Recipe(fine_tunes=True, legacy_data_rules=legacy))
 
 
 def read(name, source, **options):

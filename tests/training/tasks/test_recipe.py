@@ -13,23 +13,27 @@ import transformers
 from shoal.node.common.errors import PeerError
 from shoal.node.creation.machine import node_defaults
 from shoal.node.storage.genesis import load_genesis, parse_document
+from shoal.recipe import older_formats
+from shoal.recipe.choose import HEAD_STEP, TaskFacts, for_task
 from shoal.serving.open_model import open_checkpoint
 from shoal.training.data.examples import Example
 from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.models.inspection import input_of, layers_of
-from shoal.training.optim.one_label import balancing, damping
+from shoal.training.optim.normalised_steps import NormalisedSteps
 from shoal.training.optim.optimiser import Optimiser
 from shoal.training.rounds import RoundOrder
 from shoal.training.settings import WorkloadSettings
 from shoal.training.task import Cursor
 from shoal.training.tasks.classification import TextClassifier
-from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, align, initialise
-from shoal.training.tasks.output_steps import output_steps
-from shoal.training.tasks.plan import BATCH
-from shoal.training.tasks.recipe import OUTPUT_STEP, task_recipe
-from shoal.training.tasks.seq2seq import TextToText
+from shoal.training.tasks.fixed_head import (
+    ALIGNED_ROW_NORM,
+    ROW_NORM,
+    USUAL_DEVIATION,
+    align,
+    initialise,
+)
+from shoal.training.tasks.plan import batch_bounds
 from shoal.training.tasks.shuffled_examples import shuffled_batches
-from shoal.training.tasks.token_classification import TokenClassifier
 from shoal.training.workloads import workload_of
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import SEE, SORT, TAG, WRITE, Member
@@ -57,16 +61,35 @@ def test_the_output_layer_is_orthogonal_and_left_out_of_deltas(tmp_path, name, t
     schema = member.genesis.schema
     assert not any("classifier" in each.name.split(".") for each in schema.trainable.tensors)
     assert schema.trainable.layout.total == len(member.model.gradient) < schema.layout.total
-    assert json.loads(member.genesis.document)["format"] == 7
+    assert json.loads(member.genesis.document)["format"] == 8
 
 
 @pytest.mark.parametrize("name", ["t5", "bart"])
-@pytest.mark.parametrize("options", [(), ("--layers", "0")])
-def test_a_translator_trains_its_embeddings_only_on_request(tmp_path, name, options):
-    module = Member(tmp_path, name, WRITE, *options).model.module
+def test_a_translator_trains_all_its_weights(tmp_path, name):
+    module = Member(tmp_path, name, WRITE).model.module
     for each in (module.get_input_embeddings(), module.get_output_embeddings()):
-        assert each.weight.requires_grad == bool(options)
+        assert each.weight.requires_grad
     assert all(each.requires_grad for layer in layers_of(module) for each in layer.parameters())
+
+
+@pytest.mark.parametrize(("name", "task"), [("bert", SORT), ("distilbert", TAG), ("vit", SEE)])
+def test_the_plain_recipe_trains_a_stock_output_layer_with_adamw(tmp_path, name, task):
+    member = Member(tmp_path, name, task, "--recipe", "plain")
+    weight = member.model.module.classifier.weight
+    before = weight.detach().clone()
+    assert float(before.std()) == pytest.approx(USUAL_DEVIATION, rel=0.4)
+    assert member.session.trainer.optimiser.output is None
+    assert any("classifier" in each.name for each in member.genesis.schema.trainable.tensors)
+    member.train(2)
+    assert not torch.equal(weight, before)
+
+
+@pytest.mark.parametrize(("recipe", "has_dropout"), [("default", False), ("plain", True)])
+def test_only_a_stock_output_layer_keeps_dropout(tmp_path, monkeypatch, recipe, has_dropout):
+    config = transformers.BertConfig(**tiny.SIZE | {"hidden_dropout_prob": 0.1}, **tiny.TOKENS)
+    monkeypatch.setitem(tiny.MODELS, "dropping", lambda: transformers.BertForMaskedLM(config))
+    layers = Member(tmp_path, "dropping", SORT, "--recipe", recipe).model.module.modules()
+    assert any(each.p for each in layers if isinstance(each, torch.nn.Dropout)) == has_dropout
 
 
 def test_an_image_classifier_trains_its_output_layer_from_zero(tmp_path):
@@ -80,44 +103,39 @@ def test_an_image_classifier_trains_its_output_layer_from_zero(tmp_path):
     member.says_like(open_checkpoint(member.written(), tmp_path / "base")[1])
 
 
-@pytest.mark.parametrize(
-    ("name", "task", "gain"), [("bert", SORT, 2.0), ("vit", SEE, 2.0), ("distilbert", TAG, None)]
-)
-def test_the_genesis_sets_a_classifiers_outer_learning_rate(tmp_path, name, task, gain):
-    genesis = Member(tmp_path, name, task).genesis
-    assert genesis.rule.own_gain == gain
-    content = json.loads(genesis.document)
-    content["model"].pop(OWN_GAIN, None)
-    assert parse_document(json.dumps(content).encode()).rule.own_gain is None
-    for invalid in (0.0, 100.0, math.nan, "1", True):
-        content["model"][OWN_GAIN] = invalid
-        with pytest.raises(PeerError, match=OWN_GAIN):
-            parse_document(json.dumps(content).encode())
+def stored(genesis, version=7, **keys):
+    """Return a mesh of an older format that has these keys in its model's configuration."""
+    content = json.loads(genesis.document) | {"format": version}
+    del content["recipe"], content["access"]
+    content["model"] |= {f"shoal_{name}": value for name, value in keys.items()}
+    return parse_document(json.dumps(content).encode())
 
 
-def test_new_text_to_text_meshes_count_every_delta_towards_a_members_speed(tmp_path):
-    genesis = Member(tmp_path, "bart", WRITE).genesis
-    assert not genesis.rule.ignores_timing
-    content = json.loads(genesis.document)
-    del content["model"][EXACT_SPEEDS]
-    assert parse_document(json.dumps(content).encode()).rule.ignores_timing
-
-
-def test_only_new_meshes_ignore_the_timing_of_deltas(tmp_path):
+def test_only_a_stored_classifier_has_its_own_outer_learning_rate(tmp_path):
     genesis = Member(tmp_path, "bert", SORT).genesis
-    assert genesis.rule.ignores_timing
-    content = json.loads(genesis.document)
-    del content["model"][BY_EPOCHS]
-    assert not parse_document(json.dumps(content | {"format": 6}).encode()).rule.ignores_timing
+    assert genesis.rule.own_gain is None
+    assert stored(genesis, by_epochs=True).rule.own_gain is None
+    assert stored(genesis, by_epochs=True, gain=2.0).rule.own_gain == 2.0
+    for invalid in (-1.0, 100.0, math.nan, "1", True):
+        with pytest.raises(PeerError, match="outer_rate"):
+            stored(genesis, by_epochs=True, gain=invalid)
+
+
+def test_only_meshes_of_format_7_ignore_the_timing_of_deltas(tmp_path):
+    genesis = Member(tmp_path, "bert", SORT).genesis
+    assert not genesis.rule.ignores_timing
+    assert stored(genesis, by_epochs=True).rule.ignores_timing
+    assert not stored(genesis, by_epochs=True, exact_speeds=True).rule.ignores_timing
+    assert not stored(genesis, 6).rule.ignores_timing
 
 
 @pytest.mark.parametrize("name", ["resnet", "vit"])
 def test_the_output_layer_of_an_image_classifier_moves_along_its_gradient(tmp_path, name):
     member = Member(tmp_path, name, SEE, "--labels", ",".join([*tiny.COLOURS, "absent"]))
-    model, config = member.model, member.genesis.model_config
+    model, factor = member.model, member.genesis.recipe.head_step
     rate, (*_, layer) = member.genesis.parameters.learning_rate, model.module.classifier.modules()
     features = input_of(layer, model.module, model.encode(member.batch)).norm(dim=1).mean()
-    assert rate * config[OUTPUT_FACTOR] * features == pytest.approx(OUTPUT_STEP, rel=0.3)
+    assert rate * factor * features == pytest.approx(HEAD_STEP, rel=0.3)
     loss = model.loss(member.batch)
     assert loss.item() == pytest.approx(math.log(4)), "it starts at zero"
     loss.backward()
@@ -125,7 +143,7 @@ def test_the_output_layer_of_an_image_classifier_moves_along_its_gradient(tmp_pa
     gradient = torch.cat([(rows - rows.mean(1, keepdim=True)).flatten(), bias])
     member.session.trainer.optimiser.step(rate)
     moved = torch.cat([each.detach().flatten() for each in layer.parameters()])
-    expected = -rate * config[OUTPUT_FACTOR] * gradient / gradient.norm()
+    expected = -rate * factor * gradient / gradient.norm()
     # The tolerance covers weight decay.
     torch.testing.assert_close(moved, expected, rtol=1e-4, atol=1e-5)
 
@@ -137,20 +155,18 @@ def test_the_gradients_of_trained_filters_are_centred_unless_they_are_depthwise(
     module = torch.nn.Sequential(
         frozen.requires_grad_(False), dense, depthwise, torch.nn.Flatten(), layer
     )
-    module.config = None
     module(torch.rand(2, 4, 4, 4)).square().sum().backward()
     before = [each.weight.grad.clone() for each in (dense, depthwise)]
-    output_steps(module, layer, 1.0).step(0.1)
+    NormalisedSteps(module, layer, 1.0).step(0.1)
     torch.testing.assert_close(dense.weight.grad, before[0] - before[0].mean((1, 2, 3), True))
     assert not torch.allclose(dense.weight.grad, before[0])
     assert torch.equal(depthwise.weight.grad, before[1])
 
 
-def test_an_image_mesh_of_the_last_release_trains_its_output_layer_with_adamw(tmp_path):
+def test_an_image_mesh_of_format_6_trains_its_output_layer_with_adamw(tmp_path):
     member = Member(tmp_path, "vit", SEE)
     settings = member.session.workload.settings
-    model = {name: each for name, each in settings.model.items() if name != BY_EPOCHS}
-    workload = workload_of(settings.model_copy(update={"model": model}))
+    workload = workload_of(settings.model_copy(update={"recipe": stored(member.genesis, 6).recipe}))
     optimiser = Optimiser(older := workload.build(0), weight_decay=0.0, muon_scale=0.0)
     workload.adjust_optimiser(older, optimiser)
     assert optimiser.output is None and member.session.trainer.optimiser.output is not None
@@ -189,9 +205,10 @@ def test_a_pretrained_head_for_the_same_labels_is_kept_in_its_order(tmp_path, mo
     member.says_like(transformers.BertForSequenceClassification.from_pretrained(tmp_path / "base"))
 
 
-def test_fine_tuning_uses_a_short_momentum(tmp_path):
-    optimiser = Member(tmp_path, "bert", SORT).session.trainer.optimiser
-    assert optimiser.adamw.param_groups[0]["betas"][0] == 0.5
+@pytest.mark.parametrize(("options", "beta"), [((), 0.9), (("--set=recipe.momentum=0.5",), 0.5)])
+def test_the_recipe_sets_the_momentum(tmp_path, options, beta):
+    optimiser = Member(tmp_path, "bert", SORT, *options).session.trainer.optimiser
+    assert optimiser.adamw.param_groups[0]["betas"][0] == beta
 
 
 def test_later_starting_points_do_not_touch_frozen_weights(tmp_path):
@@ -205,9 +222,7 @@ def test_later_starting_points_do_not_touch_frozen_weights(tmp_path):
 def test_a_mesh_of_format_6_keeps_every_tensor_in_its_deltas(tmp_path):
     tiny.examples(tmp_path / "data", SORT)
     assert tiny.init(tmp_path, "bert") == 0
-    content = json.loads(load_genesis(tmp_path / "mesh/node0/genesis")[0].document)
-    del content["frozen_tensors"], content["model"]["shoal_by_epochs"]
-    old = parse_document(json.dumps(content | {"format": 6}).encode())
+    old = stored(load_genesis(tmp_path / "mesh/node0/genesis")[0], 6)
     assert len(old.first_terms().clip) == len(old.schema.tensors) and not old.rule.sampled
 
 
@@ -217,7 +232,7 @@ def test_a_mesh_of_format_6_keeps_every_tensor_in_its_deltas(tmp_path):
 )
 def test_only_the_default_batch_size_of_a_finite_run_may_change(tmp_path, options, batch, bounds):
     member = Member(tmp_path, "bert", SORT, *options)
-    assert member.genesis.model_config[BATCH] == 4
+    assert member.genesis.recipe.batch == 4
     assert (member.session.step_tokens, member.session.status.get("batch_bounds")) == (
         batch,
         bounds,
@@ -259,19 +274,10 @@ def test_bfloat16_gives_the_same_gradient_from_the_first_step_on(tmp_path):
 
 
 @pytest.mark.parametrize(("examples", "size"), [(640, 4), (96, 32), (3, 4)])
-@pytest.mark.parametrize("is_stratified", [False, True])
-def test_every_example_occurs_once_per_epoch(examples, size, is_stratified):
-    labels = ["aab"[index % 3] for index in range(examples)] * is_stratified
-    batches = shuffled_batches(examples, size, lambda at: at % 7, np.random.default_rng(0), labels)
+def test_every_example_occurs_once_per_epoch(examples, size):
+    batches = shuffled_batches(examples, size, lambda at: at % 7, np.random.default_rng(0))
     seen = Counter(index for batch in islice(batches, 2 * examples) for index in batch)
     assert seen == dict.fromkeys(range(examples), 2 * size)
-
-
-def test_eight_stratified_batches_have_each_labels_share_even_if_lengths_follow_labels():
-    labels = ["common"] * 600 + ["rare"] * 40
-    batches = shuffled_batches(640, 4, lambda at: len(labels[at]), np.random.default_rng(0), labels)
-    for _ in range(40):
-        assert [labels[at] for batch in islice(batches, 8) for at in batch].count("rare") == 2
 
 
 def test_batches_have_examples_of_similar_length():
@@ -286,132 +292,26 @@ def test_batches_have_examples_of_similar_length():
 )
 def test_the_batch_size_follows_the_amount_and_length_of_the_data(examples, characters, batch):
     pair = Example(*["x" * characters] * len(Example._fields))
-    kind = TextClassifier({}, None)
-    assert task_recipe(kind, [[pair] * examples] * 4, width=384, trains="top").batch == batch
+    bounds = batch_bounds(TextClassifier({}, None), [pair] * examples)
+    assert for_task(TaskFacts(sizes=[examples] * 4, batch_bounds=bounds), {}).recipe.batch == batch
 
 
-@pytest.mark.parametrize(
-    ("members", "times", "trains", "expected"),
-    [
-        (["aaaab", "bbbbb"], 200, "top", (1, 40)),
-        (["aaaab", "bbbbb"], 1000, "top", (2, 20)),
-        (["aaaab", "bbbbb"], 4000, "top", (None, None)),
-        (["aaaab", "bbbbb"], 200, "top and output", (1, 40)),
-        (["aaaab", "bbbbb"], 200, "adapters", (None, None)),
-        (["aaaab", "aaaaa"], 200, "top", (None, None)),
-        (["aaabb", "bbbbb"], 200, "top", (None, None)),
-    ],
-)
-def test_members_with_opposite_labels_get_short_rounds(members, times, trains, expected):
-    task = TextClassifier({"id2label": {"0": "a", "1": "b"}}, None)
-    data = [[Example("x", label, None) for label in labels * times] for labels in members]
-    mesh = task_recipe(task, data, width=384, trains=trains).mesh
-    assert (mesh.get("local_steps"), mesh.get("rounds_per_checkpoint")) == expected
-    assert ("round_wait_s" in mesh) == (expected[0] is not None)
-    # Otherwise later members may still make them necessary.
-    assert mesh.get("short_rounds", False) == (expected[0] is None and trains != "adapters")
-
-
-@pytest.mark.parametrize(
-    ("members", "size", "steps"),
-    [(4, 2500, 2), (1, 2500, 2), (4, 4500, 4), (4, 6000, None), (4, 250, None)],
-)
-def test_a_wide_encoder_gets_short_rounds_on_any_split(members, size, steps):
-    task = TextClassifier({"id2label": {"0": "a", "1": "b"}}, None)
-    data = [[Example("x", label, None) for label in "ab" * (size // 2)]] * members
-    mesh = task_recipe(task, data, width=768, trains="top", wide_layers=2).mesh
-    assert mesh.get("local_steps") == steps and ("round_wait_s" in mesh) == bool(steps)
-    assert mesh["short_rounds"] and mesh["warmup_local_steps"]
-
-
-def test_opposite_labels_shorten_the_rounds_of_a_wide_encoder_further():
-    task = TextClassifier({"id2label": {"0": "a", "1": "b"}}, None)
-    data = [[Example("x", label, None)] * 2500 for label in "ab"]
-    assert task_recipe(task, data, width=768, trains="top", wide_layers=2).mesh["local_steps"] == 1
-
-
-def test_ner_keeps_small_batches_with_much_data():
-    members = [[Example("x", [], None)] * 9000] * 4
-    assert task_recipe(TokenClassifier({}, None), members, width=384, trains="top").batch == 8
-
-
-def test_examples_with_several_labels_never_get_short_rounds():
-    task = TextClassifier({"id2label": {"0": "a", "1": "b"}}, None)
-    data = [[Example("x", (label,), None)] * 1000 for label in "ab"]
-    assert "short_rounds" not in task_recipe(task, data, width=384, trains="top").mesh
-
-
-@pytest.mark.parametrize(
-    ("model_type", "width", "trains", "rate"),
-    [
-        ("t5", 512, "all", 7e-4),
-        ("mt5", 1024, "all", 3.5e-4),
-        ("t5", 4096, "all", 1e-4),
-        ("t5", 512, "adapters", 2e-3),
-        ("bart", 512, "all", 1e-4),
-    ],
-)
-def test_all_layers_of_t5_are_trained_at_a_higher_rate(model_type, width, trains, rate):
-    kind = TextToText({"model_type": model_type}, None)
-    members = [[Example(*["x"] * len(Example._fields))]]
-    assert task_recipe(kind, members, width=width, trains=trains).mesh["learning_rate"] == rate
-
-
-@pytest.mark.parametrize(("name", "is_relative"), [("t5", True), ("bart", False)])
-def test_the_steps_of_t5_are_in_proportion_to_each_tensor(tmp_path, name, is_relative):
-    member = Member(tmp_path, name, WRITE)
-    tensors = [each.detach() for each in member.model.trained if each.ndim == 2][-2:]
-    # The weights arrive after the optimiser has been built.
-    tensors[0] *= tensors[1].norm() / tensors[0].norm() / 4
-    before = [each.clone() for each in tensors]
-    member.train(1, 1e-4)
-    small, large = ((now - old).abs().median() for now, old in zip(tensors, before, strict=True))
-    assert large / small == pytest.approx(4 if is_relative else 1, rel=0.05)
+@pytest.mark.parametrize(("labels", "is_short"), [("{1}", True), ("{1}|{2}", False)])
+def test_examples_with_several_labels_never_get_short_rounds(tmp_path, labels, is_short):
+    rows = (f"{{0}} {{1}} {{2}},{labels}\n".format(*words) for words in tiny.PHRASES)
+    (tmp_path / "data.csv").write_text("".join(["text,labels\n", *rows]))
+    assert tiny.init(tmp_path, "bert", data="data.csv") == 0
+    assert load_genesis(tmp_path / "mesh/node0/genesis")[0].parameters.short_rounds == is_short
 
 
 @pytest.mark.parametrize("claimed", [10**9, 0, "many", None])
-def test_a_batch_size_from_another_member_is_bounded(claimed):
-    settings = WorkloadSettings(model={BUILTIN_TASK: SORT, BATCH: claimed}, fit_batch=True)
-    assert workload_of(settings).settings.batch == TextClassifier.batch
+def test_a_node_keeps_its_own_batch_size_if_that_of_a_stored_mesh_is_invalid(claimed):
+    recipe = older_formats.recipe_of({"shoal_batch": claimed}, is_task=True, has_labels=True)
+    settings = WorkloadSettings(model={BUILTIN_TASK: SORT}, recipe=recipe, fit_batch=True)
+    assert workload_of(settings).settings.batch == settings.batch
 
 
 def test_several_processes_can_share_the_default_batch():
-    workload = workload_of(WorkloadSettings(model={BUILTIN_TASK: SORT, BATCH: 13}, processes=3))
+    settings = WorkloadSettings(model={BUILTIN_TASK: SORT}, recipe={"batch": 13}, processes=3)
+    workload = workload_of(settings)
     assert node_defaults(workload, [], 1, ends=True).settings["batch"] == 15
-
-
-@pytest.mark.parametrize(
-    ("name", "task", "options", "is_damped"),
-    [
-        ("bert", SORT, (), True),
-        ("bert", SORT, ("--lora",), True),
-        ("vit", SEE, (), True),
-        ("distilbert", TAG, (), False),
-        ("t5", WRITE, (), False),
-    ],
-)
-def test_only_classifiers_of_whole_examples_damp_one_label(
-    tmp_path, name, task, options, is_damped
-):
-    member = Member(tmp_path, name, task, *options)
-    damps, first = member.session.trainer.sampler.is_damped, member.batch[0]
-    other = next(each for each in member.session.data.train if each.target != first.target)
-    assert damps([first, first]) == is_damped
-    assert not damps([first, other])
-    assert not damps([first]), "with a batch size of 1, every step would shrink"
-
-
-@pytest.mark.parametrize(
-    ("name", "task", "options", "rule"),
-    [
-        ("bert", SORT, (), balancing),
-        ("bert", SORT, ("--lora",), damping),
-        ("vit", SEE, (), damping),
-    ],
-)
-def test_only_new_text_classifiers_balance_their_labels(tmp_path, name, task, options, rule):
-    session = Member(tmp_path, name, task, *options).session
-    assert session.trainer.sampler.resized(3).rate_factor is rule
-    # A stored mesh lacks the mark.
-    session.workload.task.config = {**session.workload.task.config, BALANCED_LABELS: None}
-    assert session.workload.prepare(session.model, session.data).sampler.rate_factor is damping

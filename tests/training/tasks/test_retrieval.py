@@ -11,35 +11,17 @@ from torch.nn import functional
 
 from shoal.training.errors import FallbackWarning
 from shoal.training.scores import Score, batched, combine
-from shoal.training.tasks import length_groups, negatives, ranking_metrics
+from shoal.training.tasks import length_groups, ranking_metrics
+from shoal.training.tasks.embedding import Embedder
 from shoal.training.tasks.negatives import other_positives
 from shoal.training.tasks.ranking_metrics import Embedded
 from tests.training.tasks.test_builtin_tasks import EMBED, Member
 
 
-def drawn(tokens, size, count):
-    random = np.random.default_rng(0)
-    return [*islice(hard_batches(len(tokens), size, tokens.__getitem__, random), count)]
-
-
-@pytest.mark.parametrize("processes", [1, 2, 4])
-def test_examples_with_the_same_rare_token_meet_in_one_process(processes):
-    tokens = [((0, 1 + n % 3, 100 + n // 2), (0, 200 + n)) for n in range(64)]
-    for batch in drawn(tokens, 16, 8):
-        for rank in range(processes):
-            assert {*Counter(n // 2 for n in batch[rank::processes]).values()} == {2}
-
-
-@pytest.mark.parametrize("order", [1, -1], ids=["query", "passage"])
-def test_examples_with_the_same_text_are_not_paired(order):
-    tokens = [((n // 2,), (10 + n,))[::order] for n in range(4)]
-    assert all(one // 2 != other // 2 for one, other in drawn(tokens, 2, 20))
-
-
 @pytest.mark.parametrize(("examples", "size"), [(1, 4), (3, 1), (5, 16), (21, 7), (64, 16)])
-def test_all_examples_are_drawn_equally_often(monkeypatch, examples, size):
-    monkeypatch.setattr(negatives, "CANDIDATES_MAX", 10)
-    batches = drawn([((0,), (n % 4,)) for n in range(examples)], size, examples)
+def test_all_examples_are_drawn_equally_often(tmp_path, examples, size):
+    drawn = Embedder({}, tmp_path).batches([None] * examples, size, np.random.default_rng(0))
+    batches = [*islice(drawn, examples)]
     assert {*map(len, batches)} == {size}
     assert Counter(chain(*batches)) == dict.fromkeys(range(examples), size)
 
@@ -58,20 +40,8 @@ def test_a_query_with_several_positives_is_not_scored_as_wrong(tmp_path):
     assert score == {"loss": 0, "accuracy": 1, **dict.fromkeys(ranking_metrics.METRICS, 1)}
 
 
-def test_only_training_in_new_meshes_ignores_probable_false_negatives(tmp_path, monkeypatch):
-    member = Member(tmp_path, "bert", EMBED)
-    model = member.model
-    batch = [member.batch[0]._replace(inputs=each, target=each) for each in ("red", "tent")]
-    # Each query has a cosine of 0 to its positive, and of 1 to the other passage.
-    monkeypatch.setattr(model.task, "_vectors", lambda *_: torch.eye(2)[[0, 1, 1, 0]])
-    assert (model.loss(batch), model.score([batch])["loss"]) == (0, 20)
-    monkeypatch.delitem(model.task.config, BY_EPOCHS)
-    assert model.loss(batch) == 20
-
-
 @pytest.mark.parametrize("options", [("--layers", 1), ("--lora",)])
-def test_listed_negatives_are_candidates_for_all_queries(tmp_path, monkeypatch, options):
-    monkeypatch.setattr(negatives, "FALSE_NEGATIVE_MARGIN", 2)
+def test_listed_negatives_are_candidates_for_all_queries(tmp_path, options):
     member = Member(tmp_path, "bert", EMBED, *options)
     model = member.model
     model.in_bfloat16 = False
@@ -89,11 +59,6 @@ def test_listed_negatives_are_candidates_for_all_queries(tmp_path, monkeypatch, 
     losses = [model.loss(batch, np.random.default_rng(seed)).item() for seed in range(8)]
     assert [min(losses), max(losses)] == pytest.approx(wanted, abs=1e-3)
     assert wanted[1] - wanted[0] > 0.01
-
-
-def test_a_listed_negative_counts_for_its_own_query_however_similar():
-    cosines = torch.tensor([[0.0, 0, 1], [0, 0, 1]])
-    assert negatives.without_false_negatives(cosines, [1]).isinf().nonzero().tolist() == [[0, 2]]
 
 
 def test_a_listed_negative_is_masked_for_a_query_that_it_answers():

@@ -4,6 +4,7 @@ import pytest
 import torch
 import transformers
 
+from shoal.recipe.recipe import Recipe
 from shoal.training.data.examples import Example
 from shoal.training.scores import Score, combine
 from shoal.training.tasks.model import BuiltinModel
@@ -87,6 +88,7 @@ def test_a_transcript_may_fill_all_positions(tmp_path, text):
     with torch.no_grad():
         assert "cer" in model.score([[Example(AUDIO, text, tmp_path)]])
     older_mesh = SpeechToText(config | {"kept_tensors": []}, tmp_path)
+    older_mesh.recipe = Recipe(fine_tunes=False)
     for each, longer in ((task, f"{text}x"), (older_mesh, text)):
         with pytest.raises(ValueError, match="maximum output length"):
             each.validated(AUDIO, longer)

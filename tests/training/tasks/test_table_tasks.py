@@ -150,7 +150,7 @@ def test_a_private_mesh_publishes_no_label_frequencies(tmp_path):
     assert tiny.init(tmp_path, "bert", *options, data="a.csv") == 0
     genesis = load_genesis(tmp_path / "mesh/node0/genesis")[0]
     assert genesis.workload.task == "multi-label-pair-classification"
-    assert genesis.model_config["shoal_label_density"] == 0.5
+    assert "shoal_label_density" not in genesis.model_config
 
 
 @pytest.mark.parametrize(

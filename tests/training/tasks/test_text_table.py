@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from shoal.recipe.recipe import Recipe
 from shoal.training.errors import TrainingError
 from shoal.training.models.config import BUILTIN_TASK
 from shoal.training.tasks.dataset import read_examples
@@ -38,9 +39,10 @@ def table(place, header, row, name="rows.csv"):
     return str(place / name)
 
 
-def read(source, task=None, **config):
+def read(source, task=None, *, legacy=False, **config):
     task = task or detect_task(BERT, source)
-    data = read_examples(task_of({BUILTIN_TASK: task, **config}, Path()), source)
+    recipe = Recipe(fine_tunes=True, legacy_data_rules=legacy)
+    data = read_examples(task_of({BUILTIN_TASK: task, **config}, Path(), recipe), source)
     first = data.examples[0]
     return task, getattr(first.inputs, "texts", first.inputs), first.target, data
 
@@ -109,13 +111,13 @@ def test_plain_classes_stay_classes(tmp_path, header, row):
 def test_what_follows_a_table_is_no_example(tmp_path, header, row, footer):
     source = Path(table(tmp_path, header, row))
     source.write_text(f"{source.read_text()}\n{footer}\n")
-    data = read(str(source), **{DATA_RULES: True})[-1]
+    data = read(str(source))[-1]
     assert len(data.examples) == len(PHRASES) and "skipped" in str(data.report.notes)
 
 
 def test_a_total_is_an_example_within_a_table_and_in_an_older_mesh(tmp_path):
     (source := tmp_path / "a.csv").write_text("text,score\naverage,3\ngood,4\nTotal,7\n")
-    counts = [len(read(str(source), SCORE, **{DATA_RULES: n})[-1].examples) for n in (True, False)]
+    counts = [len(read(str(source), SCORE, legacy=n)[-1].examples) for n in (False, True)]
     assert counts == [2, 3]
 
 
@@ -164,7 +166,7 @@ def test_a_tuned_model_decides_if_the_data_fits_two_tasks(tmp_path):
 
 def test_a_member_reads_the_label_columns_of_the_mesh(tmp_path):
     source = table(tmp_path, "text,checked,RED", "{a},{tent},{red}")
-    data = read(source, MULTI, id2label={"0": "blue", "1": "red"}, **{DATA_RULES: True})[-1]
+    data = read(source, MULTI, id2label={"0": "blue", "1": "red"})[-1]
     assert (len(data.examples), data.labels.total()) == (len(PHRASES), len(PHRASES) // 3)
 
 

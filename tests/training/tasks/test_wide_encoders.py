@@ -4,8 +4,7 @@ import pytest
 import torch
 import transformers as hf
 
-from shoal.training.tasks import fixed_head
-from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM, SHORT_ROW_NORM
+from shoal.training.tasks.fixed_head import ALIGNED_ROW_NORM, ROW_NORM
 from tests.training.tasks import tiny
 from tests.training.tasks.test_builtin_tasks import SORT, Member
 
@@ -31,12 +30,6 @@ def create(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("layers", "rate"), [(1, 7e-4), (2, 7e-4), (4, 3.5e-4)])
 def test_top_layers_get_a_new_pooler_row_norm_and_a_rate_by_their_number(create, layers, rate):
     assert create("--layers", layers, layers=layers + 1) == (rate, ROW_NORM, False)
-
-
-@pytest.mark.parametrize(("width", "norm"), [(768, SHORT_ROW_NORM), (384, ALIGNED_ROW_NORM)])
-def test_more_data_shortens_the_rows_of_a_wide_encoder_only(create, monkeypatch, width, norm):
-    monkeypatch.setattr(fixed_head, "SHORT_ROW_EXAMPLES", 10)
-    assert create(width=width)[1] == norm
 
 
 def test_a_narrow_encoder_keeps_its_pooler(create):

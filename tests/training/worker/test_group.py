@@ -148,22 +148,6 @@ print(whole, sum(each.to_local().numel() for each in module.parameters()))
         assert here == whole / 2
 
 
-def test_all_processes_damp_a_step_by_the_loss_of_the_whole_batch(tmp_path):
-    program = """
-import sys, torch
-from shoal.training.optim.group import connect
-from shoal.training.optim.one_label import ONE_LABEL_LOSS
-from tests.training.optim.test_local_steps import make_trainer
-connect("cpu", rank=(rank := int(sys.argv[1])), processes=2, rendezvous=sys.argv[2])
-_, trainer = make_trainer(1.0)
-trainer.sampler = trainer.sampler._replace(is_damped=lambda batch: True)
-trainer.loss = lambda *_: torch.tensor(rank * ONE_LABEL_LOSS, requires_grad=True)
-trainer.step(round=1, step=0, tokens=0)
-print(trainer.optimiser.adamw.param_groups[0]["lr"])
-"""
-    assert [*map(float, outputs_of_two_ranks(program, tmp_path))] == pytest.approx([0.5, 0.5])
-
-
 LORA = {**ADAPTERS, "base": "tiny", "base_files": {"model.safetensors": "0" * 64}}
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from shoal.gossip.delta import COUNTER_MAX
 from shoal.gossip.rule.mesh_parameters import MeshParameters
-from shoal.recipe.run_plan import RunPlan, Span
 from shoal.gossip.weighting.delta_terms import DeltaTerms
+from shoal.recipe.run_plan import RunPlan, Span
 from tests.gossip.builders import member
 
 TWO_EPOCHS, AUTOMATIC = MeshParameters(ends=True, epochs=2), MeshParameters(ends=True)
@@ -170,11 +170,3 @@ def test_shrunken_adapters_are_trained_again_although_the_new_member_leaves():
     run.join(1000)
     run.change([1000])
     assert run.span == (2000, 2000 + 0.9 * 2000)
-
-
-def test_the_learning_rate_falls_with_the_data_down_to_its_least_share():
-    mesh = MeshParameters(learning_rate=3.0, min_rate_share=0.25)
-    rates = [RunPlan(2000).learning_rate(mesh, size) for size in (0, 10_000, 20_000, 10**9)]
-    assert rates == [3.0, 3.0, 1.5, 0.75]
-    assert RunPlan(20_000).learning_rate(mesh, 30_000) == pytest.approx(2.0)
-    assert RunPlan(2000).learning_rate(MeshParameters(), 10**9) == MeshParameters().learning_rate
