@@ -107,7 +107,7 @@ class _Fields:
 
 def for_own_code(given: Mapping[str, Any]) -> Recipe:
     """Return the recipe of a custom task or of a model that is trained from scratch."""
-    return _Fields({**given, "name": PLAIN}).choices().recipe
+    return replace(_Fields(given).choices().recipe, name=PLAIN)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,7 +150,7 @@ def for_task(facts: TaskFacts, given: Mapping[str, Any]) -> Choices:
     batch = task_batch(size, members, facts.batch_bounds)
     if not facts.has_budget:
         batch = fields.choose("batch", batch, "about 200 steps per member, also after others join")
-    fields.choose("momentum", 0.9, "the usual first beta of AdamW")
+    _momentum(fields, is_default and not facts.has_budget)
     # DP-SGD samples its own batches, but a linear probe needs its frozen tensors left out.
     fine_tunes = head == PROBE or not facts.has_budget
     choices = fields.choices(fine_tunes=fine_tunes, batch_follows_data="batch" not in given)
@@ -238,7 +238,7 @@ def for_language_model(facts: LanguageFacts, given: Mapping[str, Any]) -> Choice
         fields.choose("augment", is_default, why if is_default else "the data is used as it is")
         why = "a long system message should not count as new data in each conversation"
         fields.choose("discounts_prompts", is_default, why if is_default else "all tokens count")
-    fields.choose("momentum", 0.9, "the usual first beta of AdamW")
+    _momentum(fields, is_default)
     choices = fields.choices(fine_tunes=fine_tunes)
 
     rate = ADAPTERS_RATE if facts.has_adapters else LANGUAGE_RATE
@@ -270,11 +270,19 @@ def for_language_model(facts: LanguageFacts, given: Mapping[str, Any]) -> Choice
 
 
 def _fine_tuning(choices: Choices, has_adapters: bool) -> Choices:
-    # A model that was pretrained with AdamW is best fine-tuned with it (Liu et al., 2025, 3.5).
-    # Honest members' updates are nearly orthogonal, which trust scores would penalise (adr/0023).
     why = "dense updates, because sparse ones cost accuracy in a short run"
-    budget = ADAPTERS_BUDGET if has_adapters else BUDGET
-    return choices.with_mesh(why, budget=budget, muon_scale=0.0, trust=False)
+    choices = choices.with_mesh(why, budget=ADAPTERS_BUDGET if has_adapters else BUDGET)
+    # Liu et al., 2025, section 3.5.
+    choices = choices.with_mesh("AdamW without Muon, as in most pretraining", muon_scale=0.0)
+    # Their updates are nearly orthogonal (docs/adr/0023).
+    return choices.with_mesh("trust scores would mute honest members in fine-tuning", trust=False)
+
+
+def _momentum(fields: _Fields, is_low: bool) -> None:
+    if is_low:
+        fields.choose("momentum", 0.5, "low, because late deltas already act as momentum")
+    else:
+        fields.choose("momentum", 0.9, "the usual first beta of AdamW")
 
 
 def _shrinking(choices: Choices) -> Choices:

@@ -205,7 +205,7 @@ def test_a_pretrained_head_for_the_same_labels_is_kept_in_its_order(tmp_path, mo
     member.says_like(transformers.BertForSequenceClassification.from_pretrained(tmp_path / "base"))
 
 
-@pytest.mark.parametrize(("options", "beta"), [((), 0.9), (("--set=recipe.momentum=0.5",), 0.5)])
+@pytest.mark.parametrize(("options", "beta"), [((), 0.5), (("--set=recipe.momentum=0.9",), 0.9)])
 def test_the_recipe_sets_the_momentum(tmp_path, options, beta):
     optimiser = Member(tmp_path, "bert", SORT, *options).session.trainer.optimiser
     assert optimiser.adamw.param_groups[0]["betas"][0] == beta
