@@ -162,7 +162,8 @@ DISCLOSURES = (
         WITHOUT_DP,
         {
             "config": "shoal_language shoal_languages "
-            "shoal_whole_words shoal_label_density shoal_score_mean shoal_score_deviation"
+            "shoal_whole_words shoal_label_density shoal_score_mean shoal_score_deviation",
+            "genesis.recipe": "batch head_step",
         },
     ),
     Disclosure(

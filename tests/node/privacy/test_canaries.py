@@ -190,7 +190,7 @@ async def observe(directories, follower, child, *, to_the_end):
 
             await until(lambda: state.facts.held_out_height and peer.rebuilt(), everyone)
             # The made-up peers can certify a checkpoint before the member's first update arrives.
-            await until(lambda: any(each.tokens > KEYS_TOKENS for each in headers()), everyone)
+            await until(lambda: any(n.spent or n.tokens > KEYS_TOKENS for n in headers()), everyone)
             if to_the_end:
                 await until(lambda: state.validation.stage in ("collected", "exchanged"), everyone)
             await ask()
@@ -267,6 +267,8 @@ def findings(seen):
     found |= {f"genesis.{key}" for key in document} | {
         f"genesis.founders.{key}" for key in document["founders"][0]
     }
+    # These fields of the recipe follow from the initial members' data.
+    found |= {f"genesis.recipe.{key}" for key in ("batch", "head_step") if document["recipe"][key]}
     return found | {f"config.{key}" for key in document["model"] if key.startswith("shoal_")}
 
 
