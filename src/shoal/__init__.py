@@ -52,6 +52,8 @@ _MODULES = {
 # Module paths of earlier releases, which still import.
 _MOVED = {
     "shoal.node.cli": "shoal.cli.entry",
+    "shoal.node.commands": "shoal.cli",
+    "shoal.node.commands.main": "shoal.cli.main",
     "shoal.node.local_model": "shoal.serving.open_model",
     "shoal.node.membership.own_model": "shoal.node.creation.api",
     "shoal.node.models": "shoal.serving",

@@ -16,7 +16,7 @@ from tests.training.tasks.tiny import examples, init, pretrained
 
 def learns(member):
     before = member.session.evaluate(member.first)["loss"]
-    member.train(40, 3e-3)
+    member.train(20, 3e-3)
     return member.session.evaluate_file(None)["loss"] < 0.9 * before
 
 
