@@ -6,6 +6,7 @@
 custom data.
 """
 
+import re
 import sys
 from importlib import import_module
 from importlib.abc import Loader
@@ -52,8 +53,6 @@ _MODULES = {
 # Module paths of earlier releases, which still import.
 _MOVED = {
     "shoal.node.cli": "shoal.cli.entry",
-    "shoal.node.commands": "shoal.cli",
-    "shoal.node.commands.main": "shoal.cli.main",
     "shoal.node.local_model": "shoal.serving.open_model",
     "shoal.node.membership.own_model": "shoal.node.creation.api",
     "shoal.node.models": "shoal.serving",
@@ -75,14 +74,18 @@ def __getattr__(name: str) -> Any:
     return resolve_name(f"shoal.{_MODULES[name]}")
 
 
+def _current_name(name: str) -> str:
+    return _MOVED.get(name) or re.sub(r"^shoal\.node\.commands\b", "shoal.cli", name)
+
+
 class _MovedModules(Loader):
     """Imports a moved module under its former name."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name in _MOVED else None
+        return ModuleSpec(name, self) if _current_name(name) != name else None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(_MOVED[module.__name__])
+        sys.modules[module.__name__] = import_module(_current_name(module.__name__))
 
 
 sys.meta_path.insert(0, _MovedModules())
