@@ -116,7 +116,8 @@ class TrainingSession:
         trainer: BudgetedTrainer
         common: dict[str, Any] = {"privacy": privacy, "spent": [Steps(*n) for n in config.spent]}
         if config.account and (data := self.workload.fingerprint(config.data, self._all_data)):
-            common["log"] = SpendingLog(Account(*config.account), data, privacy)
+            account = Account(*config.account)._replace(is_older_mesh=config.is_older_mesh)
+            common["log"] = SpendingLog(account, data, privacy)
         if not privacy.full_batch:
             gradients = self.workload.record_gradients(model, self.data, privacy.clip)
             trainer = PrivateTrainer(model, gradients, schedule, **common, **options)
