@@ -146,6 +146,9 @@ def for_task(facts: TaskFacts, given: Mapping[str, Any]) -> Choices:
     if facts.heads:
         why = "as in the pretrained model" if head == STOCK else "this head does not need it"
         fields.choose("dropout", head == STOCK, why)
+    if facts.dominant_labels is not None and not facts.has_budget:
+        why = "a member with one label would pull the model to it" if is_default else "equal steps"
+        fields.choose("damps_one_label", is_default, why)
     size, members = sum(facts.sizes), len(facts.sizes)
     batch = task_batch(size, members, facts.batch_bounds)
     if not facts.has_budget:

@@ -32,6 +32,7 @@ def recipe_of(config: Mapping[str, Any], *, is_task: bool, has_labels: bool) -> 
             "head": SEPARATE if isinstance(step, float) else FIXED if is_classifier else STOCK,
             "head_step": step if isinstance(step, float) else 0.0,
             "dropout": not is_classifier,
+            "damps_one_label": is_classifier,
             "augment": True,
             "replay": 0.0 if fine_tunes else 0.2,
             "discounts_prompts": bool(marks.get("counts_prompt_start")),

@@ -47,6 +47,8 @@ class Recipe:
     head_step: float = 0.0
     new_pooler: bool = False
     dropout: bool = True
+    # A batch with a single label and a low loss takes a smaller step.
+    damps_one_label: bool = False
 
     # Language models. The first two are the defaults of `train.augment` and `train.rehearsal`.
     augment: bool = False

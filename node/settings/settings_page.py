@@ -67,6 +67,7 @@ RECIPE_SETTINGS = {
     "head": "how a classifier's output layer is initialised and trained",
     "new_pooler": "reinitialise the pooler of a wide text encoder",
     "dropout": "train a classifier with dropout",
+    "damps_one_label": "take a smaller step for a batch with one label and a low loss",
     "augment": "the members' default for `train.augment`",
     "discounts_prompts": "count a long, repeated system message as a few tokens",
 }

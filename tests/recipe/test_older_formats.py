@@ -64,6 +64,7 @@ def test_classifiers_of_format_7():
     text = replace(
         FINE_TUNING, batch=8, head=FIXED, dropout=False, outer_rate=2.0, ignores_timing=True
     )
+    text = replace(text, damps_one_label=True)
     assert translated(**kind, balanced_labels=True) == text
     assert translated(**kind, output_factor=12.0) == replace(text, head=SEPARATE, head_step=12.0)
 

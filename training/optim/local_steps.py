@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+import torch.distributed as dist
 
 from shoal.training.models.flat_model import FlatModel
 from shoal.training.optim.loss_scaling import LossScaler
@@ -19,6 +20,10 @@ GRADIENT_NORM_MAX = 1.0
 # Separates the random numbers for masks from those for batches.
 MASK_STREAM = 1
 
+# A batch with one label mostly pulls all predictions towards it, and AdamW takes a full step
+# however small the gradient is. Without damping, the label with more members would win.
+ONE_LABEL_LOSS = 0.3
+
 
 class Sampler(NamedTuple):
     """The batch of each step, its size in tokens or examples, and its number of micro-batches."""
@@ -28,6 +33,8 @@ class Sampler(NamedTuple):
     parts: int = 1
     # Returns a sampler with another batch size, if that can change during training.
     resized: Callable[[int], "Sampler"] | None = None
+    # Whether a batch's learning rate is proportional to its loss, below ONE_LABEL_LOSS.
+    is_damped: Callable[[Any], bool] = lambda batch: False
 
 
 def in_sequence(start: Callable[[tuple[int, int]], Iterator[Any]]) -> Callable[[Cursor], Any]:
@@ -69,7 +76,7 @@ class LocalTrainer:
         self.loss = model.loss
         self.scaler = LossScaler(model)
         self._steps_done = 0
-        self._late = False
+        self._late = self._is_damped = False
 
     def step(self, *, round: int, step: int, tokens: int) -> torch.Tensor:
         """Run step `step` of round `round`, after the whole mesh has trained on `tokens` tokens.
@@ -80,7 +87,8 @@ class LocalTrainer:
         if self._steps_done == 0:
             self._late = tokens > 0
         loss = self._add_gradient(round=round, step=step)
-        self.optimiser.step(self._learning_rate(tokens), whiten=self.schedule.whiten)
+        factor = min(1.0, _mean_of_ranks(loss) / ONE_LABEL_LOSS) if self._is_damped else 1.0
+        self.optimiser.step(factor * self._learning_rate(tokens), whiten=self.schedule.whiten)
         self._model.gradient.zero_()
         self._steps_done += 1
         return loss
@@ -88,6 +96,7 @@ class LocalTrainer:
     def _add_gradient(self, *, round: int, step: int) -> torch.Tensor:
         """Accumulate one step's gradient in the model and return the batch's loss."""
         batch, parts = self.sampler.draw(Cursor(self._seed, round, step)), self.sampler.parts
+        self._is_damped = self.sampler.is_damped(batch)
 
         def backward(scale: float) -> torch.Tensor:
             total = torch.zeros((), device=self._model.device)
@@ -107,3 +116,11 @@ class LocalTrainer:
         late_steps = self.schedule.late_warmup_steps
         share = (self._steps_done + 1) / late_steps if self._late else 1.0
         return self.schedule.at(tokens) * min(1.0, share)
+
+
+def _mean_of_ranks(loss: torch.Tensor) -> float:
+    """Return the loss of the whole batch, of which each of a node's processes has a share."""
+    if not (dist.is_available() and dist.is_initialized()):
+        return float(loss)
+    dist.all_reduce(total := loss.clone())
+    return float(total) / dist.get_world_size()

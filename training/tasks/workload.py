@@ -225,6 +225,12 @@ class BuiltinWorkload(Workload):
         # A large member's proportional batch must not need more memory than a usual one.
         micro_batch = max(size, bounds[1])
 
+        def is_damped(batch: list[Example]) -> bool:
+            first = batch[0].target
+            if not (self.settings.recipe.damps_one_label and isinstance(first, str)):
+                return False
+            return len(batch) > 1 and all(each.target == first for each in batch)
+
         def sampler(size: int) -> Sampler:
             shuffled = in_sequence(
                 lambda seed: self.task.batches(examples, size, default_rng(seed))
@@ -234,7 +240,7 @@ class BuiltinWorkload(Workload):
                 indices = shuffled(cursor) if in_epochs else cursor.sample(len(examples), size)
                 return [examples[index] for index in indices]
 
-            return Sampler(draw, size, math.ceil(size / micro_batch), sampler)
+            return Sampler(draw, size, math.ceil(size / micro_batch), sampler, is_damped)
 
         label = dominant_label([each.target for each in examples]) if self.task.labels else ""
         status: dict[str, Any] = {"dominant_label": label}

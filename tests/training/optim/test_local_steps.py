@@ -9,7 +9,7 @@ from shoal.training.lm.build import build_model
 from shoal.training.lm.corpus import load
 from shoal.training.lm.model import LanguageModel
 from shoal.training.lm.tokenizer import ByteTokenizer
-from shoal.training.optim.local_steps import LocalTrainer
+from shoal.training.optim.local_steps import ONE_LABEL_LOSS, LocalTrainer
 from shoal.training.optim.schedule import LATE_WARMUP_STEPS, Schedule
 from shoal.training.task import Cursor
 from tests.training.worker_process import TINY_BERT, TINY_MODEL
@@ -121,3 +121,15 @@ def test_activations_that_are_computed_again_give_the_same_gradient() -> None:
         model.loss(tokens).backward()  # type: ignore[no-untyped-call]
         gradients.append(model.gradient.clone())
     assert torch.allclose(*gradients, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("is_damped", "loss", "rate"),
+    [(True, ONE_LABEL_LOSS / 4, 0.25), (True, 2 * ONE_LABEL_LOSS, 1.0), (False, 0.0, 1.0)],
+)
+def test_a_batch_with_one_label_takes_a_step_in_proportion_to_a_low_loss(is_damped, loss, rate):
+    _, trainer = make_trainer(1.0)
+    trainer.sampler = trainer.sampler._replace(is_damped=lambda batch: is_damped)
+    trainer.loss = lambda *_: torch.tensor(loss, requires_grad=True)
+    trainer.step(round=1, step=0, tokens=0)
+    assert trainer.optimiser.adamw.param_groups[0]["lr"] == pytest.approx(rate)

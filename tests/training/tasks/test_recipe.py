@@ -315,3 +315,24 @@ def test_several_processes_can_share_the_default_batch():
     settings = WorkloadSettings(model={BUILTIN_TASK: SORT}, recipe={"batch": 13}, processes=3)
     workload = workload_of(settings)
     assert node_defaults(workload, [], 1, ends=True).settings["batch"] == 15
+
+
+@pytest.mark.parametrize(
+    ("name", "task", "options", "is_damped"),
+    [
+        ("bert", SORT, (), True),
+        ("bert", SORT, ("--lora",), True),
+        ("vit", SEE, (), True),
+        ("distilbert", TAG, (), False),
+        ("t5", WRITE, (), False),
+    ],
+)
+def test_only_classifiers_of_whole_examples_damp_one_label(
+    tmp_path, name, task, options, is_damped
+):
+    member = Member(tmp_path, name, task, *options)
+    damps, first = member.session.trainer.sampler.is_damped, member.batch[0]
+    other = next(each for each in member.session.data.train if each.target != first.target)
+    assert damps([first, first]) == is_damped
+    assert not damps([first, other])
+    assert not damps([first]), "with a batch size of 1, every step would shrink"

@@ -252,3 +252,19 @@ def test_the_parts_of_a_batch_of_examples_are_the_batch(settings: dict[str, Any]
 def test_a_batch_that_cannot_be_shared_equally_is_refused() -> None:
     with pytest.raises(TrainingError, match="batch of 4 cannot be shared equally by 3 processes"):
         SessionConfig.from_json(tiny_settings(processes=3))
+
+
+def test_all_processes_damp_a_step_by_the_loss_of_the_whole_batch(tmp_path):
+    program = """
+import sys, torch
+from shoal.training.optim.group import connect
+from shoal.training.optim.local_steps import ONE_LABEL_LOSS
+from tests.training.optim.test_local_steps import make_trainer
+connect("cpu", rank=(rank := int(sys.argv[1])), processes=2, rendezvous=sys.argv[2])
+_, trainer = make_trainer(1.0)
+trainer.sampler = trainer.sampler._replace(is_damped=lambda batch: True)
+trainer.loss = lambda *_: torch.tensor(rank * ONE_LABEL_LOSS, requires_grad=True)
+trainer.step(round=1, step=0, tokens=0)
+print(trainer.optimiser.adamw.param_groups[0]["lr"])
+"""
+    assert [*map(float, outputs_of_two_ranks(program, tmp_path))] == pytest.approx([0.5, 0.5])
