@@ -195,16 +195,16 @@ def _scored(experiment: Experiment, checkpoint: Path, data: Sequence[Example] = 
     """Score a checkpoint on `data`, or else on the test data."""
     learner = experiment.learner
     if isinstance(learner, Encoder) and (checkpoint / "adapter_config.json").exists():
-        checkpoint = _merged(checkpoint, learner.location)
+        checkpoint = _merged(checkpoint)
     return learner.score_checkpoint(checkpoint, data or experiment.data.test)
 
 
-def _merged(checkpoint: Path, base: str) -> Path:
+def _merged(checkpoint: Path) -> Path:
     """Export adapters and their base as one model for transformers."""
     merged = checkpoint.parents[1] / f"merged-{checkpoint.name}"
     if merged.exists():
         return merged
-    words = ("export", checkpoint, "--base", base, "--transformers", merged)
+    words = ("export", checkpoint, "--transformers", merged)
     process = Process(merged.with_suffix(".log"), *words)
     while process.is_running():
         time.sleep(POLL_S)
