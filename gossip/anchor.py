@@ -10,10 +10,13 @@ exact. The range of the values is checked once, in the result, not at every addi
 
 Source: the outer step of SparseLoCo (Sarfi et al., 2025, arXiv:2508.15706). It has no outer
 momentum, so it is linear in the deltas and can be written as a sum.
+
+In exact rounds (rule/exact.py), the same 32-bit words hold float32 values instead.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -24,7 +27,7 @@ from shoal.compression.frame import Frame
 from shoal.compression.vectors import Vector, blocks
 from shoal.gossip.chunks.tree import LEAF_BYTES, bind_root, leaves_of
 from shoal.gossip.errors import DeltaError
-from shoal.gossip.schema import ModelSchema
+from shoal.gossip.schema import FLOAT32, ITEM_BYTES, ModelSchema, TensorSchema
 
 if TYPE_CHECKING:
     import torch
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
 MAGNITUDE_MAX = 1 << 30
 # Number of values processed at a time, so that each step finds its input in the CPU cache.
 PIECE = 1 << 18
+STATE_PREFIX = "shoal_state."
 
 
 def increments(
@@ -118,6 +122,11 @@ class Anchor:
         values = torch.empty_like(weights, dtype=torch.int32)
         for run in schema.scale_runs:
             for block in blocks(weights, run.start, run.end):
+                if run.fraction_bits is None:
+                    if not bool(weights[block].isfinite().all()):
+                        raise ValueError("a weight is NaN or infinite")
+                    values[block] = weights[block].detach().float().view(torch.int32)
+                    continue
                 # A power of two: the product is exact, so only round_ rounds.
                 scaled = (weights[block].detach().float() * 2.0**run.fraction_bits).round_()
                 # Written so that NaN fails as well.
@@ -129,11 +138,27 @@ class Anchor:
                 values[block] = scaled
         return cls(schema, values)
 
+    def with_constants(self, constants: Mapping[TensorSchema, bytes]) -> "Anchor":
+        """Return these weights followed by constants, given as little-endian bytes."""
+        # Wider types come first, so that each is aligned in the weights file.
+        order = sorted(constants, key=lambda each: -ITEM_BYTES[each.dtype])
+        data = b"".join(constants[each].ljust(4 * each.size, b"\0") for each in order)
+        schema = replace(self.schema, tensors=(*self.schema.tensors, *order), constants=len(order))
+        return Anchor(schema, np.concatenate([self.array, np.frombuffer(data, "<i4")]))
+
+    def with_state(self, names: Sequence[str]) -> "Anchor":
+        """Return this anchor followed by a strategy's state: zeros like the trainable weights."""
+        size = self.schema.trainable.layout.total
+        state = (TensorSchema(f"{STATE_PREFIX}{name}", (size,), dtype=FLOAT32) for name in names)
+        schema = replace(self.schema, tensors=(*self.schema.tensors, *state), state=len(names))
+        return Anchor(schema, np.pad(self.array, (0, size * len(names))) if names else self.array)
+
     def to_weights(self) -> "torch.Tensor":
-        """The model as a tensor: float32 [P] on the anchor's device."""
-        weights = self.values.float()
-        for run in self.schema.scale_runs:
-            weights[run.start : run.end].mul_(2.0**-run.fraction_bits)
+        """The weights as a tensor: float32 [P] on the anchor's device."""
+        import torch
+
+        weights = torch.empty(self.schema.weights.layout.total, device=self.values.device)
+        self.write_weights(weights)
         return weights
 
     def write_weights(self, out: Vector) -> None:
@@ -152,21 +177,27 @@ class Anchor:
 
     def _convert(self, out: Any) -> Iterator[tuple[slice, Any]]:
         """Write the weights block by block, and yield each block while it is in the CPU cache."""
-        values = self.array if isinstance(out, np.ndarray) else self.values
+        values: Any = self.array if isinstance(out, np.ndarray) else self.values
         for run in self.schema.scale_runs:
             for block in blocks(out, run.start, run.end):
                 weights = out[block]
-                weights[...] = values[block]
-                weights *= 2.0**-run.fraction_bits
+                if run.fraction_bits is None:
+                    weights[...] = values[block].view(weights.dtype)
+                else:
+                    weights[...] = values[block]
+                    weights *= 2.0**-run.fraction_bits
                 yield block, weights
 
     def pieces(self, length: int) -> Iterator[NDArray[np.float32]]:
-        """The model in order, as float32 pieces of at most `length` values."""
+        """The weights in order, as float32 pieces of at most `length` values."""
         values = self.array
         for run in self.schema.scale_runs:
             for start in range(run.start, run.end, length):
                 part = values[start : min(start + length, run.end)]
-                yield part.astype(np.float32) * np.float32(2.0**-run.fraction_bits)
+                if run.fraction_bits is None:
+                    yield part.view(np.float32)
+                else:
+                    yield part.astype(np.float32) * np.float32(2.0**-run.fraction_bits)
 
     @property
     def data(self) -> memoryview:
@@ -194,16 +225,22 @@ class Anchor:
 
     def out_of_range(self) -> bool:
         """Whether any magnitude is above 2^30: a node does not attest such an anchor."""
+        if self.schema.tensors[0].dtype:
+            # Exact rounds keep their float32 values finite.
+            return False
         values = self.trainable.array
         return int(values.min()) < -MAGNITUDE_MAX or int(values.max()) > MAGNITUDE_MAX
 
     def merkle_leaves(self) -> list[bytes]:
         """SHA-256 of each 64 KiB of the little-endian int32 bytes, the last piece shorter."""
         data = self.data
-        frozen = LEAF_BYTES * math.ceil(4 * self.schema.trainable.layout.total / LEAF_BYTES)
+        start = LEAF_BYTES * math.ceil(4 * self.schema.trainable.layout.total / LEAF_BYTES)
+        end = len(data)
+        if self.schema.state:
+            end = max(start, 4 * self.schema.saved.layout.total // LEAF_BYTES * LEAF_BYTES)
         if not self._frozen_leaves:
-            self._frozen_leaves[:] = leaves_of(data[frozen:])
-        return leaves_of(data[:frozen]) + self._frozen_leaves
+            self._frozen_leaves[:] = leaves_of(data[start:end])
+        return leaves_of(data[:start]) + self._frozen_leaves + leaves_of(data[end:])
 
     def root(self) -> bytes:
         """32 bytes, equal if and only if the schema and all values are equal."""

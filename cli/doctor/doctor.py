@@ -93,7 +93,7 @@ class Target:
     @property
     def parameters(self) -> int:
         """Number of model parameters, 0 if unknown."""
-        return self.genesis.schema.layout.total if self.genesis is not None else 0
+        return self.genesis.schema.weights.layout.total if self.genesis is not None else 0
 
     @property
     def trains(self) -> bool:

@@ -36,7 +36,8 @@ def summary_facts(created: CreatedMesh) -> dict[str, Any]:
         "budget": describe(plan.parameters, len(ids), measured.schema.trainable.layout.total),
         "data": measured.data,
         # For full fine-tuning this excludes the activations of a batch.
-        "memory_bytes": needed_bytes(measured.schema.layout.total) + measured.train.step_bytes,
+        "memory_bytes": needed_bytes(measured.schema.weights.layout.total)
+        + measured.train.step_bytes,
         "threads": plan.nodes[0].settings.get("train.threads", 1),
         "privacy": privacy.guarantee if privacy else "",
         "access": access_text(plan.access, privacy),

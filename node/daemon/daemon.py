@@ -223,7 +223,7 @@ async def run_node(
         # Exclude loaded modules from collection: scanning them would block the loop.
         gc.freeze()
         release_memory()
-        parameters = opened.model.schema.layout.total
+        parameters = opened.model.schema.weights.layout.total
         trainer = None
         configuration: Mapping[str, Any] = {}
         if child is not None:
@@ -322,7 +322,7 @@ def _program(settings: Settings, genesis: Genesis) -> Mapping[str, Any]:
     defaults = suggest_for_program(genesis.model_config, genesis.recipe, train).settings
     return {
         "directory": str(settings.node.directory),
-        "tensors": [[each.name, each.shape] for each in genesis.schema.tensors],
+        "tensors": [[each.name, each.shape] for each in genesis.schema.weights.tensors],
         "frozen": genesis.schema.frozen,
         # The size of the program's data is unknown, so assume the median of the initial members.
         "shard_tokens": median_low(

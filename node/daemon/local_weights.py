@@ -28,7 +28,7 @@ class LocalWeights:
         self._sender, self._model, self._trainer = sender, model, trainer
         self._max_rounds = train.max_rounds
         self._snapshots = WeightSnapshots(directory, train.snapshot_rounds)
-        self._average = OwnMean(directory, model.schema, train.own_mean_rounds)
+        self._average = OwnMean(directory, model.schema.weights, train.own_mean_rounds)
         self._writing: asyncio.Task[None] | None = None
         # Whether the starting weights of each round must be kept.
         self.needs_starts = self._average.wanted or bool(train.snapshot_rounds)

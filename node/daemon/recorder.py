@@ -182,7 +182,7 @@ def run_began(state: NodeState, run: str) -> RunBegan:
         node_id=state.node_id.hex(),
         mesh_id=state.genesis.mesh_id.hex(),
         height=state.model.height,
-        parameters=state.model.schema.layout.total,
+        parameters=state.model.schema.weights.layout.total,
         unit=state.unit,
         versions={
             "shoal": __version__,

@@ -344,7 +344,7 @@ def _training(state: NodeState) -> inspect_pb2.Training:
     return inspect_pb2.Training(
         state="waiting for your program" if awaits else facts.state,
         device=state.device,
-        parameters=state.model.schema.layout.total,
+        parameters=state.model.schema.weights.layout.total,
         round=facts.sequence,
         max_rounds=settings.train.max_rounds,
         local_steps=mesh.local_steps,

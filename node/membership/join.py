@@ -120,7 +120,7 @@ async def join_mesh(
     def accept(genesis: Genesis) -> None:
         review(genesis)
         if chosen.get("train.enabled", True):
-            require_memory(genesis.schema.layout.total)
+            require_memory(genesis.schema.weights.layout.total)
         try:
             require_options(genesis, chosen)
         except MissingOptionsError:

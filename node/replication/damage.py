@@ -71,5 +71,5 @@ def _require_model(path: Path, genesis: Genesis, tokenizer: Mapping[str, bytes])
     weights = model_file(path)
     with weights.open("rb") as file:
         header = int.from_bytes(file.read(8), "little")
-    if weights.stat().st_size != 8 + header + 4 * genesis.schema.layout.total:
+    if weights.stat().st_size != 8 + header + sum(t.nbytes for t in genesis.schema.saved.tensors):
         raise DamagedError(f"{weights.name} has the wrong size for this model")

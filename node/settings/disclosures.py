@@ -117,7 +117,7 @@ DISCLOSURES = (
         ALWAYS,
         {
             "genesis": "format name schema model parameters founders anchor_root tokenizer lora "
-            "privacy access recipe builtin_text frozen_tensors",
+            "privacy access recipe builtin_text frozen_tensors constant_tensors state_tensors",
             # Unless another entry says otherwise, this is a constant.
             "genesis.founders": "shard_tokens",
             "config": "shoal_kind shoal_task shoal_by_programs shoal_submodels "

@@ -38,7 +38,7 @@ from shoal.gossip.chunks.chunks import split
 from shoal.gossip.errors import GossipError
 from shoal.gossip.manifest import Manifest, chunk_sizes, manifest_bytes
 from shoal.gossip.relay.settled import SETTLED_BYTES_MAX
-from shoal.gossip.schema import PARAMETERS_MAX
+from shoal.gossip.schema import FLOAT32, PARAMETERS_MAX
 from shoal.node.common.atomic_files import sync, sync_directory
 from shoal.node.common.errors import DamagedError
 from shoal.node.network.transfer_messages import CERTIFICATE_BYTES_MAX
@@ -91,19 +91,21 @@ def write_model(path: Path, anchor: Anchor, height: int, root: bytes) -> None:
     header: dict[str, Any] = {
         "__metadata__": {"format": "pt", "shoal_height": str(height), "shoal_root": root.hex()}
     }
-    offset = 0
-    for tensor, size in zip(anchor.schema.tensors, anchor.schema.layout.sizes, strict=True):
-        end = offset + 4 * size
-        shape = list(tensor.shape)
-        header[tensor.name] = {"dtype": "F32", "shape": shape, "data_offsets": [offset, end]}
-        offset = end
+    offset, schema = 0, anchor.schema
+    for tensor in schema.saved.tensors:
+        place = [offset, offset := offset + tensor.nbytes]
+        dtype, shape = tensor.dtype or FLOAT32, list(tensor.shape)
+        header[tensor.name] = {"dtype": dtype, "shape": shape, "data_offsets": place}
     text = json.dumps(header, separators=(",", ":")).encode()
-    # Values begin at a multiple of eight bytes.
-    text += b" " * (-len(text) % 8)
+    # The values begin at a multiple of eight bytes, or else the constants do, which may be wider.
+    before = 4 * schema.weights.layout.total if schema.constants else 0
+    text += b" " * (-(len(text) + before) % 8)
     with path.open("wb") as file:
         file.write(len(text).to_bytes(8, "little") + text)
         for piece in anchor.pieces(PIECE_VALUES):
             file.write(piece.astype("<f4", copy=False).data)
+        for _, part in schema.constant_places():
+            file.write(anchor.data[part])
         file.flush()
         sync(file.fileno())
 

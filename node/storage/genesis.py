@@ -266,6 +266,8 @@ def make_document(
         "access": access.to_json(),
         "recipe": recipe.to_json(),
         "frozen_tensors": schema.frozen,
+        "constant_tensors": schema.constants,
+        "state_tensors": schema.state,
         "name": name,
         "schema": schema.to_json(),
         "model": dict(model_config),
@@ -306,16 +308,19 @@ def parse_document(document: bytes) -> Genesis:
             )
         is_recent = content["format"] >= FORMAT_PRIVATE
         is_private = content["format"] == FORMAT_PRIVATE or (is_recent and "privacy" in content)
-        schema = ModelSchema.from_json(content["schema"])
-        if content["format"] >= FORMAT_EPOCHS:
-            schema = replace(schema, frozen=content["frozen_tensors"])
         is_current, workload = content["format"] == FORMAT_RECIPE, describe(content["model"])
+        schema = ModelSchema.from_json(
+            content["schema"],
+            frozen=content["frozen_tensors"] if content["format"] >= FORMAT_EPOCHS else 0,
+            constants=content["constant_tensors"] if is_current else 0,
+            state=content["state_tensors"] if is_current else 0,
+        )
         if is_current:
             recipe = Recipe.from_json(content["recipe"])
         else:
             kind = {"is_task": workload.predicts, "has_labels": bool(workload.labels)}
             recipe = older_formats.recipe_of(content["model"], **kind)
-        is_large = schema.layout.total > sample.PARAMETERS
+        is_large = schema.weights.layout.total > sample.PARAMETERS
         genesis = Genesis(
             document=document,
             schema=schema,
@@ -391,7 +396,7 @@ def _check_genesis(genesis: Genesis) -> None:
             raise PeerError("genesis-founders", "an initial member has no training data")
     if len(genesis.anchor_root) != 32:
         raise PeerError("genesis-malformed", "anchor_root in genesis.json is not 32 bytes long")
-    if genesis.schema.layout.total > PARAMETERS_MAX:
+    if genesis.schema.saved.layout.total > PARAMETERS_MAX:
         raise PeerError("genesis-size", f"the model has more than {PARAMETERS_MAX} parameters")
     check_tokenizer_names(genesis.tokenizer_hashes)
     if genesis.workload.runs_user_code and (genesis.lora is not None or genesis.tokenizer_hashes):

@@ -158,7 +158,7 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
         "shoal_height": str(record.height),
         "shoal_root": record.anchor_root.hex(),
     }
-    tensors = {tensor.name: tensor for tensor in genesis.tensors}
+    tensors = {tensor.name: tensor for tensor in genesis.saved}
     try:
         content = json.loads(header)
         metadata = {key: facts[key] for key in content.pop("__metadata__")}
@@ -171,17 +171,18 @@ def _places(file: BinaryIO, size: int, genesis: Genesis, record: Record) -> dict
     expected: dict[str, object] = {"__metadata__": metadata}
     at = 0
     for tensor in order:
-        end = at + 4 * tensor.size
+        end = at + tensor.nbytes
         places[tensor.name] = 8 + length + at
         expected[tensor.name] = {
-            "dtype": "F32",
+            "dtype": tensor.dtype or "F32",
             "shape": list(tensor.shape),
             "data_offsets": [at, end],
         }
         at = end
     canonical = json.dumps(expected, separators=(",", ":")).encode()
     complete = len(metadata) == len(facts) and len(places) == len(tensors)
-    if not complete or header != canonical.ljust(-(-len(canonical) // 8) * 8):
+    aligned = len(canonical) + (4 * genesis.parameter_count if genesis.constants else 0)
+    if not complete or header != canonical + b" " * (-aligned % 8):
         raise wrong("the safetensors header does not list exactly the tensors in genesis.json")
     if size != 8 + length + at:
         due = 8 + length + at
@@ -215,7 +216,7 @@ def check_weights(
             expected = min(MIB, 4 * genesis.total - number * MIB)
             data = _chunk(directory, address, expected)
             values: NDArray[np.int32] = np.frombuffer(data, dtype="<i4")
-            for tensor, start, end in pieces[number]:
+            for tensor, start, end in pieces.get(number, ()):
                 at = number * (MIB // 4)
                 _compare(file, places[tensor.name], tensor, values[start - at : end - at], start)
 
@@ -224,7 +225,7 @@ def _pieces(genesis: Genesis) -> dict[int, list[tuple[Tensor, int, int]]]:
     """For each chunk, the runs of the flat vector that belong to one tensor."""
     per_chunk = MIB // 4
     pieces: dict[int, list[tuple[Tensor, int, int]]] = {}
-    for tensor in genesis.tensors:
+    for tensor in genesis.saved:
         end = tensor.start + tensor.size
         for number in range(tensor.start // per_chunk, (end - 1) // per_chunk + 1):
             first = max(tensor.start, number * per_chunk)
@@ -252,10 +253,15 @@ def _compare(
     at: int,
 ) -> None:
     """Compare a tensor's certified integers, from flat position `at` on, with the file."""
-    # Exact: int32 to float32 rounds half to even, and the factor is a power of two.
-    weights = values.astype(np.float32) * np.float32(2.0**-tensor.fraction_bits)
-    file.seek(place + 4 * (at - tensor.start))
-    if file.read(4 * len(values)) != weights.astype("<f4").tobytes():
+    offset = 4 * (at - tensor.start)
+    if tensor.dtype:
+        expected = values.tobytes()[: tensor.nbytes - offset]
+    else:
+        # Exact: int32 to float32 rounds half to even, and the factor is a power of two.
+        weights = values.astype(np.float32) * np.float32(2.0**-tensor.fraction_bits)
+        expected = weights.astype("<f4").tobytes()
+    file.seek(place + offset)
+    if file.read(len(expected)) != expected:
         raise Refused(
             "weights", f"tensor {tensor.name} in the weights file differs from the certified model"
         )

@@ -57,6 +57,8 @@ OURS = (
     "anchor.bin",
     UNTRUSTED,
 )
+# The bytes of a value. In the schema's digest, these types are numbered from 128.
+_TYPES = dict(F32=4, F64=8, F16=2, BF16=2, I64=8, I32=4, I16=2, I8=1, U8=1, BOOL=1)  # noqa: C408
 _CERTIFICATE = Struct(">BQQQ32sI")
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.\-]{0,199}")
 
@@ -294,17 +296,23 @@ def parse_operation(data: bytes) -> tuple[Record, Certificate]:
 
 @dataclass(frozen=True, slots=True)
 class Tensor:
-    """One tensor of the model: its offset in the flat vector, and its scale."""
+    """One tensor of the model: its offset in the flat vector, and its scale or its type."""
 
     name: str
     shape: tuple[int, ...]
     fraction_bits: int
     start: int
+    dtype: str = ""
+
+    @property
+    def nbytes(self) -> int:
+        """Its bytes in the weights file."""
+        return math.prod(self.shape) * _TYPES.get(self.dtype, 4)
 
     @property
     def size(self) -> int:
-        """Number of elements."""
-        return math.prod(self.shape)
+        """Its 32-bit words in the flat vector."""
+        return (self.nbytes + 3) // 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,6 +328,19 @@ class Genesis:
     adapters: Adapters | None
     # The mesh's differential privacy guarantee (epsilon, delta); None without one.
     privacy: tuple[float, float] | None
+    # The last tensors are a strategy's state, and those before them are constants.
+    constants: int = 0
+    state: int = 0
+
+    @property
+    def saved(self) -> tuple[Tensor, ...]:
+        """The tensors in the weights file."""
+        return self.tensors[: len(self.tensors) - self.state]
+
+    @property
+    def parameter_count(self) -> int:
+        """The number of weights."""
+        return sum(each.size for each in self.saved[: len(self.saved) - self.constants])
 
     @property
     def weights_name(self) -> str:
@@ -328,7 +349,7 @@ class Genesis:
 
     @property
     def total(self) -> int:
-        """P, the number of parameters."""
+        """P, the length of the flat vector."""
         return self.tensors[-1].start + self.tensors[-1].size
 
     @property
@@ -338,7 +359,8 @@ class Genesis:
         for tensor in self.tensors:
             name = tensor.name.encode()
             pieces += [len(name).to_bytes(2, "big"), bytes([len(tensor.shape)])]
-            pieces += [bytes([tensor.fraction_bits]), name]
+            code = 128 + [*_TYPES].index(tensor.dtype) if tensor.dtype else tensor.fraction_bits
+            pieces += [bytes([code]), name]
             pieces += [extent.to_bytes(8, "big") for extent in tensor.shape]
         return hash_of(b"SHOAL-SCHEMA\x01", b"".join(pieces))
 
@@ -366,10 +388,15 @@ def parse_genesis(document: bytes) -> Genesis:
             parameters=first_parameters(content["parameters"]),
             adapters=parse_adapters(content),
             privacy=_parse_privacy(content),
+            constants=content.get("constant_tensors", 0),
+            state=content.get("state_tensors", 0),
         )
+        counts = (genesis.constants, genesis.state)
         sound = (
             content["format"] in (2, 3, 4, 5, 6, 7, 8)
             and (content["format"] >= 5 or (content["format"] == 4) == ("privacy" in content))
+            and all(type(each) is int and each >= 0 for each in counts)
+            and sum(counts) < len(genesis.tensors)
             and 1 <= len(keys) <= VALIDATORS_MAX
             and len(set(keys)) == len(keys)
             and {len(key) for key in keys} == {32}
@@ -401,13 +428,14 @@ def _parse_tensors(content: Any) -> tuple[Tensor, ...]:
     tensors: list[Tensor] = []
     start = 0
     for entry in content:
-        name, shape, bits = entry["name"], tuple(entry["shape"]), entry["fraction_bits"]
+        name, shape, dtype = entry["name"], tuple(entry["shape"]), entry.get("dtype", "")
+        bits = 0 if dtype in _TYPES else entry["fraction_bits"]
         whole = all(type(number) is int for number in (*shape, bits))
         if not whole or len(shape) > 8 or not all(1 <= n <= PARAMETERS_MAX for n in shape):
             raise ValueError(f"tensor {name!r:.80} has an invalid shape")
-        if not _NAME.fullmatch(name) or not 0 <= bits <= 30:
+        if not _NAME.fullmatch(name) or not 0 <= bits <= 30 or dtype not in ("", *_TYPES):
             raise ValueError(f"tensor {name!r:.80} has an invalid name or scale")
-        tensors.append(Tensor(name, shape, bits, start))
+        tensors.append(Tensor(name, shape, bits, start, dtype))
         start += tensors[-1].size
     if start > PARAMETERS_MAX or len({tensor.name for tensor in tensors}) != len(tensors):
         raise ValueError("the model has too many parameters, or two tensors with the same name")

@@ -262,7 +262,7 @@ def verify_checkpoint(
         changed=tuple(k for k, value in in_force.items() if value != genesis.parameters[k]),
         signers=tuple(epoch.validators[signer] for signer in commit.signers),
         attested_by=tuple(epoch.validators[signer] for signer in attestation.signers),
-        parameters=genesis.total,
+        parameters=genesis.parameter_count,
         chunks=len(addresses),
         deltas_here=delta_facts is not None,
         weights_name=genesis.weights_name,
