@@ -38,3 +38,5 @@ class RoundReport:
     spent: Spent | None = None
     # Further metrics that a user program reported, by name.
     metrics: Mapping[str, float] | None = None
+    # A user program's weight in an exact round: its dataset size, or else this round's examples.
+    size: int = 0

@@ -8,7 +8,8 @@ import torch
 from shoal.node.common.errors import UserError
 from shoal.node.settings.hub import PREFIX, local_model, model_name
 from shoal.training.client.base_model import changed_parameters
-from shoal.training.client.tensor_names import saved_name, unwrapped, without_adapter
+from shoal.training.client.plain_names import without_adapter
+from shoal.training.client.tensor_names import saved_name, unwrapped
 from shoal.training.lora import Lora
 from shoal.training.models.config import ADAPTER_PREFIX
 

@@ -2,7 +2,7 @@
 
 import json
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -17,18 +17,21 @@ from shoal.node.creation.user_adapters import UserAdapters, embeddings_of, user_
 from shoal.node.settings.hub import local_model
 from shoal.node.storage.checkpoints import ADAPTER_CONFIG
 from shoal.training.client.compatibility import describe
-from shoal.training.client.tensor_names import named_tensors, plain_name, saved_name, unwrapped
+from shoal.training.client.local import Local, is_local, patterns_of, require_matches
+from shoal.training.client.plain_names import plain_name
+from shoal.training.client.tensor_names import named_tensors, saved_name, unwrapped
 from shoal.training.lm.generation_settings import GENERATION_CONFIG
 from shoal.training.lm.plan import with_tokenizer
 from shoal.training.lm.tokenizer_files import has_tokenizer, model_files
 from shoal.training.lora import Lora
 from shoal.training.models.build import QUANTIZATION
-from shoal.training.models.config import BY_PROGRAMS, as_trained
+from shoal.training.models.config import BY_PROGRAMS, LOCAL, as_trained
 from shoal.training.user.program_workload import class_of
 
 Model = torch.nn.Module | Mapping[str, Any] | str | Path
 # Files that `pipeline` needs for images, audio and text generation.
 PROCESSOR_FILES = ("*processor_config.json", "normalizer.json", GENERATION_CONFIG)
+_INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 
 
 class Saves(Protocol):
@@ -39,23 +42,35 @@ class Saves(Protocol):
 
 
 class UserWeights(NamedTuple):
-    """Tensors by name and the other files of a checkpoint. `base` is the adapters' base model."""
+    """Tensors by name and the other files of a checkpoint. `base` is the adapters' base model.
+
+    `constants` are never trained, and float32 weights cannot hold them. `untrained` names those of
+    `tensors` that are buffers or frozen parameters.
+    """
 
     tensors: dict[str, torch.Tensor]
+    constants: dict[str, torch.Tensor]
+    untrained: frozenset[str]
     config: Mapping[str, Any]
     files: Mapping[str, bytes]
     lora: Lora | None = None
     base: Path | None = None
 
 
-def user_weights(model: Model, processor: Saves | None) -> UserWeights:
-    """Read a model; raises UserError or TrainingError."""
+def user_weights(model: Model, processor: Saves | None, local: Local | None = ()) -> UserWeights:
+    """Read a model, without the tensors that match `local`; raises UserError or TrainingError."""
+    try:
+        patterns = patterns_of(local)
+    except ValueError as error:
+        raise UserError(str(error)) from None
     if isinstance(model, torch.nn.Module):
-        weights = _of_module(unwrapped(model))
+        weights = _of_module(unwrapped(model), has_local=bool(patterns))
     elif isinstance(model, Mapping):
         weights = _of_arrays(model)
     else:
-        weights = _of_path(local_model(Path(model)) or Path(model))
+        weights = _of_path(local_model(Path(model)) or Path(model), has_local=bool(patterns))
+    if patterns:
+        weights = _without_local(weights, patterns)
     if processor is None:
         return weights
     with tempfile.TemporaryDirectory() as directory:
@@ -63,8 +78,28 @@ def user_weights(model: Model, processor: Saves | None) -> UserWeights:
         return weights._replace(files={**weights.files, **_files(Path(directory))})
 
 
-def _of_arrays(arrays: Mapping[str, Any]) -> UserWeights:
-    tensors = {}
+def _without_local(weights: UserWeights, patterns: list[str]) -> UserWeights:
+    named = weights.tensors | weights.constants
+    try:
+        require_matches(patterns, named)
+    except ValueError as error:
+        raise UserError(str(error)) from None
+    # A tied tensor is local under all of its names.
+    local = {id(each) for name, each in named.items() if is_local(name, patterns)}
+    tensors = {name: each for name, each in weights.tensors.items() if id(each) not in local}
+    if weights.tensors and not tensors:
+        raise UserError("`local` matches every weight of the model, so there is nothing to share")
+    return weights._replace(
+        tensors=tensors,
+        constants={name: each for name, each in weights.constants.items() if id(each) not in local},
+        untrained=weights.untrained.intersection(tensors),
+        config={**weights.config, LOCAL: patterns},
+    )
+
+
+def _of_arrays(arrays: Mapping[str, Any], untrained: Collection[str] = ()) -> UserWeights:
+    """Sort arrays into weights and constants. Arrays do not tell whether they are trained."""
+    tensors, constants = {}, {}
     for name, each in arrays.items():
         try:
             tensor = each if isinstance(each, torch.Tensor) else torch.from_numpy(np.array(each))
@@ -73,17 +108,40 @@ def _of_arrays(arrays: Mapping[str, Any]) -> UserWeights:
                 f"the value of {name} is not a numeric array; pass a dictionary that maps each "
                 "name to one array"
             ) from None
-        # Integer tensors are counters or indices and are not trained.
-        if tensor.is_floating_point() and tensor.numel():
+        if not tensor.numel():
+            continue
+        if tensor.dtype in _INTEGERS or _is_float_constant(tensor, name in untrained):
+            constants[name] = tensor
+        elif tensor.dtype in (torch.uint16, torch.uint32):
+            # The schema has no such types.
+            constants[name] = tensor.long()
+        elif tensor.is_floating_point():
             tensors[name] = tensor
-    return UserWeights(tensors, {BY_PROGRAMS: True}, {})
+    frozen = frozenset(untrained).intersection(tensors)
+    return UserWeights(tensors, constants, frozen, {BY_PROGRAMS: True}, {})
 
 
-def _of_module(module: Any) -> UserWeights:
+def _is_float_constant(tensor: torch.Tensor, is_untrained: bool) -> bool:
+    if not tensor.is_floating_point():
+        return False
+    single = tensor.detach().float()
+    if not is_untrained:
+        # Nothing trains a mask with minus infinity, whereas other such values mean divergence.
+        return not tensor.requires_grad and bool(single.isneginf().any())
+    is_rounded = tensor.dtype == torch.float64 and not torch.equal(single.double(), tensor)
+    return is_rounded or not single.isfinite().all()
+
+
+def _of_tensors(tensors: Mapping[str, torch.Tensor]) -> UserWeights:
+    """Like `_of_arrays`, for a module's own parameters and buffers."""
+    return _of_arrays(tensors, {name for name, each in tensors.items() if not each.requires_grad})
+
+
+def _of_module(module: Any, *, has_local: bool = False) -> UserWeights:
     if any(hasattr(each, "device_mesh") for each in module.parameters()):
         raise UserError("the model is sharded; create the mesh before calling fully_shard")
     if (adapters := user_adapters(module)) is not None:
-        return _of_adapters(adapters)
+        return _of_adapters(adapters, has_local)
     # Transformers restores the ties that a model declares. A checkpoint needs a copy for any other.
     declared = getattr(module, "all_tied_weights_keys", None)
     buffers = {id(each) for each in module.state_dict(keep_vars=True).values()}
@@ -96,16 +154,17 @@ def _of_module(module: Any) -> UserWeights:
             tensors[name] = each
         seen.add(id(each))
     config = _config(module) | describe(module)
-    return UserWeights(_of_arrays(tensors).tensors, config, _generation_file(module))
+    return _of_tensors(tensors)._replace(config=config, files=_generation_file(module))
 
 
-def _of_adapters(adapters: UserAdapters) -> UserWeights:
+def _of_adapters(adapters: UserAdapters, has_local: bool) -> UserWeights:
     model, lora, base, tensors = adapters
+    weights = _of_tensors(tensors)._replace(lora=lora, base=base)
     is_language_model = type(model).__name__.endswith(("LM", "LMHeadModel"))
-    if is_language_model and all(".lora_" in name for name in tensors):
+    if is_language_model and not has_local and all(".lora_" in name for name in tensors):
         # Members may also train these adapters with Shoal's own loop.
         config, _, files = with_tokenizer(read_model_config(base / "config.json"), base)
-        return UserWeights(tensors, config, files, lora, base)
+        return weights._replace(config=config, files=files)
     config, embeddings = _config(model), embeddings_of(model)
     config.pop(QUANTIZATION, None)
     files = _generation_file(model)
@@ -114,7 +173,7 @@ def _of_adapters(adapters: UserAdapters) -> UserWeights:
         files = _files(base) | files
     elif len(embeddings) == 2:
         config["tie_word_embeddings"] = embeddings[0] is embeddings[1]
-    return UserWeights(tensors, config, files, lora, base)
+    return weights._replace(config=config, files=files)
 
 
 def _config(module: Any) -> dict[str, Any]:
@@ -129,7 +188,7 @@ def _generation_file(module: Any) -> dict[str, bytes]:
     return {} if generation is None else {GENERATION_CONFIG: generation.to_json_string().encode()}
 
 
-def _of_path(path: Path) -> UserWeights:
+def _of_path(path: Path, *, has_local: bool) -> UserWeights:
     if (path / ADAPTER_CONFIG).is_file():
         from peft import AutoPeftModel, AutoPeftModelForCausalLM, PeftConfig
 
@@ -140,7 +199,7 @@ def _of_path(path: Path) -> UserWeights:
                 "PeftModel.from_pretrained(model, PATH, is_trainable=True) and pass the result"
             )
         opener: Any = AutoPeftModelForCausalLM if task else AutoPeftModel
-        return _of_module(opener.from_pretrained(str(path), is_trainable=True))
+        return _of_module(opener.from_pretrained(str(path), is_trainable=True), has_local=has_local)
     parts = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
     if not parts:
         raise UserError(f"{path} has no .safetensors file, the only format that Shoal reads")

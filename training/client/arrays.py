@@ -60,7 +60,7 @@ def supersede(client: object, directory: str | Path) -> Any:
 
 
 class Diverged(ValueError):
-    """The node rejected the weights: they are not finite, or frozen statistics have changed."""
+    """The node rejected the weights, for example because they are not finite."""
 
 
 class ArrayTraining(AbstractContextManager["ArrayTraining"]):
@@ -87,6 +87,8 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         self.shared: dict[str, NDArray[np.float32]] = {}
         # The tensors that the mesh does not train. The node discards changes to them.
         self.frozen: list[str] = []
+        # Whether the mesh aggregates BatchNorm's running statistics. If not, they must not change.
+        self.averages_statistics = False
         # Whether `shared` holds weights to train. If not, the node may be using that memory.
         self.has_weights = False
         if previous := supersede(self, directory):
@@ -162,6 +164,8 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
                 case {"word": "done"} if not self.done:
                     self.done = True
                     return True
+                case {"word": "warn", "text": text}:
+                    log.warning("%s", text)
                 case {"word": "refused", "why": reason}:
                     raise Diverged(reason)
         return self.has_weights
@@ -233,6 +237,7 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
             values, vector = np.split(vector, [math.prod(shape)])
             self.shared[name] = values.reshape(shape)
         self.frozen = [*self.shared][len(self.shared) - hello.get("frozen", 0) :]
+        self.averages_statistics = hello["averages_statistics"]
         return channel
 
 

@@ -18,7 +18,8 @@ import torch
 
 from shoal.training.client.arrays import log
 from shoal.training.client.base_model import changed_parameters, has_files, local_directory
-from shoal.training.client.tensor_names import plain_name, unwrapped
+from shoal.training.client.plain_names import plain_name
+from shoal.training.client.tensor_names import unwrapped
 from shoal.training.models.config import ADAPTER_SCALES, SUBMODELS
 
 # Settings that change what a model computes without changing the shapes of its tensors.

@@ -7,9 +7,12 @@ file at a time:
 
 | the node sends | the program replies |
 |---|---|
-| `hello`: `tensors` (names and shapes in file order), `frozen` (how many at the end) | |
-| `train`: `steps` | `trained`: `steps`, `examples`, `loss`, `metrics`; weights in the file |
-| `refused`: `why` the weights were rejected; followed by `train` | |
+| `hello`: `tensors` (names and shapes in file order), `frozen` (how many at the end), | |
+| `proximal_mu`, `averages_statistics` | |
+| `train`: `steps`, `learning_rate` | `trained`: `steps`, `examples`, `dataset_size`, `loss`, |
+| | `metrics`; weights in the file |
+| `warn`: `text` for the program's log | |
+| `refused`: `why` the weights were rejected | |
 | `measure` | `measured`: `values` by name, or {} if it does not evaluate |
 | `done`: the run has reached its end for now; the mesh's weights are in the file | |
 
@@ -125,6 +128,13 @@ class ProgramServer:
         """
         with self._changed:
             return None if self._is_done else self._program
+
+    def tell(self, word: str, **fields: Any) -> bool:
+        """Send a message that needs no reply; returns whether a program is connected."""
+        with self._changed:
+            if self._program is not None:
+                self._program.send(word, **fields)
+            return self._program is not None
 
     def await_program(self, meanwhile: Callable[[], None]) -> None:
         """Wait until there is a `program`. Calls `meanwhile` first, and after each `wake`."""

@@ -79,8 +79,9 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         try:
             self._on_rank_0(partial(self._connect, measure, processor))
             shapes = {name: each.shape for name, each in self._shared.items()}
-            self._shapes, self._frozen = self._broadcast(
-                (shapes, self._client and self._client.frozen)
+            client = self._client
+            self._shapes, self._frozen, self._averages_statistics = self._broadcast(
+                client and (shapes, client.frozen, client.averages_statistics)
             )
             self._attach(shared_tensors(module, self._shapes))
             self._await_weights()
@@ -163,7 +164,8 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         hooks += [
             layer.register_forward_pre_hook(_keep_in_eval_mode)
             for layer in self._module.modules()
-            if not statistics.isdisjoint(map(id, layer.buffers(recurse=False)))
+            if not self._averages_statistics
+            and not statistics.isdisjoint(map(id, layer.buffers(recurse=False)))
         ]
         for hook in (*hooks, *self._freeze(self._frozen)):
             self._hooks.enter_context(hook)

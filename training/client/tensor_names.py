@@ -1,29 +1,25 @@
 """Match a module's tensors to those of a mesh, whatever wraps the module."""
 
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 
-from shoal.training.models.config import ADAPTER_PREFIX
+from shoal.training.client.plain_names import WRAPPERS, plain_name
 
-# The parts that torch.compile, FSDP and activation checkpointing add to tensor names.
-WRAPPERS = re.compile(r"(^|(?<=\.))(_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module)\.")
-# The part that DataParallel and DDP add. An ordinary submodule may have this name too.
-_PARALLEL = re.compile(r"(^|(?<=\.))module\.")
 _PARALLEL_TYPES = (torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel)
-# The adapter's name, which PEFT leaves out of its files.
-_ADAPTER = re.compile(
-    r"(?<=\.lora_[AB])\.[^.]+(?=\.)|(?<=\.lora_embedding_[AB])\.[^.]+$|\.modules_to_save\.[^.]+"
-)
 
 
 def unwrapped(module: Any) -> Any:
-    """Return the module inside torch.compile, DataParallel and DDP."""
-    if isinstance(module, _PARALLEL_TYPES):
-        return unwrapped(module.module)
+    """Return the module inside torch.compile, DataParallel, DDP and Opacus's wrappers."""
+    if _is_wrapper(module):
+        return unwrapped(next(module.children()))
     return unwrapped(module._orig_mod) if "_orig_mod" in module._modules else module
+
+
+def _is_wrapper(module: torch.nn.Module) -> bool:
+    is_opacus = "_module" in module._modules and "GradSample" in type(module).__name__
+    return is_opacus or isinstance(module, _PARALLEL_TYPES)
 
 
 def saved_name(module: torch.nn.Module, name: str) -> str:
@@ -31,20 +27,10 @@ def saved_name(module: torch.nn.Module, name: str) -> str:
     parts = []
     *path, last = name.split(".")
     for part in path:
-        if not isinstance(module, _PARALLEL_TYPES):
+        if not _is_wrapper(module):
             parts.append(part)
         module = module.get_submodule(part)
     return WRAPPERS.sub("", ".".join([*parts, last]))
-
-
-def plain_name(name: str) -> str:
-    """Return a name without the parts that wrappers and PEFT add, for comparing names."""
-    return without_adapter(_PARALLEL.sub("", WRAPPERS.sub("", name))).removeprefix(ADAPTER_PREFIX)
-
-
-def without_adapter(name: str) -> str:
-    """Return a tensor's name without the name of its PEFT adapter."""
-    return _ADAPTER.sub("", name)
 
 
 def named_tensors(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:

@@ -22,6 +22,8 @@ BY_PROGRAMS = "shoal_by_programs"
 # In such a model: the settings of the Transformers models inside a custom module, and the scales of
 # its LoRA adapters, by name. Joining programs are compared with them (client/compatibility.py).
 SUBMODELS, ADAPTER_SCALES = "shoal_submodels", "shoal_adapter_scales"
+# In such a model: the patterns of the tensors that stay at each member (client/local.py).
+LOCAL = "shoal_local"
 # Holds the name of the built-in task (tasks/), if the model is not a language model.
 BUILTIN_TASK = "shoal_kind"
 # Whether an NER model tags whole words (tasks/whole_words.py). Older meshes tag single tokens.
@@ -70,12 +72,12 @@ def as_trained(config: Mapping[str, Any]) -> dict[str, Any]:
 
     Otherwise transformers would round them to the base model's type when loading. Settings for
     loading it on one machine, or from other code, are left out: no supported model needs them.
-    So is the recipe of an older mesh that the model may come from.
+    So are the recipe and the local tensors of a mesh that the model may come from.
     """
     kept = {
         name: value
         for name, value in config.items()
-        if name not in ("_name_or_path", *older_formats.KEYS) and not names_other_code(name)
+        if name not in ("_name_or_path", LOCAL, *older_formats.KEYS) and not names_other_code(name)
     }
     for name, value in kept.items():
         if name in ("dtype", "torch_dtype") and value is not None:
@@ -106,7 +108,7 @@ def is_masked_lm(config: Mapping[str, Any]) -> bool:
 def is_statistic(tensor: str) -> bool:
     """Whether a tensor of this name is a running statistic, as in BatchNorm.
 
-    Deltas cannot carry these, because a quantised and scaled update may make a variance negative.
+    Sparse deltas cannot carry these, because a quantised and scaled update may make a variance negative.
     """
     return tensor.rpartition(".")[2] in ("running_mean", "running_var")
 

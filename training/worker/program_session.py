@@ -42,6 +42,10 @@ class ProgramConfig:
     frozen: int = 0
     # Whether the mesh keeps the size of each member's data private.
     hides_size: bool = False
+    # The weight of FedProx's proximal term, which the program adds to its loss.
+    proximal_mu: float = 0.0
+    # Whether BatchNorm's running statistics are aggregated like weights, instead of being frozen.
+    averages_statistics: bool = False
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Self:
@@ -59,13 +63,21 @@ class ProgramSession:
         self._on_status = on_status
         self._sizes = [math.prod(shape) for _, shape in config.tensors]
         self.parameters = sum(self._sizes)
-        hello = {"tensors": config.tensors, "frozen": config.frozen}
+        hello = {
+            "tensors": config.tensors,
+            "frozen": config.frozen,
+            "proximal_mu": config.proximal_mu,
+            "averages_statistics": config.averages_statistics,
+        }
         self._server = ProgramServer(config.directory, hello, self.parameters)
         self._shared = np.frombuffer(self._server.weights, np.float32)
         # The weights from which the next round starts.
         self._weights = np.zeros(self.parameters, np.float32)
         # Whether the program currently holds the weights and cannot answer requests.
         self.is_training = False
+        self._learning_rate: float | None = None
+        # The last warning that came while no program was connected.
+        self._missed_warning = ""
 
     @property
     def step_tokens(self) -> int:
@@ -89,6 +101,15 @@ class ProgramSession:
         """Make `run_round` call its `before_step`, from any thread."""
         self._server.wake()
 
+    def warn(self, text: str, is_fatal: bool) -> None:
+        """Have the program log a text, or raise it as an error, before it gets its next weights.
+
+        A program that connects later did not cause the problem, so it only logs the text.
+        """
+        tell = self._server.tell
+        is_sent = tell("refused", why=text) if is_fatal else tell("warn", text=text)
+        self._missed_warning = "" if is_sent else text
+
     def run_round(
         self, order: RoundOrder, delta: Array, before_step: Callable[[], None]
     ) -> RoundReport:
@@ -98,6 +119,8 @@ class ProgramSession:
         weights, so that the newest are ready when the program replies.
         """
         self._server.set_done(False)
+        if order.schedule is not None:
+            self._learning_rate = order.schedule.learning_rate
         while True:
             if self._server.program() is None:
                 self._on_status(False)
@@ -106,9 +129,11 @@ class ProgramSession:
                 continue
             self._on_status(True)
             before_step()
+            if self._missed_warning:
+                self.warn(self._missed_warning, is_fatal=False)
             self._shared[:] = self._weights
             start, self.is_training = time.perf_counter(), True
-            program.send("train", steps=order.steps)
+            program.send("train", steps=order.steps, learning_rate=self._learning_rate)
             # Copy the starting weights after sending, so that the program need not wait for it.
             delta[:] = self._weights
             trained = self._server.reply(program, before_step)
@@ -120,6 +145,7 @@ class ProgramSession:
             program.send("refused", why=reason)
         steps = max(1, int(trained["steps"]))
         examples = int(trained["examples"] or steps * self._config.batch)
+        size = int(trained.get("dataset_size") or examples)
         if self._config.hides_size:
             # Other members see these numbers, and a round may be one pass over the data.
             steps, examples = order.steps, order.steps * self._config.batch
@@ -130,6 +156,7 @@ class ProgramSession:
             tokens=max(1, examples * self._config.example_tokens),
             seconds=seconds,
             metrics=trained["metrics"],
+            size=size,
         )
 
     def _accept_update(self, delta: Array) -> str | None:
@@ -137,7 +164,8 @@ class ProgramSession:
         ends = np.cumsum(self._sizes)[:-1]
         pairs = zip(np.split(delta, ends), np.split(self._shared, ends), strict=True)
         for (name, _), (before, after) in zip(self._config.tensors, pairs, strict=True):
-            if is_statistic(name) and not np.array_equal(before, after):
+            is_frozen = is_statistic(name) and not self._config.averages_statistics
+            if is_frozen and not np.array_equal(before, after):
                 return (
                     f"training changed {name}, which this mesh keeps frozen; keep that layer in "
                     'evaluation mode, or create a mesh with statistics="local"'
@@ -195,7 +223,7 @@ class _Stopped(Exception):
 
 
 class ProgramLoop(CommandLoop):
-    """Adds the commands `rest`, which is sent when the run has reached its end, and `stop`."""
+    """Adds the commands `rest`, which is sent when the run has reached its end, `warn` and `stop`."""
 
     def __init__(
         self, session: ProgramSession, vectors: SharedVectors, inbox: Inbox, outbox: Outbox
@@ -210,6 +238,9 @@ class ProgramLoop(CommandLoop):
 
     def _rest(self) -> None:
         self._program.rest()
+
+    def _warn(self, text: str, is_fatal: bool) -> None:
+        self._program.warn(text, is_fatal)
 
     def _before_step(self) -> None:
         """Run waiting commands. While the program trains it cannot evaluate, so only rebase."""

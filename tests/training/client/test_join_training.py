@@ -273,3 +273,19 @@ def test_frozen_statistics_stay_so(tmp_path):
                 module.train()(torch.randn(5, 2))
                 mesh.step()
     assert not found[0][1].any()
+
+
+def test_the_nodes_warnings_come_before_the_next_weights(session, tmp_path, caplog):
+    session.warn("meant for an earlier program", is_fatal=True)
+    with shoal.join_training(tmp_path) as mesh:
+        with rounds(session, 1):
+            mesh.send(mesh.receive())
+        mesh.receive()
+        session.warn("mostly clipped", is_fatal=False)
+        session.warn("refused", is_fatal=True)
+        with rounds(session, 1):
+            with pytest.raises(Diverged, match="refused"):
+                mesh.receive()
+            mesh.done = False
+            mesh.send(mesh.receive())
+    assert caplog.messages == ["meant for an earlier program", "mostly clipped"]
