@@ -18,14 +18,18 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from weakref import WeakSet, WeakValueDictionary
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from shoal.training.client.dataset_size import checked_size
+from shoal.training.client.genesis_files import GenesisFiles
 from shoal.training.client.ipc import Channel, socket_path
+from shoal.training.client.local import Local, is_local, patterns_of, require_unshared
 
 log = logging.getLogger("shoal")
 
@@ -70,9 +74,17 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
     until `done` is true.
     """
 
-    def __init__(self, directory: str | Path, measure: MeasureArrays | None = None) -> None:
+    def __init__(
+        self,
+        directory: str | Path,
+        measure: MeasureArrays | None = None,
+        *,
+        local: Local = (),
+        dataset_size: int | None = None,
+    ) -> None:
         """Take the arguments of `join_training`, and wait for the node if it is not running."""
-        self._measure = measure
+        self._measure, self._dataset_size = measure, checked_size(dataset_size)
+        own = patterns_of(local)
         self._directory = Path(directory)
         if not self._directory.is_dir():
             raise FileNotFoundError(
@@ -91,13 +103,41 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         self.averages_statistics = False
         # Whether `shared` holds weights to train. If not, the node may be using that memory.
         self.has_weights = False
+        # The settings that only the program can apply, and those that need no warning about that.
+        self.settings: dict[str, Any] = {"learning_rate": None, "proximal_mu": 0.0}
+        self._noticed: set[str] = set()
         if previous := supersede(self, directory):
             previous.close()
         self._is_closed = False
         self._channel = self._connect()
+        try:
+            require_unshared(own, self.shared)
+            self._genesis = GenesisFiles(directory)
+        except BaseException:
+            self.close()
+            raise
+        # The patterns of the tensors that stay at this member.
+        self.local = [*self._genesis.local, *own]
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    @cached_property
+    def constants(self) -> dict[str, NDArray[Any]]:
+        """The mesh's tensors that are never trained, such as integer arrays, by name."""
+        return self._genesis.constants()
+
+    @property
+    def learning_rate(self) -> float | None:
+        """The mesh's `learning_rate`, which only your program can apply. None before `receive`."""
+        self._noticed.add("learning_rate")
+        return cast(float | None, self.settings["learning_rate"])
+
+    @property
+    def proximal_mu(self) -> float:
+        """With FedProx, add `proximal_mu * (w - received)` to each gradient. Otherwise it is 0."""
+        self._noticed.add("proximal_mu")
+        return float(self.settings["proximal_mu"])
 
     def receive(self) -> dict[str, NDArray[np.float32]]:
         """Return the weights to train next, which include the other members' updates.
@@ -120,11 +160,17 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
 
         `steps` and `examples` count that training, `loss` is its mean loss, and `metrics` has other
         values to display, by name. Raises ValueError if the names or shapes differ from the mesh's.
+        Constants and local tensors are ignored.
         """
-        if weights.keys() != self.shared.keys():
-            name = sorted(weights.keys() ^ self.shared.keys())[0]
+        unknown = weights.keys() - self.shared.keys()
+        unknown = {n for n in unknown if not is_local(n, self.local) and n not in self.constants}
+        if differing := unknown | (self.shared.keys() - weights.keys()):
+            name = min(differing)
             where = "the mesh has no tensor" if name in weights else "the weights lack the tensor"
-            raise ValueError(f"{where} {name}; send the same tensors that `receive` returned")
+            other = f", or join with local={[name]!r} to keep it here" if name in weights else ""
+            raise ValueError(
+                f"{where} {name}; send the same tensors that `receive` returned{other}"
+            )
         for name, values in self.shared.items():
             array = np.asarray(weights[name])
             if array.shape != values.shape:
@@ -133,6 +179,11 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
                 )
             if self.has_weights:
                 values[...] = array
+        if mu := self.settings["proximal_mu"]:
+            self._warn_unless_read(
+                "proximal_mu",
+                f"the mesh uses FedProx, which adds {mu:g} * (w - received) to each gradient",
+            )
         self.hand_over(steps=steps, examples=examples, loss=loss, metrics=metrics or {})
 
     def await_weights(self) -> bool:
@@ -157,7 +208,8 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
                     )
                     self._channel.close()
                     self._channel = self._connect()
-                case {"word": "train", "steps": steps}:
+                case {"word": "train", "steps": steps} as message:
+                    self._set_learning_rate(message.get("learning_rate"))
                     self.steps, self.done, self.has_weights = int(steps), False, True
                 case {"word": "measure"}:
                     self._channel.send("measured", values=self._evaluate())
@@ -182,6 +234,7 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
             "trained",
             steps=int(steps),
             examples=examples and int(examples),
+            dataset_size=self._dataset_size,
             loss=_finite_scalars({"loss": loss}).get("loss"),
             metrics=_finite_scalars(metrics),
         )
@@ -190,6 +243,20 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
         """Disconnect. The node keeps running and waits for the next program."""
         self._channel.close()
         self.shared, self.has_weights, self._is_closed = {}, False, True
+
+    def _set_learning_rate(self, rate: float | None) -> None:
+        if self.settings["learning_rate"] not in (None, rate) and rate is not None:
+            self._warn_unless_read(
+                "learning_rate",
+                f"the mesh's learning rate has changed to {rate:g}, which does not affect the "
+                "program's own optimiser",
+            )
+        self.settings["learning_rate"] = rate
+
+    def _warn_unless_read(self, setting: str, problem: str) -> None:
+        if setting not in self._noticed:
+            self._noticed.add(setting)
+            log.warning("%s; read `mesh.%s` and apply it in your program", problem, setting)
 
     def _evaluate(self) -> dict[str, float]:
         if self._measure is None:
@@ -237,7 +304,8 @@ class ArrayTraining(AbstractContextManager["ArrayTraining"]):
             values, vector = np.split(vector, [math.prod(shape)])
             self.shared[name] = values.reshape(shape)
         self.frozen = [*self.shared][len(self.shared) - hello.get("frozen", 0) :]
-        self.averages_statistics = hello["averages_statistics"]
+        self.averages_statistics = hello.get("averages_statistics", False)
+        self.settings["proximal_mu"] = hello.get("proximal_mu", 0.0)
         return channel
 
 

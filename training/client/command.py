@@ -2,10 +2,10 @@
 
 `shoal run DIRECTORY -- COMMAND...` starts `python -m shoal.training.client.command DIRECTORY
 COMMAND...`, which runs the command once per round. In the command, {weights} and {result} stand for
-the two safetensors files, and {steps} for the number of steps that the mesh expects.
+the two safetensors files, and {steps}, {learning_rate} and {proximal_mu} for the attributes of
+ArrayTraining with these names.
 """
 
-import re
 import signal
 import subprocess
 import sys
@@ -15,15 +15,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, deserialize
 from safetensors.numpy import save_file
 
 from shoal.training.client.arrays import ArrayTraining
+from shoal.training.client.genesis_files import as_array
 from shoal.training.errors import TrainingError
 
 INTERRUPTED = 130
+SETTINGS = ("steps", "learning_rate", "proximal_mu")
 
 
 def main() -> int:
@@ -51,7 +52,8 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
         placeholders = {
             "{weights}": str(weights),
             "{result}": str(result),
-            "{steps}": str(mesh.steps),
+            # Reading a setting tells the client that the command uses it.
+            **{f"{{{n}}}": str(getattr(mesh, n)) for n in SETTINGS if f"{{{n}}}" in command},
         }
         argv = [placeholders.get(argument, argument) for argument in command]
         code = subprocess.run(argv).returncode
@@ -81,12 +83,7 @@ def train(mesh: ArrayTraining, command: Sequence[str], scratch: Path) -> None:
 
 def _as_array(path: Path, name: str, tensor: dict[str, Any]) -> NDArray[Any]:
     """Convert a tensor of a safetensors file. `safetensors.numpy` cannot read bfloat16."""
-    kind = tensor["dtype"]
-    if kind == "BF16":
-        values = (np.frombuffer(tensor["data"], "<u2").astype(np.uint32) << 16).view(np.float32)
-    elif match := re.fullmatch(r"([FIU])(8|16|32|64)", kind):
-        values = np.frombuffer(tensor["data"], f"<{match[1].lower()}{int(match[2]) // 8}")
-    else:
+    if (values := as_array(tensor["data"], tensor["dtype"])) is None:
         # Only torch knows the remaining types, such as float8.
         from safetensors.torch import load_file
 

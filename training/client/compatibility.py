@@ -9,7 +9,7 @@ import json
 import math
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,8 @@ import torch
 
 from shoal.training.client.arrays import log
 from shoal.training.client.base_model import changed_parameters, has_files, local_directory
+from shoal.training.client.genesis_files import GenesisFiles, schema_of
+from shoal.training.client.local import is_local
 from shoal.training.client.plain_names import plain_name
 from shoal.training.client.tensor_names import unwrapped
 from shoal.training.models.config import ADAPTER_SCALES, SUBMODELS
@@ -39,23 +41,30 @@ def describe(module: torch.nn.Module) -> dict[str, Any]:
     return {key: value for key, value in entries.items() if value}
 
 
-def check_compatible(directory: Path, module: torch.nn.Module, processor: Any) -> None:
+def check_compatible(
+    directory: Path, module: torch.nn.Module, processor: Any, local: Sequence[str] = ()
+) -> None:
     """Raise ValueError if a module or its tokenizer differs from those of a node's mesh.
 
-    Logs a warning about anything that cannot be compared.
+    Logs a warning about anything that cannot be compared. `local` has the patterns of the
+    tensors that stay at this member.
     """
-    path = directory / "genesis" / "genesis.json"
-    if not path.is_file():
+    files = GenesisFiles(directory)
+    if not (genesis := files.document):
         return
-    genesis = json.loads(path.read_bytes())
     config, lora = genesis["model"], genesis.get("lora")
     models = dict(_models(module))
     for name, expected in {"": config, **config.get(SUBMODELS, {})}.items():
         if name in models:
             actual = _settings(models[name])
-            _check_labels(actual["id2label"], expected.get("id2label") or {})
+            if not _has_local_head(models[name], name, local):
+                _check_labels(actual["id2label"], expected.get("id2label") or {})
             _check_settings(actual, expected)
-    scales = _scales(module)
+    scales = {
+        n: s
+        for n, s in _scales(module).items()
+        if not is_local(f"{n}.lora_B.weight", local) or not is_local(f"{n}.lora_A.weight", local)
+    }
     if lora is None:
         _check_scales(scales, config.get(ADAPTER_SCALES, {}), "use the same LoraConfig")
     else:
@@ -63,10 +72,10 @@ def check_compatible(directory: Path, module: torch.nn.Module, processor: Any) -
         _check_scales(scales, dict.fromkeys(scales, lora["alpha"] / lora["rank"]), advice)
         _check_targets(scales, genesis)
         if "" in models:
-            _check_base(models[""], genesis, directory)
+            _check_base(models[""], genesis, directory, local)
     if "tokenizer.json" in genesis["tokenizer"]:
         tokenizer = getattr(processor, "tokenizer", processor)
-        _check_tokenizer(tokenizer, models.get(""), path.with_name("tokenizer"))
+        _check_tokenizer(tokenizer, models.get(""), files.directory / "tokenizer")
 
 
 def _models(module: Any, name: str = "") -> Iterator[tuple[str, Any]]:
@@ -87,6 +96,12 @@ def _settings(model: Any) -> dict[str, Any]:
     if _are_placeholders(labels):
         labels = {str(index): name for name, index in (config.get("label2id") or {}).items()}
     return {key: config[key] for key in config if SETTINGS.fullmatch(key)} | {"id2label": labels}
+
+
+def _has_local_head(model: Any, name: str, local: Sequence[str]) -> bool:
+    """Whether a model's last layer stays at this member, which may then have its own labels."""
+    last = [f"{name}.{each}".lstrip(".") for each, _ in model.named_parameters()][-1:]
+    return any(is_local(each, local) for each in last)
 
 
 def _are_placeholders(labels: Mapping[str, str]) -> bool:
@@ -147,8 +162,12 @@ def _check_scales(actual: Mapping[str, float], expected: Mapping[str, float], ad
             )
 
 
+def _shared_names(genesis: Mapping[str, Any]) -> set[str]:
+    return {plain_name(each.name) for each in schema_of(genesis).saved.tensors}
+
+
 def _check_targets(scales: Mapping[str, float], genesis: Mapping[str, Any]) -> None:
-    names = (plain_name(each["name"]) for each in genesis["schema"])
+    names = _shared_names(genesis)
     expected = {name.partition(".lora_")[0] for name in names if ".lora_" in name}
     if differing := sorted(expected ^ scales.keys()):
         lora, owner = genesis["lora"], "mesh" if differing[0] in expected else "model"
@@ -159,7 +178,7 @@ def _check_targets(scales: Mapping[str, float], genesis: Mapping[str, Any]) -> N
         )
 
 
-def _check_base(model: Any, genesis: Mapping[str, Any], node: Path) -> None:
+def _check_base(model: Any, genesis: Mapping[str, Any], node: Path, local: Sequence[str]) -> None:
     name, files = genesis["lora"]["base"], genesis["lora"]["base_files"]
     source = local_directory(model.name_or_path)
     candidates = [source]
@@ -169,9 +188,9 @@ def _check_base(model: Any, genesis: Mapping[str, Any], node: Path) -> None:
         candidates.append(node / settings["train"]["base"])
     base = next((each for each in candidates if each and has_files(each, files)), None)
     if base is not None:
-        shared = {plain_name(each["name"]) for each in genesis["schema"]}
+        shared = _shared_names(genesis)
         for parameter in changed_parameters(model, base, files):
-            if plain_name(parameter) not in shared:
+            if plain_name(parameter) not in shared and not is_local(parameter, local):
                 raise ValueError(
                     f"{parameter} differs from the mesh's base model, {name}; load the base model "
                     f"from {base} and do not change it"

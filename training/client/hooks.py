@@ -1,7 +1,14 @@
-"""Hooks on a user's module that copies of the module do not inherit."""
+"""Hooks on a user's module and optimisers, which neither copy nor keep alive what they call."""
 
+import weakref
 from collections.abc import Callable
 from typing import Any
+
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+from torch.utils.hooks import RemovableHandle
 
 
 class Hook:
@@ -20,3 +27,19 @@ class Hook:
 
     def __reduce__(self) -> tuple[type["Hook"], tuple[()]]:
         return Hook, ()
+
+
+def watch_optimizers(watcher: Any) -> list[RemovableHandle]:
+    """Call an object's `before_step` and `after_step` around the step of every optimiser."""
+    # These hooks are global, so they must not keep an abandoned model alive.
+    proxy = weakref.proxy(watcher)
+    return [
+        register_optimizer_step_pre_hook(lambda *call: proxy.before_step(*call)),
+        register_optimizer_step_post_hook(lambda optimizer, *_: proxy.after_step(optimizer)),
+    ]
+
+
+def remove_hooks(hooks: list[RemovableHandle]) -> None:
+    """Remove each hook."""
+    for hook in hooks:
+        hook.remove()

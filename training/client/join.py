@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from shoal.training.client.arrays import ArrayTraining, MeasureArrays
 from shoal.training.client.arrays import Diverged as Diverged
+from shoal.training.client.local import Local
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -15,7 +16,11 @@ if TYPE_CHECKING:
 
 @overload
 def join_training(
-    directory: str | Path, *, measure: MeasureArrays | None = None
+    directory: str | Path,
+    *,
+    measure: MeasureArrays | None = None,
+    local: Local = (),
+    dataset_size: int | None = None,
 ) -> ArrayTraining: ...
 
 
@@ -26,6 +31,8 @@ def join_training(
     measure: "Measure | None" = None,
     *,
     processor: Any = None,
+    local: Local = (),
+    dataset_size: int | None = None,
 ) -> "ModuleTraining": ...
 
 
@@ -35,6 +42,8 @@ def join_training(
     measure: Callable[[Any], float | Mapping[str, float]] | None = None,
     *,
     processor: Any = None,
+    local: Local = (),
+    dataset_size: int | None = None,
 ) -> "ArrayTraining | ModuleTraining":
     """Connect your own training loop to a node. Use the result as a context manager.
 
@@ -50,9 +59,17 @@ def join_training(
     `processor` is the tokenizer or processor that the program uses with the module. Raises
     ValueError if it differs from the mesh's, or if the module's tensors, labels, adapters or base
     model do.
+
+    `local` names tensors or submodules that stay at this member, besides those in `local` of
+    `create_mesh`. Patterns such as `"*.norm"` work too. They are never sent or overwritten.
+
+    `dataset_size` is the number of your training examples, which weights your updates in exact
+    rounds. The default is the number of examples in each round.
     """
     if module is None:
-        return ArrayTraining(directory, measure)
+        return ArrayTraining(directory, measure, local=local, dataset_size=dataset_size)
     from shoal.training.client.modules import ModuleTraining
 
-    return ModuleTraining(directory, module, measure, processor)
+    return ModuleTraining(
+        directory, module, measure, processor, local=local, dataset_size=dataset_size
+    )

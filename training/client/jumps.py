@@ -7,21 +7,21 @@ what the other members have contributed since then.
 Writes through `Tensor.data` leave no trace in torch, so the detector compares a sample of each
 parameter's values. Outside an optimiser step, a value must stay within the interval that the latest
 step moved it over. That allows clipping, and swapping weights in and back out for evaluation.
+
+A module may also hold a moving average or a target network, which the program updates by its own
+rule. Such a parameter gets no gradient and has the shape of a trainable one, and may change freely.
 """
 
 import weakref
+from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, cast
 
 import torch
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
-from torch.utils.hooks import RemovableHandle
 
 from shoal.training.client.arrays import log
-from shoal.training.client.hooks import Hook
+from shoal.training.client.hooks import Hook, remove_hooks, watch_optimizers
 
 # The number of sampled values in all, and the minimum for each parameter.
 SAMPLES, SAMPLES_MIN = 1 << 13, 32
@@ -54,25 +54,22 @@ class JumpDetector:
         # The number of consecutive steps in which a parameter changed before, or after, the step.
         self._streaks = torch.zeros(2, len(parameters), dtype=torch.long)
         self._recurs = torch.zeros(len(parameters), dtype=torch.bool)
+        # The indices of the parameters that may be averages, and of those that have had a gradient.
+        self._twins, self._trained = _twins(self._parameters), set[int]()
         self._has_optimizer = False
         # Whether `load_state_dict` was called since the last check.
         self.was_loaded = False
         # Whether the next gradient begins a step, as it does without an optimiser or in a closure.
         self._awaits_gradient = True
         self.reset()
-        on_load, on_gradient = Hook(self._on_load), Hook(self._on_gradient)
-        # The optimiser hooks are global, so they must not keep an abandoned model alive.
-        proxy = weakref.proxy(self)
-        hooks = [
-            register_optimizer_step_pre_hook(lambda optimizer, *_: proxy.before_step(optimizer)),
-            register_optimizer_step_post_hook(lambda optimizer, *_: proxy.after_step(optimizer)),
-        ]
+        on_load, hooks = Hook(self._on_load), watch_optimizers(self)
         for layer in module.modules():
             hooks.append(cast(Any, layer).register_load_state_dict_post_hook(on_load))
-        for parameter in self._parameters:
+        for index, parameter in enumerate(self._parameters):
             if parameter.requires_grad:
+                on_gradient = Hook(partial(self._on_gradient, index))
                 hooks.append(cast(Any, parameter).register_hook(on_gradient))
-        self.close = weakref.finalize(self, _remove, hooks)
+        self.close = weakref.finalize(self, remove_hooks, hooks)
         """Stop watching."""
 
     def reset(self) -> None:
@@ -91,7 +88,9 @@ class JumpDetector:
             # The program's own update rule has moved them.
             after.zero_()
         loaded = torch.full_like(after, self.was_loaded)
-        flags = self._any_rank(torch.stack([self._moved_before, after, loaded])).cpu()
+        flags = torch.stack([self._moved_before, after, loaded])
+        flags[:2, self._averages()] = False
+        flags = self._any_rank(flags).cpu()
         moved = flags[:2].any(0)
         if after_step and not flags[2].any():
             moved &= ~self._recurring(flags[:2])
@@ -102,10 +101,12 @@ class JumpDetector:
         self._begin_interval()
         return self._names[int(moved.nonzero()[0])] if moved.any() else None
 
-    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+    def before_step(self, optimizer: torch.optim.Optimizer, *arguments: object) -> None:
         """Note which parameters were moved since the previous step of an optimiser."""
         if self._trains_module(optimizer):
             self._has_optimizer = self._awaits_gradient = True
+            # Sharded parameters get their gradients without calling a hook.
+            self._trained |= {i for i, each in enumerate(self._parameters) if each.grad is not None}
             self._begin_step()
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
@@ -117,11 +118,19 @@ class JumpDetector:
                 self._moved_before |= self._moved(sample)
             self._low, self._high = self._low.minimum(sample), self._high.maximum(sample)
 
+    def _averages(self) -> list[int]:
+        """Return the indices of the parameters that follow others instead of being trained."""
+        if not self._trained:
+            # The program trains without gradients.
+            return [index for index in self._twins if not self._parameters[index].requires_grad]
+        return [*self._twins - self._trained]
+
     def _trains_module(self, optimizer: torch.optim.Optimizer) -> bool:
         groups = optimizer.param_groups
         return any(id(each) in self._ids for group in groups for each in group["params"])
 
-    def _on_gradient(self, gradient: torch.Tensor) -> None:
+    def _on_gradient(self, index: int, gradient: torch.Tensor) -> None:
+        self._trained.add(index)
         if self._is_load_unchecked or self._awaits_gradient:
             self._awaits_gradient = False
             self._begin_step()
@@ -178,6 +187,7 @@ class JumpDetector:
         return views
 
 
-def _remove(hooks: list[RemovableHandle]) -> None:
-    for hook in hooks:
-        hook.remove()
+def _twins(parameters: list[torch.nn.Parameter]) -> set[int]:
+    """Return the indices of the parameters that have the shape of another, trainable one."""
+    shapes = Counter(each.shape for each in {*parameters} if each.requires_grad)
+    return {i for i, each in enumerate(parameters) if shapes[each.shape] > each.requires_grad}

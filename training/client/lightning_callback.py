@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from shoal.training.client.dataset_size import checked_size, size_of
+from shoal.training.client.local import Local, patterns_of
 from shoal.training.client.modules import Measure, ModuleTraining
 
 # Lightning has two package names, and a Trainer accepts only callbacks from its own package.
@@ -30,21 +32,31 @@ class LightningCallback(Callback):
         measure: Measure | None = None,
         *,
         processor: Any = None,
+        local: Local = (),
+        dataset_size: int | None = None,
     ) -> None:
-        """`directory`, `measure` and `processor` are as in `shoal.join_training`.
+        """Take the arguments of `shoal.join_training`.
 
         `module` is the submodule that the mesh was created from. The default is the whole
-        LightningModule.
+        LightningModule. The default `dataset_size` is that of the training data loader.
         """
         self._directory, self._module, self._measure = directory, module, measure
-        self._processor = processor
+        self._processor, self._local = processor, patterns_of(local)
+        self._dataset_size = checked_size(dataset_size)
         self._mesh: ModuleTraining | None = None
         self._steps = self._examples = 0
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Load the mesh's weights."""
         module = pl_module if self._module is None else self._module
-        self._mesh = ModuleTraining(self._directory, module, self._measure, self._processor)
+        self._mesh = ModuleTraining(
+            self._directory,
+            module,
+            self._measure,
+            self._processor,
+            local=self._local,
+            dataset_size=self._dataset_size or size_of(trainer.train_dataloader),
+        )
         self._steps, self._examples = trainer.global_step, 0
 
     def on_train_batch_end(

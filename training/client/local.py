@@ -32,6 +32,16 @@ def is_local(name: str, patterns: Iterable[str]) -> bool:
     )
 
 
+def require_unshared(patterns: Collection[str], shared: Iterable[str]) -> None:
+    """Raise ValueError if a pattern matches one of the tensors that a mesh shares."""
+    for name in shared:
+        if is_local(name, patterns):
+            raise ValueError(
+                f"`local` names {name}, which the mesh shares; remove it from `local`, or create "
+                f"a mesh with create_mesh(..., local={[*patterns]!r})"
+            )
+
+
 def require_matches(patterns: Iterable[str], names: Collection[str]) -> None:
     """Raise ValueError, with suggestions, if a pattern matches none of these tensor names."""
     for pattern in patterns:

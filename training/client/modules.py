@@ -8,23 +8,26 @@ import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import distributed
 from torch.utils.hooks import RemovableHandle
 
 from shoal.training.client.arrays import ArrayTraining, log, supersede
 from shoal.training.client.compatibility import check_compatible
+from shoal.training.client.constants import load_constants
+from shoal.training.client.genesis_files import GenesisFiles
 from shoal.training.client.hooks import Hook
 from shoal.training.client.jumps import JumpDetector
-from shoal.training.client.tensor_names import shared_tensors
+from shoal.training.client.local import Local, patterns_of, require_matches
+from shoal.training.client.proximal import ProximalTerm
+from shoal.training.client.ranks import Ranks, gathered
+from shoal.training.client.tensor_names import named_tensors, saved_name, shared_tensors
 from shoal.training.models.config import is_statistic
 
 # The number of exchanges that are timed, the fraction of a round above which they are too costly,
@@ -34,6 +37,16 @@ TIMED_EXCHANGES, COST_MAX, COST_TARGET = 7, 0.25, 0.02
 # are compressed separately, so they may differ by this fraction of their norm.
 TIED_DISTANCE_MAX = 0.25
 Measure = Callable[[torch.nn.Module], float | Mapping[str, float]]
+
+
+class _Terms(NamedTuple):
+    """What rank 0 learns on connecting, as in ArrayTraining."""
+
+    shapes: dict[str, tuple[int, ...]]
+    frozen: list[str]
+    local: list[str]
+    averages_statistics: bool
+    proximal_mu: float
 
 
 class ModuleTraining(AbstractContextManager["ModuleTraining"]):
@@ -49,6 +62,9 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         module: torch.nn.Module,
         measure: Measure | None,
         processor: Any = None,
+        *,
+        local: Local = (),
+        dataset_size: int | None = None,
     ) -> None:
         """Take the arguments of `join_training`.
 
@@ -57,8 +73,7 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         if previous := supersede(self, directory):
             previous.close(finish=False)
         self._module = module
-        self._is_distributed = distributed.is_available() and distributed.is_initialized()
-        self._group = _new_group() if self._is_distributed else None
+        self._ranks = Ranks()
         self._directory = directory
         self._client: ArrayTraining | None = None
         # Removes the hooks from the module.
@@ -72,20 +87,22 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         # The duration of the first exchanges, in units of one step.
         self._costs: list[float] = []
         self._jump_count, self._is_replaced = 0, False
+        self._proximal: ProximalTerm | None = None
+        self._learning_rate: float | None = None
         self.steps = 1
         """The number of local steps between two exchanges with the node."""
         self.done = False
         """Whether the run has reached its end. It may be extended later."""
         try:
-            self._on_rank_0(partial(self._connect, measure, processor))
-            shapes = {name: each.shape for name, each in self._shared.items()}
-            client = self._client
-            self._shapes, self._frozen, self._averages_statistics = self._broadcast(
-                client and (shapes, client.frozen, client.averages_statistics)
-            )
-            self._attach(shared_tensors(module, self._shapes))
+            own = patterns_of(local)
+            require_matches(own, [saved_name(module, name) for name, _ in named_tensors(module)])
+            on_first = self._ranks.on_first
+            self._terms = on_first(partial(self._connect, measure, processor, own, dataset_size))
+            self._attach(shared_tensors(module, self._terms.shapes, self._terms.local))
+            constants = on_first(lambda: GenesisFiles(directory).constants())
+            load_constants(module, constants, self._terms.local, self._ranks)
             self._await_weights()
-            self._on_rank_0(lambda: _check_ties(self._tensors, self._shared))
+            on_first(lambda: _check_ties(self._tensors, self._shared))
             self._load_weights()
         except BaseException:
             self.close(finish=False)
@@ -94,6 +111,11 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
 
     def __exit__(self, error_type: object, *details: object) -> None:
         self.close(finish=error_type is None)
+
+    @property
+    def learning_rate(self) -> float | None:
+        """The mesh's `learning_rate`, which affects your optimiser only if you apply it."""
+        return self._learning_rate if self._client is None else self._client.learning_rate
 
     def step(self, examples: int | None = None, loss: torch.Tensor | float | None = None) -> None:
         """Count one optimiser step, and exchange weights with the mesh every `steps` steps.
@@ -141,19 +163,27 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         self._hooks.close()
         if self._client is not None:
             self._client.close()
-        if self._group is not None and distributed.is_initialized():
-            distributed.destroy_process_group(self._group)
-        self._group = None
+        self._ranks.close()
 
     @property
     def _shared(self) -> Mapping[str, NDArray[np.float32]]:
         """The weights in shared memory, which only rank 0 has."""
         return {} if self._client is None else self._client.shared
 
-    def _connect(self, measure: Measure | None, processor: Any) -> None:
-        check_compatible(Path(self._directory), self._module, processor)
+    def _connect(
+        self, measure: Measure | None, processor: Any, own: list[str], dataset_size: int | None
+    ) -> _Terms:
+        local = [*GenesisFiles(self._directory).local, *own]
+        check_compatible(Path(self._directory), self._module, processor, local)
         evaluate = measure and partial(self._evaluate, measure)
-        self._client = ArrayTraining(self._directory, None if self._is_distributed else evaluate)
+        self._client = client = ArrayTraining(
+            self._directory,
+            None if self._ranks.is_distributed else evaluate,
+            local=own,
+            dataset_size=dataset_size,
+        )
+        shapes = {name: each.shape for name, each in client.shared.items()}
+        return _Terms(shapes, client.frozen, local, client.averages_statistics, client.proximal_mu)
 
     def _attach(self, tensors: dict[str, torch.Tensor]) -> None:
         """Synchronise these tensors of the module from now on."""
@@ -164,21 +194,24 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         hooks += [
             layer.register_forward_pre_hook(_keep_in_eval_mode)
             for layer in self._module.modules()
-            if not self._averages_statistics
+            if not self._terms.averages_statistics
             and not statistics.isdisjoint(map(id, layer.buffers(recurse=False)))
         ]
-        for hook in (*hooks, *self._freeze(self._frozen)):
+        for hook in (*hooks, *self._freeze(self._terms.frozen)):
             self._hooks.enter_context(hook)
-        self._jumps = JumpDetector(self._module, tensors, self._any_rank)
+        self._jumps = JumpDetector(self._module, tensors, self._ranks.any)
         self._hooks.callback(self._jumps.close)
+        if self._terms.proximal_mu:
+            self._proximal = ProximalTerm(self._terms.proximal_mu, tensors.values())
+            self._hooks.callback(self._proximal.close)
 
     def _has_jumped(self, *, after_step: bool) -> bool:
         """Return whether the weights were replaced instead of trained, and tell the user."""
         was_loaded = self._jumps.was_loaded
         name = self._jumps.check(after_step=after_step)
-        if was_loaded and not self._is_distributed:
+        if was_loaded and not self._ranks.is_distributed:
             # `load_state_dict(assign=True)` puts other tensor objects into the module.
-            tensors = shared_tensors(self._module, self._shapes)
+            tensors = shared_tensors(self._module, self._terms.shapes, self._terms.local)
             if new := [key for key, each in tensors.items() if each is not self._tensors[key]]:
                 name = new[0]
                 self._attach(tensors)
@@ -231,12 +264,13 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
         step_s = (trained_at - self._exchanged_at) / self._local_steps
         for name, tensor in self._tensors.items():
             # Gathering a sharded tensor is a collective operation, so every process takes part.
-            trained = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+            trained = gathered(tensor)
             if self._client is not None and self._client.has_weights:
-                _write(trained.detach(), torch.from_numpy(self._client.shared[name]))
+                _write(trained, torch.from_numpy(self._client.shared[name]))
         if self._client is not None:
-            count = distributed.get_world_size() if self._is_distributed else 1
-            examples = count * self._examples or None
+            if self._proximal is not None:
+                self._proximal.warn_if_unused()
+            examples = self._ranks.count * self._examples or None
             self._client.hand_over(
                 steps=self._local_steps, examples=examples, loss=loss, metrics=self._metrics
             )
@@ -280,64 +314,23 @@ class ModuleTraining(AbstractContextManager["ModuleTraining"]):
 
     def _await_weights(self) -> bool:
         """Wait for the next weights; returns False if there are none because the run has ended."""
-        is_new = False
-        if self._client is not None:
-            is_new = self._client.await_weights()
-            self.steps, self.done = self._client.steps, self._client.done
-        self.steps, self.done, is_new = self._broadcast((self.steps, self.done, is_new))
-        return bool(is_new)
+        is_new, self.steps, self.done, self._learning_rate = self._ranks.on_first(self._next_round)
+        return is_new
+
+    def _next_round(self) -> tuple[bool, int, bool, float | None]:
+        client = self._client
+        assert client is not None, "rank 0 has connected"
+        is_new = client.await_weights()
+        return is_new, client.steps, client.done, client.settings["learning_rate"]
 
     def _load_weights(self) -> None:
         """Set the module to the weights at the start of this round."""
-        with torch.no_grad():
-            for name, tensor in self._tensors.items():
-                values = torch.from_numpy(self._shared[name]) if self._shared else None
-                if self._is_distributed:
-                    _broadcast_tensor(tensor, values, self._group)
-                elif values is not None:
-                    tensor.copy_(values)
+        for name, tensor in self._tensors.items():
+            self._ranks.load(tensor, torch.from_numpy(self._shared[name]) if self._shared else None)
         self._jumps.reset()
         self._is_replaced = False
-
-    def _on_rank_0(self, action: Callable[[], None]) -> None:
-        """Run an action in the first process, and raise its error in all processes."""
-        error = None
-        if not self._is_distributed or distributed.get_rank() == 0:
-            try:
-                action()
-            except (ValueError, OSError) as raised:
-                error = raised
-        if error := self._broadcast(error):
-            raise error
-
-    def _any_rank(self, flags: torch.Tensor) -> torch.Tensor:
-        """Return the elementwise disjunction of a boolean tensor over all processes."""
-        if not self._is_distributed:
-            return flags
-        counts = flags.int()
-        distributed.all_reduce(counts, group=self._group)
-        return counts > 0
-
-    def _broadcast(self, values: Any) -> Any:
-        """Broadcast the values of rank 0 to all processes."""
-        if self._is_distributed:
-            objects = [values]
-            distributed.broadcast_object_list(objects, src=0, group=self._group)
-            return objects[0]
-        return values
-
-
-def _new_group() -> "distributed.ProcessGroup | None":
-    """Return a separate process group for broadcasting weights, or None for the default one.
-
-    A gloo thread needs the GIL to release the last tensor it sent, and DDP holds the GIL while it
-    waits for its group's threads to exit. A program that ends with our broadcast would deadlock.
-    """
-    if "nccl" in distributed.get_backend_config():
-        return None
-    # The other ranks wait for as long as rank 0 waits for its node.
-    group: distributed.ProcessGroup = distributed.new_group(timeout=timedelta(days=365))
-    return group
+        if self._proximal is not None:
+            self._proximal.begin_round()
 
 
 def _keep_in_eval_mode(layer: torch.nn.Module, args: Any) -> None:
@@ -370,22 +363,3 @@ def _write(trained: torch.Tensor, shared: torch.Tensor) -> None:
         return
     start = shared.to(trained.dtype).float()
     shared.add_(trained.float().cpu() - start)
-
-
-def _broadcast_tensor(
-    tensor: torch.Tensor, shared: torch.Tensor | None, group: "distributed.ProcessGroup | None"
-) -> None:
-    """Set a tensor to the mesh's values on every rank. `shared` is None except on rank 0."""
-    full = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
-    if shared is not None:
-        full.copy_(shared)
-    if hasattr(tensor, "device_mesh"):
-        from torch.distributed.tensor import DTensor, distribute_tensor
-
-        assert isinstance(tensor, DTensor)
-        # The values come from the first rank of the device mesh.
-        shards = distribute_tensor(full, tensor.device_mesh, tensor.placements)
-        tensor.to_local().copy_(shards.to_local())
-        return
-    distributed.broadcast(full, src=0, group=group)
-    tensor.copy_(full)

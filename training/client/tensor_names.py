@@ -1,10 +1,11 @@
 """Match a module's tensors to those of a mesh, whatever wraps the module."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 
+from shoal.training.client.local import is_local
 from shoal.training.client.plain_names import WRAPPERS, plain_name
 
 _PARALLEL_TYPES = (torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel)
@@ -39,13 +40,12 @@ def named_tensors(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]
     yield from module.named_buffers(remove_duplicate=False)
 
 
-def shared_tensors(
+def matching_tensors(
     module: torch.nn.Module, shapes: Mapping[str, tuple[int, ...]]
 ) -> dict[str, torch.Tensor]:
-    """Return a module's tensors under the names that the mesh uses.
+    """Return those of the mesh's tensors that a module has, under the names that the mesh uses.
 
-    `shapes` has the mesh's shapes. Raises ValueError if the module lacks one of these tensors or
-    trains another one.
+    `shapes` has the mesh's shapes. Raises ValueError if one differs.
     """
     named = dict(named_tensors(module))
     # Of several adapters on a layer, the one that is being trained comes last and is chosen.
@@ -58,13 +58,36 @@ def shared_tensors(
                 f"{names[key]} has shape {tuple(tensor.shape)} in the module but {shapes[key]} in "
                 "the mesh; use the model that the mesh was created from"
             )
-    matched = {*map(id, tensors.values())}
+    return tensors
+
+
+def shared_tensors(
+    module: torch.nn.Module, shapes: Mapping[str, tuple[int, ...]], local: Sequence[str] = ()
+) -> dict[str, torch.Tensor]:
+    """Like `matching_tensors`, for the mesh's weights.
+
+    Raises ValueError if the module lacks one of them, or trains a tensor that is neither one of
+    them nor matches a pattern in `local`.
+    """
+    tensors = matching_tensors(module, shapes)
+    keys = {id(each): key for key, each in tensors.items()}
+    named = dict(named_tensors(module))
+    own = {id(each): n for n, each in named.items() if is_local(saved_name(module, n), local)}
+    if both := sorted(own.keys() & keys.keys()):
+        raise ValueError(
+            f"{own[both[0]]} is local, but it is the same tensor as {keys[both[0]]}, which the "
+            "mesh shares; give the module a separate copy, or create a mesh in which both are local"
+        )
+    known = keys.keys() | own.keys()
     for name, tensor in named.items():
         # PEFT keeps the original of each module in `modules_to_save`, but does not use it.
-        if tensor.requires_grad and id(tensor) not in matched and ".original_module." not in name:
+        if tensor.requires_grad and id(tensor) not in known and ".original_module." not in name:
+            layer = plain_name(name).rpartition(".")[0]
+            is_separate = layer and not any(is_local(key, [layer]) for key in shapes)
             raise ValueError(
-                f"the module trains {name}, which is not part of the mesh's model; freeze it with "
-                "requires_grad_(False), or create a mesh from this module"
+                f"the module trains {name}, which is not part of the mesh's model; keep it at this "
+                f"member by joining with local={[layer if is_separate else plain_name(name)]!r}, "
+                "freeze it with requires_grad_(False), or create a mesh from this module"
             )
     if missing := sorted(shapes.keys() - tensors.keys()):
         raise ValueError(

@@ -108,7 +108,7 @@ def is_masked_lm(config: Mapping[str, Any]) -> bool:
 def is_statistic(tensor: str) -> bool:
     """Whether a tensor of this name is a running statistic, as in BatchNorm.
 
-    Sparse deltas cannot carry these, because a quantised and scaled update may make a variance negative.
+    Sparse deltas cannot carry these: a quantised and scaled update may make a variance negative.
     """
     return tensor.rpartition(".")[2] in ("running_mean", "running_var")
 

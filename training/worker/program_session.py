@@ -223,7 +223,7 @@ class _Stopped(Exception):
 
 
 class ProgramLoop(CommandLoop):
-    """Adds the commands `rest`, which is sent when the run has reached its end, `warn` and `stop`."""
+    """Adds the commands `warn`, `stop` and `rest`, which is sent when the run has ended."""
 
     def __init__(
         self, session: ProgramSession, vectors: SharedVectors, inbox: Inbox, outbox: Outbox

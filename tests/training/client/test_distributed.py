@@ -63,7 +63,12 @@ def deltas(directory: Path, kind: str) -> torch.Tensor:
     tensors = [(name, tuple(each.shape)) for name, each in module.named_parameters()]
     directory.mkdir()
     config = ProgramConfig(
-        directory=directory, tensors=tensors, shard_tokens=1, example_tokens=1, batch=8
+        directory=directory,
+        tensors=tensors,
+        shard_tokens=1,
+        example_tokens=1,
+        batch=8,
+        proximal_mu=2.0,
     )
     found = []
     with closing(ProgramSession(config, lambda there: None)) as session:

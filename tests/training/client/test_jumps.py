@@ -145,6 +145,45 @@ def test_an_average_may_be_evaluated_and_swapped_back(tmp_path, caplog, replacem
     assert "replaced" not in caplog.text
 
 
+@pytest.mark.parametrize("manual", [False, True], ids=["optimizer", "manual"])
+@pytest.mark.parametrize("kind", ["frozen copy", "AveragedModel", "target network"])
+def test_an_average_inside_the_module_discards_no_steps(tmp_path, caplog, kind, manual):
+    model = Model()
+    is_swa = kind == "AveragedModel"
+    average = AveragedModel(model) if is_swa else copy.deepcopy(model).requires_grad_(False)
+    both = torch.nn.ModuleDict({"net": model, "average": average})
+    with (
+        fake_node(tmp_path, both.named_parameters()) as deltas,
+        shoal.join_training(tmp_path, both) as mesh,
+    ):
+        old = copy.deepcopy(model)
+        for _ in range(3):
+            train(model, mesh, 3, manual=manual)
+            if is_swa:
+                average.update_parameters(model)
+            else:
+                REPLACEMENTS["average" if kind == "frozen copy" else "load_state_dict"](
+                    average, model
+                )
+        assert "replaced" not in caplog.text
+        copy_data(model, old)
+        train(model, mesh, 3, manual=manual)
+    assert steps_in(delta[:100] for delta in deltas) == [4, 4, 2]
+    assert deltas[0][len(deltas[0]) // 2 :].any()
+
+
+def test_a_replaced_frozen_layer_is_not_sent(tmp_path, caplog):
+    model = Model()
+    model.body.requires_grad_(False)
+    with (
+        fake_node(tmp_path, model.state_dict()) as deltas,
+        shoal.join_training(tmp_path, model) as mesh,
+    ):
+        model.body.load_state_dict(Model().body.state_dict())
+        train(model, mesh, STEPS)
+    assert not deltas[0][:100].any() and "body.weight was replaced" in caplog.text
+
+
 def test_clipping_is_training(tmp_path, caplog):
     model = Model()
     torch.nn.init.zeros_(model.head.bias)
